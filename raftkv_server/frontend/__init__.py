@@ -4,7 +4,7 @@
         transport = "lines"
         bind: str = "127.0.0.1:8082"
 
-    class LinesTransport(StreamTransport):                 # reads requests, answers them, formats errors
+    class LinesTransport(StreamTransport):                 # reads requests, handles them, formats errors
         ...
 
     LINES = in_workers(LinesSettings, load="raftkv_transport_lines:LinesTransport")   # the TransportPlugin
@@ -37,7 +37,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import connections on first use: every command that reads a configuration imports this package's settings."""
+    """Import `Client` and `StreamTransport` lazily.
+
+    Every command that reads a configuration imports this package's settings.
+    """
     if name not in ("Client", "StreamTransport"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from raftkv_server.frontend import streams  # noqa: PLC0415

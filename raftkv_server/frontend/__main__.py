@@ -1,5 +1,8 @@
-"""`python -m raftkv_server.frontend SETTINGS TRANSPORT`, each `module:Class`: the first process of a transport that
-`in_workers` describes. The users' settings come from the resolved configuration, not from the command line."""
+"""Entry point of the parent process of a transport that was registered with `in_workers`.
+
+Run as `python -m raftkv_server.frontend SETTINGS TRANSPORT`, where each argument is `module:Class`. The users'
+settings come from the resolved configuration, not from the command line.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
 
 
 def preload(*classes: str) -> None:
-    """Import the classes of the command line. The supervisor calls this before it forks."""
+    """Import the classes named on the command line. The supervisor calls this before it forks."""
     for name in classes:
         resolve_name(name)
 

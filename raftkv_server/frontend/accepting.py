@@ -26,24 +26,27 @@ from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
 __all__ = ["DISCONNECT_DELAY_S", "Acceptor"]
 
 DISCONNECT_DELAY_S: Final = 0.01
-"""Time in which the loop notices that clients have left."""
+"""Delay that lets the event loop notice disconnected clients."""
 RETRY_INTERVAL_S: Final = 1.0
 ACCEPT_BATCH_MAX: Final = 64
 FULL_BATCH_MAX: Final = 8
-"""In a full worker, displaced clients may return at once and without end. Short turns keep the others quick."""
+"""Accept batch size in a full worker.
+
+Evicted clients may reconnect endlessly, so small batches keep other requests fast.
+"""
 SPARE_HANDSHAKES: Final = 64
 """TLS connections above the limit that may finish their handshake, to learn why they are refused."""
 TLS_SHUTDOWN_TIMEOUT_S: Final = 86_400.0
 """uvloop's timeout for closing TLS. Connections have their own, which spares a client that is still reading."""
 
 _PROBES: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
-"""Find a client whose machine is gone: its quiet watch or waiting lock would otherwise stay for ever."""
+"""TCP keepalive settings, to detect dead clients whose idle watches or lock waits would otherwise stay for ever."""
 
 _logger = SafeLogger("raftkv.transport")
 
 
 class Acceptor:
-    """Serves the listening sockets of one worker, on uvloop."""
+    """Accepts connections on one worker's listening sockets, enforcing the limit and handling TLS. Needs uvloop."""
 
     def __init__(
         self,
@@ -58,17 +61,19 @@ class Acceptor:
         raises_file_limit: bool = True,
         make_room: Callable[[int], bool] = lambda _opening: False,
     ) -> None:
-        """`connect(is_stale)` makes the protocol of a connection, which keeps itself in `connections`. A stale one
-        has waited so long, as for a worker that was replaced, that its client may have given up: the protocol must
-        refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
+        """`connect(is_stale)` creates the protocol of a connection, which keeps itself in `connections`.
+
+        A stale one has waited so long, as for a worker that was replaced, that its client may have given up: the
+        protocol must refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
-        `make_room` is that of `Shares`. Raises ConfigError for unusable certificates."""
+        `make_room` is `Shares.make_room`. Raises ConfigError for unusable certificates.
+        """
         self.connections_max = (
             allow_files(settings.connections_max) if raises_file_limit else settings.connections_max
         )
         self.opening: dict[asyncio.Task[None], socket.socket] = {}
-        """Connections that their protocol does not know yet."""
+        """Accepted connections that are still being set up, for example in a TLS handshake."""
         self._loop: Any = asyncio.get_running_loop()
         self._connect = connect
         self._make_room = make_room
@@ -84,7 +89,7 @@ class Acceptor:
             self._open_max = sys.maxsize if self._tls is None else self.connections_max + SPARE_HANDSHAKES
 
     def start(self, listener: socket.socket) -> None:
-        """Accept from a socket, and close it in the end."""
+        """Start accepting connections on `listener`, which is closed when the acceptor stops."""
         listener.setblocking(False)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # its connections inherit the options
         for option, value in _PROBES.items():
@@ -93,8 +98,11 @@ class Acceptor:
         self._listening[-1].add_done_callback(lambda _task: listener.close())
 
     async def stop(self) -> None:
-        """Stop accepting, and end the handshakes. A connection without TLS finishes opening, which waits for nobody:
-        if that is cancelled, uvloop may call `connection_made` but never `connection_lost`."""
+        """Stop accepting, and cancel pending TLS handshakes.
+
+        A connection without TLS finishes opening, which never blocks: if that is cancelled, uvloop may call
+        `connection_made` but never `connection_lost`.
+        """
         tasks = [*self._listening, *self.opening]
         for task in self._listening if self._tls is None else tasks:
             task.cancel()
@@ -116,7 +124,7 @@ class Acceptor:
             try:
                 for _ in range(min(self._room(), batch) or batch):
                     self._admit(listener.accept()[0])
-            except (BlockingIOError, ConnectionError):  # nobody else waits, or a client has given up
+            except (BlockingIOError, ConnectionError):  # the backlog is empty, or a client has given up
                 continue
             except OSError as error:
                 _logger.warning("cannot accept a connection: %s", error, extra={"check": "open_files"})
@@ -158,10 +166,13 @@ class Acceptor:
             context.detach()
 
     def _report(self, client: socket.socket, peer: tuple[Any, ...], error: SSLError, alert: bytes) -> None:
-        """Tell the client and the log why a handshake failed. The connection stays open until the client closes it
-        or its time is up, because closing with unread input would reset it before the client has read the alert."""
+        """Log a failed TLS handshake, and send the alert to the client.
+
+        The connection stays open until the client closes it or its time is up, because closing with unread input
+        would reset it before the client has read the alert.
+        """
         self._failures.log(error, peer[0], self._loop.time())
-        with suppress(OSError):  # the client has left
+        with suppress(OSError):  # the client has disconnected
             client.send(alert)
             client.shutdown(socket.SHUT_WR)
 

@@ -1,8 +1,8 @@
-"""Keeps the rules that write checks have in the store up to date in one worker.
+"""A worker's cache of the rules that write-check plugins keep in the store.
 
 A worker trusts its copy for `TRUST_S` from the start of the linearizable read that made it, and a change of a rule is
-acknowledged only that long after it was applied. So every worker of every node judges by a rule once its change
-has returned, and no put has to read first. Puts renew the copy in time; an idle worker reads nothing.
+acknowledged only that long after it was applied. So every worker of every node enforces a rule once its change has
+returned, and no put has to read first. Puts renew the copy in time; an idle worker reads nothing.
 """
 
 from __future__ import annotations
@@ -23,9 +23,12 @@ from raftkv_server.reads.store import QUICK_ROWS
 __all__ = ["CheckRules"]
 
 TRUST_S: Final = 2.0
-"""Each read hurries a storage commit; with a shorter time, those would slow all puts."""
+"""How long cached rules stay valid.
+
+Each refresh forces an early storage commit, so a shorter time would slow all puts.
+"""
 RENEW_AFTER: Final = 0.9
-"""The share of that time after which a put starts the next read."""
+"""The fraction of `TRUST_S` after which a put starts a refresh."""
 DRIFT: Final = 1.05
 """Allows for clocks that run at different rates."""
 _PAGE_KEYS: Final = 1_000
@@ -36,7 +39,7 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 class CheckRules:
-    """The rules of all checks of a worker, and the keys that follow from them."""
+    """Caches the stored rules of a worker's write-check plugins, and the key prefixes that they cover."""
 
     def __init__(self, store: Store, checks: Mapping[str, WriteCheck]) -> None:
         """Raises PluginError for a check with unusable prefixes."""
@@ -47,25 +50,27 @@ class CheckRules:
         self.keys = {name: _prefixes_of(name, check) for name, check in checks.items()}
         """The prefixes of each check's own keys."""
         self.broken: set[str] = set()
-        """The checks that cannot use their rules."""
+        """The checks that failed to load their rules."""
         self._next_look: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
         self._read_at = -inf if any(check.rules_prefix for check in checks.values()) else inf
         self.renew_at = self._read_at
         """From this boot time on, a put must call `renew` first."""
         self.prefixes = self._shortest_prefixes()
-        """Of all checked keys and rules: sorted, not empty, and none begins with another."""
+        """The prefixes of all checked keys and rules: sorted, never empty, and none a prefix of another."""
 
     async def renew(self, now: float, timeout_s: float) -> None:
-        """Make the rules fit for a put that came at `now`. Waits only if they have run out. Raises RequestError
-        or asyncio.TimeoutError."""
+        """Refresh the cached rules for a put that arrived at `now`, waiting only if they have expired.
+
+        Raises RequestError or asyncio.TimeoutError.
+        """
         if now >= self.renew_at:
             self._begin_reading()
             while self._read_at < now - TRUST_S:
                 await asyncio.wait_for(asyncio.shield(self._begin_reading()), now + timeout_s - boottime())
 
     async def spread(self) -> None:
-        """Wait until no worker trusts a copy from before now."""
+        """Wait until every worker's cached rules have expired, so that a rule change is in effect everywhere."""
         await asyncio.sleep(TRUST_S * DRIFT)
 
     def close(self) -> None:
@@ -81,11 +86,11 @@ class CheckRules:
         return self._reading
 
     def _after_reading(self, task: asyncio.Task[None]) -> None:
-        """While a check is broken, read without a put too, or its finding would outlast the correction."""
+        """Schedule another refresh while a check's rules are invalid, so that a fix clears the alert."""
         if self._next_look is not None:
             self._next_look.cancel()
         if not task.cancelled():
-            task.exception()  # a later put meets it
+            task.exception()  # a later put gets the error
             if self.broken:
                 self._next_look = task.get_loop().call_later(TRUST_S, self._begin_reading)
 

@@ -1,11 +1,11 @@
-"""Parts for a transport that speaks its protocol on the event loop itself, as HTTP and etcd's gRPC do here.
+"""Building blocks for a transport that speaks its protocol on the event loop itself, as HTTP and etcd's gRPC do here.
 
 `listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
-may have given up. The first process calls `hold_files` before it forks workers. `Shares` keeps room for each name.
-A `SafeLogger` never raises, and `slow_requests` is the slow-request log.
+may have given up. The first process calls `hold_files` before it forks workers. `Shares` gives each user a fair
+share. A `SafeLogger` never raises, and `slow_requests` is the slow-request log.
 
-`StreamTransport` is easier if the protocol answers one request after the other.
+`StreamTransport` is easier if the protocol handles one request after the other.
 """
 
 from raftkv_core.errors import node_stopping

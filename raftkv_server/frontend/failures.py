@@ -22,7 +22,7 @@ KINDS: Final[tuple[type[RequestError], ...]] = (
 
 
 def to_request_error(error: Exception) -> RequestError:
-    """Convert any exception to one of the kinds above, so that a protocol can map them to its own codes.
+    """Convert any exception to one of the error classes in `KINDS`, so that a protocol can map them to its own codes.
 
     The text has no line breaks, so it fits into a line or a header. After an unexpected exception, the outcome of a
     write is unknown.

@@ -13,17 +13,20 @@ from raftkv_server.frontend.unread import Account, Backlog, UnreadBudget
 __all__ = ["STEP_BYTES", "TIME_SLICE_S", "Input", "Output"]
 
 STEP_BYTES: Final = 32 << 10
-"""The most that is parsed or written in one step."""
+"""Maximum bytes parsed or written in one step."""
 LARGE_BUFFERS_MAX: Final = 1_000
 SMALL_BUFFER_BYTES: Final = 4 << 10
 """A transport's buffer counts as unread only once it is full, so a worker's further connections get a small one."""
 TIME_SLICE_S: Final = 0.005
-"""Time for which one client's work may go on before others get their turn."""
+"""How long one client's work may run before it yields to the event loop."""
 
 
 class Input:
-    """Hands large reads to a parser in steps. The loop reads megabytes in one turn, and if they are tiny frames or
-    requests, parsing takes seconds. A read of up to `STEP_BYTES` may go to the parser directly."""
+    """Feeds received data to a parser in time slices.
+
+    The loop reads megabytes in one iteration, and if they are tiny frames or requests, parsing takes seconds. A read
+    of up to `STEP_BYTES` may go to the parser directly.
+    """
 
     def __init__(self, transport: asyncio.Transport, parse: Callable[[bytes], None]) -> None:
         self._transport = transport
@@ -71,8 +74,11 @@ class Input:
 
 
 class Output(Account):
-    """Holds what the socket cannot take yet, and notices a client that stops reading. The protocol passes on
-    `pause_writing` and `resume_writing`. While `backlog` is empty, it may also write to the transport directly."""
+    """Buffers a connection's outgoing data, and detects a client that stops reading.
+
+    The protocol passes on `pause_writing` and `resume_writing`. While `backlog` is empty, it may also write to the
+    transport directly.
+    """
 
     def __init__(self, transport: asyncio.Transport, unread: UnreadBudget, drop: Callable[[str], None]) -> None:
         super().__init__(unread, drop)
@@ -89,7 +95,10 @@ class Output(Account):
             transport.set_write_buffer_limits(SMALL_BUFFER_BYTES)
 
     def write(self, data: bytes) -> None:
-        """Write in steps as the client reads: the transport shares no memory, and under TLS it hides its buffer."""
+        """Write `data` in small steps, and queue the rest once the socket is full.
+
+        The asyncio transport cannot share memory between clients, and under TLS it hides its buffer.
+        """
         transport, at = self._transport, 0
         while at < len(data) and not transport.is_closing():
             if self.is_full:
@@ -118,7 +127,7 @@ class Output(Account):
             self._transport.close()
 
     def discard(self) -> None:
-        """Release everything, because the connection is lost."""
+        """Free the buffered output after the connection is lost."""
         self.backlog.clear()
         self.unread.large_buffers.discard(self)
         self._count_buffered(0)

@@ -1,4 +1,4 @@
-"""Lets a new worker start although the listener's files are unusable just now, for example half replaced.
+"""Lets a new worker start while the listener's TLS or token files are temporarily invalid, for example half replaced.
 
 The transport's first process holds the last usable certificate, and its workers inherit it with the fork:
 
@@ -26,13 +26,18 @@ _held: dict[TlsFiles, Reloading[SSLContext | None]] = {}
 
 
 def follow_certificate(settings: ListenerSettings) -> Reloading[SSLContext | None]:
-    """Return the listener's TLS context, which follows its files. Raises ConfigError if these are unusable, and no
-    earlier ones are held."""
+    """Return the listener's TLS context, which reloads when its files change.
+
+    Raises ConfigError if the files are invalid and no earlier context is cached.
+    """
     return _held.get(settings.tls_files) or Reloading(settings.tls_files, settings.tls)
 
 
 def hold_files(settings: ListenerSettings, token_files: Iterable[str]) -> Callable[[], object]:
-    """Check the files, and return the function that follows their changes. Raises ConfigError."""
+    """Validate the TLS and token files before forking; return a function that reloads the certificate.
+
+    Raises ConfigError.
+    """
     settings.check_files()
     TokenFile.checked.update(Path(file) for file in token_files if file)
     _held[settings.tls_files] = followed = follow_certificate(settings)

@@ -28,18 +28,21 @@ __all__ = ["EXIT_TIMEOUT_S", "ListenerSettings", "Seconds"]
 AUTO_WORKERS_MAX: Final = 8
 WORKER_CONNECTIONS: Final = 1_000
 FLEET_CONNECTIONS: Final = 12_800
-"""Enough for 10,000 clients of one user: they spread unevenly, and a worker keeps a tenth for other users."""
+"""Default connection limit of all workers together.
+
+It is enough for 10,000 clients of one user: they spread unevenly, and a worker keeps a tenth for other users.
+"""
 EXIT_TIMEOUT_S: Final = 10.0
-"""Seconds after `graceful_timeout_s` in which the processes must end."""
+"""Seconds after `graceful_timeout_s` in which the processes must exit."""
 
 Seconds = Annotated[float, Meta(gt=0, le=86_400)]
 
 
 class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """Keys of every `[transport.<name>]`."""
+    """The options common to every `[transport.<name>]` table."""
 
     scaled_limits: ClassVar[tuple[str, ...]] = ("connections_max",)
-    """The keys that limit each worker, and whose total stays when a CPU limit leaves fewer workers."""
+    """The per-worker limits that are scaled up to keep their total when a CPU limit reduces the worker count."""
     serves_fleets: ClassVar[bool] = False
     """Whether all workers together take 12,800 connections by default. Set it only if the transport limits the memory
     for requests and responses across its connections."""
@@ -102,7 +105,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         return address
 
     def check_files(self) -> None:
-        """Raises ConfigError, which names the key, for unusable tokens and certificates."""
+        """Validate the token and certificate files. Raises ConfigError, which names the option."""
         self._check_tokens("token_file")
         self.tls()
 
@@ -142,8 +145,10 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         return self.workers or min(system.visible_cores(), AUTO_WORKERS_MAX)
 
     def fit_to_cpu_limit(self) -> None:
-        """Fix the number of workers, as the CPU limit may change later. If that limit leaves fewer workers, raise
-        their `scaled_limits`, so that they take as many clients in all."""
+        """Freeze the number of workers, as the CPU limit may change later.
+
+        If that limit leaves fewer workers, raise their `scaled_limits`, so that they accept as many clients in total.
+        """
         unlimited_workers = self._unlimited_workers
         force_setattr(self, "workers", self.worker_count)  # a plugin's subclass may be frozen
         for name in self.scaled_limits:

@@ -1,6 +1,6 @@
-"""Reads ranges of any size from one revision, in pieces, so that other clients are served in between.
+"""Reads ranges of any size from one revision, in batches, so that other clients are served in between.
 
-page = await read_page(store.range, b"a", b"b", limit=10_000, bytes_max=8 << 20)    # for one answer
+page = await read_page(store.range, b"a", b"b", limit=10_000, bytes_max=8 << 20)    # for one response
 async for rows in Pages(store, (b"a", b"b")):                                       # for a stream
     ...
 """
@@ -46,7 +46,7 @@ _ATTEMPTS: Final = 5
 
 Row = tuple[bytes, Record]
 ReadRange = Callable[..., Awaitable[Range]]
-"""`Store.range`."""
+"""The signature of `Store.range`."""
 PageT = TypeVar("PageT")
 
 
@@ -83,7 +83,7 @@ async def read_page(
     piece_bytes = min(bytes_max, PIECE_BYTES)
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
     options.setdefault("revision", page.info.revision)
-    options.update(level="stale", min_revision=page.info.revision)  # the first piece was fresh enough
+    options.update(level="stale", min_revision=page.info.revision)  # the first batch was fresh enough
     piece, rows = page, [*page.rows]
     while piece.more and len(rows) < limit and (bytes_max := bytes_max - _size(piece.rows)) > 0:
         rest = continued(start, end, rows[-1][0], reverse=reverse)
@@ -110,7 +110,7 @@ def _size(rows: Sequence[Row]) -> int:
 
 
 class Pages:
-    """The pages of a range, and the number of its rows. `revision` None means the newest. Iterate once."""
+    """Iterates once over a key range page by page, at one revision (None: the newest), and counts its rows."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class Pages:
         reverse: bool = False,
         columns: bool = False,
     ) -> None:
-        """With `columns`, long pages may be `Columns`."""
+        """Prepare to read `span`. With `columns`, large pages may be returned in columnar form (`Columns`)."""
         self._store = store
         self._start, self._end = span
         self._revision = revision
@@ -138,7 +138,7 @@ class Pages:
         self.revision = 0
         """The store's revision when the first page was read."""
         self.count = 0
-        """The rows of the whole range, also those beyond the limit. Known after the last page."""
+        """The number of rows of the whole range, also those beyond the limit. Known after the last page."""
         self.is_over = False
         self._total: int | None = None
 

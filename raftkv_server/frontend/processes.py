@@ -26,7 +26,7 @@ __all__ = ["run"]
 
 STOP_SIGNALS: Final = {signal.SIGTERM, signal.SIGINT}
 RESTART_DELAY_S: Final = 0.1
-"""Pause before a killed worker is replaced, because its successor may fail in the same way."""
+"""Backoff before a killed worker is replaced, because its successor may fail in the same way."""
 
 _logger = logging.getLogger("raftkv.transport")
 
@@ -39,9 +39,11 @@ def run(
     stopping: Callable[[], None],
     stop_s: float,
 ) -> int:
-    """Run `work(number)` in `count` processes; return the exit status after all have ended. To stop, call `stopping`,
-    send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call `refresh` every second,
-    and before a worker is replaced."""
+    """Run `work(number)` in `count` processes; return the exit status after all have exited.
+
+    To stop, call `stopping`, send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call
+    `refresh` every second, and before a worker is replaced.
+    """
     with Signals() as signals:
 
         def start(number: int) -> BaseProcess:

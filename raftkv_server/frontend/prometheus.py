@@ -21,7 +21,7 @@ QUOTAS_TIMEOUT_S: Final = 2.0
 def encode_metrics(families: Iterable[Any], accept: str = "") -> tuple[str, bytes]:
     """Return the content type and the body for metric families of prometheus-client, in the format that the header
     `accept` prefers."""
-    from prometheus_client.exposition import choose_encoder  # noqa: PLC0415 - most workers never show metrics
+    from prometheus_client.exposition import choose_encoder  # noqa: PLC0415 - most workers never export metrics
 
     try:
         encode, content_type = choose_encoder(accept)
@@ -55,7 +55,7 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
     for labels, count in Counter((each["check"], each["severity"]) for each in alerting).items():
         findings.add_metric(labels, count)
     yield findings
-    if status.get("role") != "observer":  # one that is cut off would raise an alert for each voter
+    if status.get("role") != "observer":  # a partitioned observer would raise an alert for each voter
         yield from _members(status.get("members", ()))
     yield from _limited_names(status.get("limited_names", ()))
     for path, number in _numbers(status):
@@ -66,7 +66,7 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
 
 
 async def quota_metrics(store: DataStore) -> list[Any]:
-    """Return the use and the limits of the quotas, as far as this node knows them; nothing if it cannot read."""
+    """Return metrics for quota usage and limits from a local read; [] if the read fails."""
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
 
     try:
@@ -102,7 +102,7 @@ def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
 
 
 def _limited_names(names: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield metrics on the names with a limit. An admin chose those, so their number is bounded."""
+    """Yield per-user metrics for users with limits. An admin chose those users, so label cardinality is bounded."""
     from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily  # noqa: PLC0415
 
     if not names:

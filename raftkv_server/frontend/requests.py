@@ -1,4 +1,4 @@
-"""Helpers for answering requests: ranges of keys, transactions that only read, pacing of large answers, backups."""
+"""Helpers for request handlers: key ranges, read-only transactions, pacing of large responses, and backups."""
 
 from raftkv_server._util.prefixes import above_prefix
 from raftkv_server.fsm.keys.query import only_reads
@@ -21,4 +21,4 @@ __all__ = [
 ]
 
 Range = KeyRange
-"""Its name in release 0.1.3."""
+"""The name of `KeyRange` in release 0.1.3."""

@@ -1,4 +1,4 @@
-"""Plans a revert: finds how a range differs from an older revision, and builds the transaction that takes that back.
+"""Plans a revert: finds how a range differs from an older revision, and builds the transaction that restores it.
 
     part = await plan_revert(store, start, end, to=5, revision=9)
     _revision, changed_key = await find_change(store, part, end)
@@ -30,16 +30,19 @@ from raftkv_server.frontend.paging import above, read_page
 __all__ = ["RevertPart", "find_change", "plan_revert", "revert_command"]
 
 _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
-"""Keys with a compare of their own, besides the compare of the whole part."""
+"""Maximum single-key compares in a revert transaction, leaving one for the compare of the whole range."""
 _ENCODING_BYTES: Final = 32
 """Upper limit for what a compare or an operation takes besides its key, value and attributes."""
 _CHANGE_BYTES: Final = CHANGE_OVERHEAD + CHANGE_HEAD.size
 """What a change takes in the history, besides its key and what it replaces."""
 _REPLACING_BYTES: Final = 110
-"""Upper limit for what it takes more if the key exists, besides the value and the attributes."""
+"""Upper bound on the extra history bytes if the key exists, besides the value and the attributes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
-"""Leaves room for the compares of single keys. A store with long keys or large values needs none of them, because it
-has strict transactions, so one large value fits although it exceeds this."""
+"""Maximum bytes that one revert transaction writes.
+
+Leaves space for the compares of single keys. A store with long keys or large values needs none of them, because it
+has strict transactions, so one large value fits although it exceeds this.
+"""
 _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
 _EXAMINED_BYTES_MAX: Final = 128 << 20
@@ -51,7 +54,7 @@ _PAGE_BYTES: Final = 1 << 20
 
 @dataclass
 class RevertPart:
-    """The keys with start <= key < end, as they were at `to` and as they are at `revision`."""
+    """One transaction's worth of a revert: how the keys in [start, end) differ between `to` and `revision`."""
 
     to: int
     revision: int
@@ -64,14 +67,14 @@ class RevertPart:
     leased: list[bytes] = field(default_factory=list)
     """Keys that differ, but have or had a lease."""
     untouched: list[tuple[bytes, int]] = field(default_factory=list)
-    """The first other keys without a lease, with their revisions."""
+    """The first unchanged keys without a lease, with their mod revisions."""
     gaps: list[tuple[bytes, bytes | None]] = field(default_factory=list)
     """Ranges that no compare may cover: each run of keys with leases, up to the keys before and after it."""
     room: tuple[int, int] = (0, 0)
-    """The revisions and bytes that the history can take before it loses `to`."""
+    """How many revisions and bytes can still be written before `to` is compacted."""
 
     def count_history_bytes(self) -> int:
-        """Return how much of the history the part's own transaction takes, at most."""
+        """Return an upper bound on the bytes that this revert transaction adds to the history."""
         return sum(
             _CHANGE_BYTES + len(key) + (_REPLACING_BYTES + _size(now) if now else 0)
             for key, now, _old in self.changes
@@ -81,7 +84,10 @@ class RevertPart:
 async def plan_revert(
     store: Store, start: bytes, end: bytes | None, *, to: int, revision: int, timeout_s: float | None = None
 ) -> RevertPart:
-    """Return the first part of a range. This node must have reached `revision`. Raises Compacted."""
+    """Plan the first transaction that reverts a key range to revision `to`.
+
+    This node must have reached `revision`. Raises Compacted.
+    """
     part = RevertPart(to, revision, start, end)
     await _compare(part, _Rows(store, part, revision, timeout_s), _Rows(store, part, to, timeout_s))
     part.room = await store.history_room(to, timeout_s=timeout_s)
@@ -89,7 +95,7 @@ async def plan_revert(
 
 
 class _Rows:
-    """The rows from the start of a part on, as of one revision."""
+    """A paging cursor over the key range being reverted, at one revision."""
 
     def __init__(self, store: DataStore, part: RevertPart, revision: int, timeout_s: float | None) -> None:
         self._read = store.range
@@ -99,7 +105,7 @@ class _Rows:
         self._rows: deque[tuple[bytes, Record]] = deque()
 
     async def next_key(self) -> bytes | None:
-        """Return the first key that was not taken yet; None at the end."""
+        """Peek at the next key without consuming it; None at the end."""
         if not self._rows and self._start is not None:
             page = await read_page(
                 self._read, self._start, self._end, limit=_PAGE_ROWS, bytes_max=_PAGE_BYTES, **self._options
@@ -113,7 +119,7 @@ class _Rows:
 
 
 async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
-    """Fill a part with differences, and end it before the first key that does not fit."""
+    """Diff the two revisions into `part`, stopping before the first key that does not fit one transaction."""
     examined = examined_bytes = written_bytes = replaced_bytes = 0
     gap_start, is_in_gap = part.start, False
     while keys := [key for key in (await current.next_key(), await older.next_key()) if key is not None]:
@@ -123,7 +129,7 @@ async def _compare(part: RevertPart, current: _Rows, older: _Rows) -> None:
         is_changed = differs and not is_leased
         examined += 1
         examined_bytes += _size(now) + _size(old)
-        if is_changed:  # the room that is left for compares is that of short keys
+        if is_changed:  # the space reserved for compares assumes short keys
             written_bytes += len(key) + max(0, len(key) - KEY_BYTES_MAX) + _size(old) + _ENCODING_BYTES
             replaced_bytes += _size(now)
         if (
@@ -165,8 +171,10 @@ def _size(record: Record | None) -> int:
 
 
 async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> tuple[int, bytes | None]:
-    """Return the newest revision and None if nothing that matters has changed in this part or a later one; otherwise
-    the part's revision and a key that changed."""
+    """Check for writes since the revert was planned that conflict with the rest of it.
+
+    Returns (newest revision, None) if there are none, otherwise (`part.revision`, a changed key).
+    """
     revision = part.revision
     newest = (await store.range(part.start, end, limit=0)).info.revision
     while revision < newest:
@@ -178,7 +186,7 @@ async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> 
 
 
 async def _is_left_alone(store: DataStore, change: Change, to: int) -> bool:
-    """Return whether a lease keeps the revert from a key both before a change and after it."""
+    """Return whether the revert skips this key because of a lease, both before and after the change."""
     records = [record for record in (change.previous, change.record) if record is not None]
     if not all(record.lease for record in records):
         return False
@@ -189,16 +197,22 @@ async def _is_left_alone(store: DataStore, change: Change, to: int) -> bool:
 
 
 async def revert_command(store: Store, part: RevertPart, idempotency_key: bytes | None) -> bytes:
-    """Return the transaction that writes the part. Its compares fail if a key changed after `find_change`."""
+    """Encode the transaction that applies one batch of a revert.
+
+    Its compares fail if a key changed after `find_change`.
+    """
     is_strict = (await store.status())["format"] >= _STRICT_FORMAT  # only an admin may raise the format
     return await asyncio.to_thread(_transaction, part, idempotency_key, is_strict=is_strict)
 
 
 def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
-    """Build the command. Its compares catch what happens after `find_change`: those of ranges find new and changed
-    keys, and in a strict transaction deleted ones. Otherwise compares of single keys must find those.
+    """Build the revert transaction.
 
-    Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own."""
+    Its compares catch what happens after `find_change`: those of ranges find new and changed keys, and in a strict
+    transaction deleted ones. Otherwise compares of single keys must find those.
+
+    Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own.
+    """
 
     def compare_key(key: bytes, mod: int) -> commands.Compare:
         if is_strict:
@@ -224,7 +238,7 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
 
 
 def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -> list[tuple[bytes, bytes | None]]:
-    """Return the ranges of a part that are in no gap, as far as they fit into a command that compares `untouched`."""
+    """Return the subranges without leased keys, as many as fit into a command that also compares `untouched`."""
     if not part.gaps:
         return [(part.start, part.end)]
     left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)

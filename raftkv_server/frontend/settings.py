@@ -19,7 +19,10 @@ __all__ = ["ServingSettings", "in_workers"]
 
 
 class ServingSettings(ListenerSettings, kw_only=True):
-    """`[transport.<name>]`. A plugin's schema subclasses it, sets `transport` and `bind`, and adds its own keys."""
+    """Base schema of `[transport.<name>]`.
+
+    A plugin's schema subclasses it, sets `transport` and `bind`, and adds its own keys.
+    """
 
     transport: ClassVar[str]
     """The name for `[transport] use`."""
@@ -49,7 +52,7 @@ class ServingSettings(ListenerSettings, kw_only=True):
 
 
 def in_workers(settings: type[ServingSettings], *, load: str, summary: str = "") -> TransportPlugin:
-    """Describe a transport that runs `load`, an `InProcessTransport`, in a configurable number of processes."""
+    """Return the descriptor of a transport that runs `load`, an `InProcessTransport`, in worker processes."""
     schema = f"{settings.__module__}:{settings.__qualname__}"
     return TransportPlugin(
         name=settings.transport,

@@ -16,12 +16,12 @@ __all__ = ["SharedMetrics", "SharedRows", "report_refused"]
 
 
 def report_refused() -> None:
-    """Tell the doctor of a connection that was refused because there were too many."""
+    """Report to `raftkv doctor` that a connection was refused at the connection limit."""
     report("overload", "connections were refused, as a worker had reached connections_max")
 
 
 class SharedRows:
-    """`rows.of(worker)[column] += 1`"""
+    """A matrix of counters in shared memory, with one row per worker: `rows.of(worker)[column] += 1`."""
 
     def __init__(self, columns: int, rows: int) -> None:
         self._columns = columns
@@ -38,7 +38,10 @@ class SharedRows:
 
 
 class SharedMetrics:
-    """Counters by name: `metrics["requests_total"] += 1`. `totals` leaves out names that begin with `_`."""
+    """Named counters shared by a transport's workers: `metrics["requests_total"] += 1`.
+
+    `totals` leaves out names that begin with `_`.
+    """
 
     def __init__(self, names: Sequence[str], workers: int = 1) -> None:
         self._columns = {name: column for column, name in enumerate(names)}
@@ -46,10 +49,10 @@ class SharedMetrics:
         self.enter(0)
 
     def enter(self, worker: int) -> None:
-        """Choose this worker's row. Call it in each worker before counting."""
+        """Select the row of counters that this worker writes. Call this in each worker before counting."""
         self._own = self._rows.of(worker)
         self.is_reporter = not worker
-        """Whether this is the one worker that tells the node the totals."""
+        """Whether this is the one worker that reports the totals to the node."""
 
     def __getitem__(self, name: str) -> int:
         return self._own[self._columns[name]]

@@ -1,7 +1,7 @@
-"""Shares a worker's connections among names, so that no name can shut the others out.
+"""Shares a worker's connections fairly among users, so that no user can lock the others out.
 
-While there is room, a name may take it. A full worker closes a connection of the name that has the most, to admit a
-new one. Admins are never closed or refused for their share.
+While there is capacity, any user may take it. A full worker admits a new connection by closing one of the user who
+has the most. Admins are never disconnected or refused for their share.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from raftkv_core.errors import Overloaded
 __all__ = ["CROWDED", "Activity", "Shares"]
 
 CROWDED: Final = 0.9
-"""From this part of a limit on, the rest is kept for the names that hold little."""
+"""Fraction of a limit above which the remainder is reserved for users who hold little."""
 HOLD_S: Final = 0.9
-"""A watch is refused this late, or clients that retry at once would keep the worker busy."""
+"""Delay before rejecting a watch, so that clients that retry at once do not keep the worker busy."""
 CANDIDATES_MAX: Final = 64
-"""The connection to close is the least active of a name's newest ones."""
+"""How many of a user's newest connections are searched for the least active one to close."""
 
 
 class Activity(IntEnum):
-    """What a connection does, in the order in which connections are closed."""
+    """What a connection is doing. A full worker closes connections with lower values first."""
 
     IDLE = 0
     READING = 1
@@ -37,24 +37,24 @@ class _Connection(Protocol):
     def activity(self) -> Activity: ...
 
     def abort(self) -> None:
-        """Close it, and take it out of the worker's connections and of the shares, all at once."""
+        """Close the connection, and synchronously remove it from the worker's connections and from `Shares`."""
 
 
 ConnectionT = TypeVar("ConnectionT", bound=_Connection)
 
 
 class Shares(Generic[ConnectionT]):
-    """Knows whose each connection is, by its last request."""
+    """Tracks which user owns each connection, by its last request, to share a full worker fairly."""
 
     def __init__(self, connections: Sized) -> None:
-        """`connections` are all of the worker's, also those without a request so far."""
+        """`connections` holds all the worker's connections, including those that have not sent a request yet."""
         self._connections = connections
         self._owners: dict[ConnectionT, str] = {}
         self._held: dict[str, dict[ConnectionT, None]] = {}
-        """The connections of each name that is no admin, oldest first."""
+        """The connections of each non-admin user, oldest first."""
 
     def assign(self, connection: ConnectionT, share: str) -> None:
-        """Note the `LimitedStore.share` of a request on an open connection."""
+        """Attribute an open connection to the user `share` (`LimitedStore.share`)."""
         if self._owners.get(connection) != share:
             self.release(connection)
             self._owners[connection] = share
@@ -68,8 +68,11 @@ class Shares(Generic[ConnectionT]):
                 del self._held[share]
 
     def make_room(self, opening: int) -> bool:
-        """Close a connection of the name that has the most, unless strangers have as many. Returns whether it did.
-        The `opening` connections, as in a TLS handshake, are strangers' too."""
+        """Evict a connection of the user who has the most; return whether one was closed.
+
+        Nothing is closed if there are as many unauthenticated connections, including the `opening` ones, such as
+        those in a TLS handshake.
+        """
         most = max(self._held.values(), key=len, default={})
         if len(most) <= max(1, opening + len(self._connections) - len(self._owners)):
             return False
@@ -77,8 +80,10 @@ class Shares(Generic[ConnectionT]):
         return True
 
     async def require_room_to_wait(self, connection: ConnectionT, connections_max: int) -> None:
-        """Raise Overloaded in a crowded worker, if the connection's name has its equal part already. Its watches
-        would otherwise displace each other without end."""
+        """Raise Overloaded for a watch or wait if the worker is nearly full and the user has its fair share.
+
+        The user's watches would otherwise evict each other endlessly.
+        """
         if len(self._connections) > CROWDED * connections_max and (share := self._owners.get(connection)):
             own = len(self._held[share])
             if own > 1 and own * len(self._held) >= sum(map(len, self._held.values())):
@@ -88,8 +93,7 @@ class Shares(Generic[ConnectionT]):
     def require_room(
         self, connection: ConnectionT, setting: str, used: int, most: int, held_by: Callable[[ConnectionT], int]
     ) -> None:
-        """Guard another limit of the worker. Raise Overloaded if it is nearly used up, and the connection's name
-        holds more of it than is still free."""
+        """Raise Overloaded if a worker limit is nearly reached, and this user holds more of it than is still free."""
         share = self._owners.get(connection) if used > CROWDED * most else ""
         if share and sum(map(held_by, self._held[share])) > most - used:
             raise _refusal(share, setting)

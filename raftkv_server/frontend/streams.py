@@ -1,6 +1,6 @@
-"""Connections for protocols in which a client sends a request and gets the answer before it sends the next one.
+"""Connections for protocols in which a client sends a request and gets the response before it sends the next one.
 
-A subclass of `StreamTransport` reads requests, answers them and formats errors. This module handles limits, timeouts,
+A subclass of `StreamTransport` reads requests, handles them and formats errors. This module handles limits, timeouts,
 authentication and an orderly stop.
 """
 
@@ -51,7 +51,7 @@ class Client(asyncio.StreamReader):
     """The common name in the client's certificate."""
     address = ""
     store: LimitedStore
-    """The store, limited to the rights of the request in progress."""
+    """The store, restricted to the permissions of the current request's caller."""
 
     def __init__(self, settings: ServingSettings, bytes_max: int, loop: asyncio.AbstractEventLoop) -> None:
         super().__init__(bytes_max, loop)
@@ -99,7 +99,7 @@ class Client(asyncio.StreamReader):
         self.feed_eof()
 
     async def send(self, answer: bytes) -> None:
-        """Send an answer, unless the client has disconnected."""
+        """Send a response, unless the client has disconnected."""
         self.deadline = self._time() + self._settings.write_timeout_s
         if not self.writer.is_closing():
             self.writer.write(answer)
@@ -109,7 +109,10 @@ class Client(asyncio.StreamReader):
 
 
 class StreamTransport(InProcessTransport):
-    """A transport that runs in the node's process, or in the workers that `in_workers` describes."""
+    """Base class for simple request-response protocols over TCP.
+
+    It runs in the node's process, or in the workers that `in_workers` describes.
+    """
 
     request_bytes_max: ClassVar[int] = 4 << 20
     """Longest request that `readuntil` accepts. `readexactly` has no limit, so check lengths before you call it."""
@@ -140,12 +143,14 @@ class StreamTransport(InProcessTransport):
 
     @abstractmethod
     async def answer(self, request: Any) -> bytes | AsyncIterator[bytes]:
-        """Return the answer; for a watch, an iterator of its parts, which runs until the client disconnects. May
-        raise any exception."""
+        """Handle a request and return the encoded response.
+
+        For a watch, return an iterator of chunks, which runs until the client disconnects. May raise any exception.
+        """
 
     @abstractmethod
     def failure(self, error: RequestError) -> bytes:
-        """Return the answer that reports an error. The error is one of the kinds that `to_request_error` returns."""
+        """Encode an error response. The error is one of the kinds that `to_request_error` returns."""
 
     def token(self, _request: Any) -> bytes | None:
         """Return the token in a request, which is also valid for later requests on the connection. A protocol without

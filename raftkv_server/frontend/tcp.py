@@ -1,4 +1,4 @@
-"""Asks Linux about a client's connection, for facts that the event loop reports late or never.
+"""Queries the Linux kernel about a client's connection, for facts that the event loop reports late or never.
 
 On other systems, and on a pair of sockets inside one process, the event loop's knowledge has to do.
 """
@@ -22,14 +22,14 @@ __all__ = ["ESTABLISHED", "RESET", "STATE_CACHE_S", "queued_bytes", "silent_s", 
 ESTABLISHED: Final = 1
 RESET: Final = 7
 STATE_CACHE_S: Final = 0.1
-"""For this long a connection's state is not asked again, so that busy clients cost no system calls."""
+"""How long a connection's TCP state is cached, so that busy clients cost no system calls."""
 
 _LAST_DATA_SENT: Final = struct.Struct("44xI")
 """`tcpi_last_data_sent` of `struct tcp_info`, in milliseconds."""
 
 
 def state_of(transport: asyncio.BaseTransport) -> int:
-    """Return the TCP state. It shows that a client has left while its last requests are still unread."""
+    """Return the TCP state. It shows that a client has disconnected while its last requests are still unread."""
     if transport.is_closing():
         return RESET
     endpoint = transport.get_extra_info("socket")
@@ -45,7 +45,7 @@ def silent_s(client: socket.socket) -> float:
 
 
 def queued_bytes(transport: asyncio.BaseTransport) -> int:
-    """Return the bytes that the kernel has taken for the client and not delivered yet."""
+    """Return the number of undelivered bytes in the socket's kernel send buffer."""
     endpoint = transport.get_extra_info("socket")
     if endpoint is None or not system.IS_LINUX or endpoint.fileno() < 0:
         return 0

@@ -1,7 +1,7 @@
 """Reports failed TLS handshakes to the client and to the log.
 
 By itself, the event loop closes such a connection in silence, and drops the alert that OpenSSL has written. A client
-with an expired certificate would only learn that the node did not answer.
+with an expired certificate would only learn that the node did not respond.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def _check_resumed(session: ssl.SSLObject) -> None:
 
 
 class FailureLog:
-    """Logs each reason at most once in `LOG_INTERVAL_S`, because anybody who reaches the port can cause a failure."""
+    """Logs each cause of failed TLS handshakes at most once per `LOG_INTERVAL_S`, as any client can cause them."""
 
     def __init__(self) -> None:
         self._quiet_until: dict[str, float] = {}
@@ -89,7 +89,7 @@ class FailureLog:
 
 
 def _reason(error: ssl.SSLError) -> str:
-    """Explain an error. The words are ours or OpenSSL's, never the client's, so there are few different ones."""
+    """Describe a TLS error. The text never includes client input, so the number of distinct texts is small."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate was refused: {error.verify_message}"
     reason = (error.reason or "unknown reason").lower().replace("_", " ")

@@ -1,8 +1,8 @@
-"""Limits the memory for answers that the clients of one worker have not read yet.
+"""Limits the memory for responses that the clients of one worker have not read yet.
 
 A slow client gets time to read (`write_timeout_s`), but all clients together may leave only `answers_bytes_max`
 unread. One large event goes to all its watchers before any of them can read. So that this closes no connection,
-answers that end alike share their memory.
+responses with identical endings share their memory.
 """
 
 from __future__ import annotations
@@ -16,25 +16,28 @@ __all__ = ["Account", "Backlog", "UnreadBudget"]
 
 PIECE_BYTES: Final = 16 << 10
 SHARED_ABOVE: Final = 1 / 8
-"""Part of the limit below which nothing is shared, since finding equal pieces costs more than copying them."""
+"""Fraction of the limit below which buffers are not shared: finding equal chunks costs more than copying them."""
 STALLED_S: Final = 1.0
 """Clients that have read nothing for this long are disconnected before any other."""
 
 
 class UnreadBudget:
-    """The unread answers of one worker."""
+    """A worker's memory budget for response data that clients have not read yet."""
 
     def __init__(self, bytes_max: int, *, spares_last: bool = False) -> None:
-        """With `spares_last`, a single connection may exceed the limit. Set it if none holds more than one answer."""
+        """With `spares_last`, a single connection may exceed the limit.
+
+        Set it if none holds more than one response.
+        """
         self.bytes_max = bytes_max
         self.held_bytes = 0
-        """The memory in use. A shared piece counts once."""
+        """The memory in use. A shared chunk counts once."""
         self.large_buffers: set[Account] = set()
-        """The connections that may buffer the most before their bytes count."""
+        """The connections that have a large write buffer, whose bytes count only once it is full."""
         self.behind: set[Account] = set()
         self._spared = int(spares_last)
         self._pieces: dict[bytes, tuple[bytes, int]] = {}
-        """Each shared piece, with the number of its uses."""
+        """Each shared chunk, with its reference count."""
 
     def share(self, piece: bytes) -> bytes:
         piece, uses = self._pieces.get(piece, (piece, 0))
@@ -58,7 +61,7 @@ class UnreadBudget:
 
 
 class Account:
-    """One connection's part of the unread answers."""
+    """Tracks one connection's unread response bytes against the worker's `UnreadBudget`."""
 
     def __init__(self, unread: UnreadBudget, drop: Callable[[str], None]) -> None:
         """`drop(reason)` must close the connection and release all of its bytes before it returns."""
@@ -69,7 +72,7 @@ class Account:
         """When the client last read something, or fell behind."""
 
     def count(self, more_bytes: int, more_held_bytes: int) -> None:
-        """Note bytes that wait for the client, or no longer wait, and the unshared memory that they take."""
+        """Adjust the connection's unread bytes and the unshared memory that they use, and enforce the budget."""
         if more_bytes < 0 or not self.unread_bytes:
             self.read_at = monotonic()
         self.unread_bytes += more_bytes
@@ -84,7 +87,7 @@ class Account:
 
 
 class Backlog:
-    """A queue of bytes that wait for a client."""
+    """A queue of response bytes waiting to be sent to a slow client."""
 
     __slots__ = ("_account", "_pieces", "size")
 
@@ -92,14 +95,14 @@ class Backlog:
         self.size = 0
         self._account = account
         self._pieces: deque[bytes | bytearray] = deque()
-        """Shared pieces are `bytes`."""
+        """The queued chunks: `bytes` if shared with other connections, otherwise `bytearray`."""
 
     def add(self, data: bytes) -> None:
-        """Append. This may close any connection, also this one."""
+        """Queue `data`. If that exceeds the worker's budget, any connection may be closed, including this one."""
         pieces, unread, length = self._pieces, self._account.unread, len(data)
         own = length
         if length >= PIECE_BYTES and unread.held_bytes + length > unread.bytes_max * SHARED_ABOVE:
-            own %= PIECE_BYTES  # cut from the end: answers to different clients begin differently
+            own %= PIECE_BYTES  # split from the end: responses to different clients begin differently
         if pieces and isinstance(pieces[-1], bytearray):
             pieces[-1] += data[:own]
         elif own:

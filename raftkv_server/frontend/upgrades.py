@@ -14,7 +14,7 @@ _HOP_BY_HOP: Final = frozenset({b"connection", b"upgrade", b"http2-settings"})
 
 
 def head_without_upgrade(method: bytes, target: bytes, version: str, fields: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """Encode the head of a request again. The names of `fields` are in lower case."""
+    """Re-encode a request line and headers without the Upgrade headers. The names of `fields` are in lower case."""
     lines = [b"%b %b HTTP/%b\r\n" % (method, target, version.encode())]
     lines += [b"%b: %b\r\n" % field for field in fields if field[0] not in _HOP_BY_HOP]
     options = b",".join(value.lower() for name, value in fields if name == b"connection").split(b",")

@@ -1,4 +1,4 @@
-"""What a transport's own process needs: the store, the configuration, logging, and the tie to its supervisor.
+"""Gives a transport's worker process its store, configuration and logging, and links it to the supervisor.
 
     store = await connect()                     # RAFTKV_RESOLVED is the path of the node's resolved configuration
     outcome = await store.propose(put(b"a", b"1"))
@@ -80,9 +80,9 @@ __all__ = [
 
 CONNECT_WAIT_S: Final = 1.0
 USERS_TIMEOUT_S: Final = 5.0
-"""Timeout for the node's answer about users, which it gives within a second."""
+"""Timeout for the long poll of the user list, to which the node responds within a second."""
 STATUSES_TIMEOUT_S: Final = 10.0
-"""Timeout for the node's answer about all members, whom it gives two seconds."""
+"""Timeout for fetching all members' statuses; the node waits two seconds for them."""
 
 ResultT = TypeVar("ResultT")
 
@@ -91,7 +91,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     """Return a store that connects to its node, and reconnects after each restart of the node.
 
     Returns once connected, or after a second without a connection. Raises ConfigError or PluginError if the resolved
-    configuration is unusable. A process that the supervisor started ends with the supervisor from now on. While the
+    configuration is unusable. A process that the supervisor started exits with the supervisor from now on. While the
     store is open, the supervisor kills the process if this event loop hangs.
     """
     if os.environ.get(PARENT_PID) == str(os.getppid()):
@@ -107,8 +107,11 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
 
 @asynccontextmanager
 async def local_store(config: Config) -> AsyncIterator[Store]:
-    """Use a running node through its socket. Only the node's own account can open it, so this needs no token.
-    Requests raise Unavailable if the node is not running."""
+    """Connect to the local node through its Unix socket.
+
+    Only the node's own OS account can open it, so this needs no token. Requests raise Unavailable if the node is not
+    running.
+    """
     make_checks: MakeChecks = NoChecks
     if "write_check" in config.extensions:
         registry = Registry.discover(config.disabled)
@@ -201,10 +204,13 @@ class _Counted:
 
 
 class WorkerStore:
-    """The operations that always go to the node."""
+    """Base of a worker's stores: the operations that are always forwarded to the node process."""
 
     checks: Checks
-    """A subclass makes them last, as a check's constructor gets the whole store, and then takes their `propose`."""
+    """The write checks.
+
+    A subclass creates them last, because they receive the whole store, and then uses their `propose`.
+    """
 
     def __init__(self, config: Config, layout: Layout) -> None:
         self._client = NodeClient(
@@ -276,7 +282,7 @@ class WorkerStore:
         return await self._call(calls.NamesCall(known, follower), USERS_TIMEOUT_S)
 
     def applied_user_changes(self) -> int:
-        """Return how many changes of users the node had applied when it sent its last frame."""
+        """Return the version of the user list that the node reported in its last frame."""
         return self._client.user_changes
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
@@ -361,7 +367,7 @@ class SharedStore(ReadingStore, WorkerStore):
 
 
 class SocketStore(WorkerStore):
-    """A `Store` that asks the node for each read."""
+    """A `Store` that forwards each read to the node process."""
 
     def __init__(self, config: Config, layout: Layout, make_checks: MakeChecks) -> None:
         super().__init__(config, layout)
@@ -473,7 +479,7 @@ class SocketStore(WorkerStore):
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
-        is_early: bool = False,  # noqa: ARG002 - all watches are
+        is_early: bool = False,  # noqa: ARG002 - applies to all watches
     ) -> AsyncIterator[ChangesPage]:
         return self._client.feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
@@ -482,8 +488,11 @@ _Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
 
 
 class _Gets:
-    """Batches reads of single keys. Reads of the same level in one turn of the loop are sent and answered together,
-    which costs the node a tenth of separate calls."""
+    """Batches reads of single keys.
+
+    Reads of the same level in one event loop iteration share one request, which costs the node a tenth of separate
+    calls.
+    """
 
     def __init__(
         self,
@@ -526,7 +535,7 @@ class _Gets:
                 for (_key, future), row in zip(asked, rows, strict=False):
                     if not future.done():
                         future.set_result((None if row is None else decode_record(row), info))
-                asked = asked[len(rows) :]  # request the rows that did not fit into this answer
+                asked = asked[len(rows) :]  # request the rows that did not fit into this response
         except Exception as error:  # noqa: BLE001 - every waiting reader gets the error
             for _key, future in asked:
                 if not future.done():

@@ -39,7 +39,7 @@ __all__ = ["WriteChecks", "selected_checks"]
 
 REASON_CHARACTERS_MAX: Final = 1_000
 CONCURRENT_PUTS_MAX: Final = 64
-"""The puts of one transaction that are checked at the same time."""
+"""Maximum number of a transaction's puts that are checked concurrently."""
 
 _ENDS_WITH_LEASE: Final = re.compile(rb"/[0-9a-f]{1,16}\Z")
 
@@ -47,7 +47,7 @@ _logger = logging.getLogger("raftkv.transport")
 
 
 def selected_checks(config: Config, registry: Registry) -> MakeChecks:
-    """Return what makes the write checks that the configuration selects, for the constructor of a store."""
+    """Return a factory of the configured write-check plugins, to pass to a store's constructor."""
     selected = config.extensions_of("write_check", registry)
 
     def make(store: Any, send: Propose) -> WriteChecks:
@@ -58,7 +58,7 @@ def selected_checks(config: Config, registry: Registry) -> MakeChecks:
 
 
 class WriteChecks:
-    """The checks of one worker, by name. Use it only on the event loop's thread."""
+    """Runs a worker's write-check plugins before commands are proposed. Use it only on the event loop's thread."""
 
     def __init__(
         self,
@@ -69,7 +69,10 @@ class WriteChecks:
         *,
         timeout_s: float,
     ) -> None:
-        """`recall` is the node's function of that name. Raises PluginError for a check with unusable prefixes."""
+        """`recall` fetches a command's stored result by its idempotency key.
+
+        Raises PluginError for a check with unusable prefixes.
+        """
         self._store = store
         self._send = send
         self._checks = checks
@@ -90,7 +93,7 @@ class WriteChecks:
             await self._unclosed.pop(0).close()
 
     def propose(self, command: bytes, *, timeout_s: float | None = None) -> Coroutine[Any, Any, Outcome]:
-        """Implement `Store.propose`. A plain put that no check concerns is not decoded, and gets no coroutine."""
+        """Run the write checks and propose the command. A simple put of an unchecked key is sent without decoding."""
         inner = PRINCIPAL_OFFSET + command[3] if command[:3] == PRINCIPAL_HEAD else 0
         key = key_of_put(command[inner:])
         rules = self._rules
@@ -121,7 +124,7 @@ class WriteChecks:
         return outcome
 
     async def preview(self, command: Command, timeout_s: float | None) -> list[str]:
-        """Implement `Checks.preview`."""
+        """Run the write checks without proposing. Raises if one rejects the command; else returns their names."""
         user, writes = user_of(split_user(command.head)[0]), self._writes_of(command)[0]
         if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
             raise refusal
@@ -142,8 +145,11 @@ class WriteChecks:
         return not (await self._store.get_many([]))[1].revision
 
     async def _refuse(self, refusal: RequestError, command: bytes, key: bytes | None, timeout_s: float) -> Outcome:
-        """Raise the refusal once it is true of every attempt with this idempotency key, or answer for an attempt that
-        was applied. An empty transaction uses the key up, so an attempt that is still under way is never applied."""
+        """Reject a command for good, or return the result of an earlier attempt that was applied.
+
+        An empty transaction first consumes the idempotency key, so that an attempt still in flight can never be
+        applied.
+        """
         if key is None or refusal.retryable:
             raise refusal
         empty = as_principal(split_user(command)[0], commands.txn([], [], idempotency_key=key))
@@ -163,7 +169,10 @@ class WriteChecks:
     # ---------------------------------------------------------------- rules
 
     async def _refuse_user(self, name: str, user: str) -> RequestError | None:
-        """Only admins change rules. If the user has lost that right since, apply refuses the command."""
+        """Return an error unless `user` is an admin, who alone may change a check's rules.
+
+        If the user loses that permission meanwhile, the state machine rejects the command.
+        """
         known = decode_users((await self._store.names()).row).users.get(user)
         if known is not None and known.admin:
             return None
@@ -181,9 +190,12 @@ class WriteChecks:
         )
 
     async def _refuse_rules(self, name: str, writes: Sequence[KeyOperation]) -> RequestError | None:
-        """A rule has no lease, whose end would remove it, and changes only while every member runs the check. A
-        voter that is away does not prevent a delete, as a wrong rule must not outlast an outage. A member without a
-        vote that is away prevents nothing."""
+        """Return an error if a check's rules may not be changed this way or now; otherwise None.
+
+        A rule must not have a lease, whose expiry would remove it, and may change only while every member runs the
+        check. An unreachable voter does not prevent a delete, so that a bad rule can be removed during an outage. An
+        unreachable non-voter prevents nothing.
+        """
         puts = [each for each in writes if isinstance(each, KeyWrite)]
         if leased := [each.key for each in puts if each.named_lease()]:
             message = f"{_quoted(leased[0])} holds a rule of a write check; put it without a lease or time to live"
@@ -207,7 +219,7 @@ class WriteChecks:
     async def _refuse_writes(
         self, user: str, writes: Sequence[KeyOperation], began: float, timeout_s: float
     ) -> RequestError | None:
-        """Return the first refusal."""
+        """Run the write checks on each write, and return the first rejection, or None."""
         try:
             await self._rules.renew(began, timeout_s)
         except asyncio.TimeoutError:
@@ -232,7 +244,7 @@ class WriteChecks:
         key, value, lease = put.key, put.new_value(), put.named_lease()
         if value is not None and is_bare_claim(key, value, lease):
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
-            if record is None or record.lease == lease:  # any other key would be emptied, and end with the lease
+            if record is None or record.lease == lease:  # any other key would be emptied, and expire with the lease
                 return None
         for name, check in self._checks.items():
             is_its_rule = check.rules_prefix and key.startswith(check.rules_prefix)
