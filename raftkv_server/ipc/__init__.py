@@ -1,1 +1,4 @@
-"""The protocol of the node socket, and its client side. `raftkv_server.node.server` is the node's side."""
+"""The Unix socket protocol between workers and the node process, and its client side.
+
+`raftkv_server.node.server` is the node's side.
+"""

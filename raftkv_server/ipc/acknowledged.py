@@ -1,10 +1,10 @@
 """Shares the node's last acknowledged log index and its read floor with its workers, through memory.
 
-A linearizable read sees everything that was acknowledged before it began. A member of a cluster has to ask the others
-for that index, because another member may lead by now. A node that decides alone knows the index, and writes it to
+A linearizable read sees everything that was acknowledged before it began. A member of a cluster has to query the
+other members for that index, because another member may lead by now. A sole voter knows the index, and writes it to
 memory that its workers map:
 
-    node     acknowledged = IndexPublisher(); acknowledged.publish(index)     # before the client gets its answer
+    node     acknowledged = IndexPublisher(); acknowledged.publish(index)     # before the client gets its response
     worker   seen = IndexReader(); seen.begin(acknowledged.place, acknowledged.token, socket)
              index = seen.index()                                       # 0: ask the node
 
@@ -12,8 +12,8 @@ The memory outlives the node, with an index that may be out of date. So the work
 the index: the connection ends before another node can start with the same data.
 
 The read floor is the revision that stale reads must see (`Store.raise_floor`). It still holds after the node has
-ended, because clients may know of that revision, but not for long after the next one has started: without a quorum or
-with a full disk, that one cannot apply the revision again, and then stale reads are all that it can offer.
+exited, because clients may know of that revision, but not for long after the next one has started: without a quorum
+or with a full disk, that one cannot apply the revision again, and then stale reads are all that it can offer.
 
 A read of one key need not wait for the floor if the key has not changed. So while keys are watched, the node marks
 each change in a hash table of revisions. Keys that share a slot only make each other wait.
@@ -35,16 +35,16 @@ __all__ = ["IndexPublisher", "IndexReader"]
 
 TOKEN_BYTES: Final = 16
 EARLIER_FLOOR_S: Final = 10.0
-"""How long a restarted node has to reach the floor of the process before it."""
+"""How long a restarted node has to reach the minimum stale-read revision of its previous process."""
 SLOTS: Final = 4_096
 _INDEX, _FLOOR, _MARKED_AFTER, _MARKED_UNTIL = range(SLOTS, SLOTS + 4)
-"""The words behind the slots. Every change between the last two is marked."""
+"""Indexes of the words after the hash slots. The slots cover every change between the last two revisions."""
 _WORDS_BYTES: Final = 8 * (SLOTS + 4)
 _NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
 
 
 class IndexPublisher:
-    """The node's side."""
+    """Publishes the node's acknowledged log index and minimum stale-read revision to workers in shared memory."""
 
     def __init__(self) -> None:
         descriptor = create_memory_file(b"raftkv-acknowledged")
@@ -68,7 +68,7 @@ class IndexPublisher:
         self._words[_FLOOR] = revision
 
     def mark(self, after: int, changes: Sequence[tuple[int, bytes]]) -> None:
-        """Publish all changes above the revision `after`, as revision and key in order."""
+        """Record the (revision, key) changes after revision `after` in the shared hash table of modified keys."""
         words = self._words
         if after != words[_MARKED_UNTIL]:
             words[_MARKED_AFTER] = after
@@ -85,17 +85,19 @@ class IndexPublisher:
 
 
 class IndexReader:
-    """The worker's side. It reads the memory between `begin` and `end`, while it is connected to the node."""
+    """Reads the node's acknowledged log index from shared memory in a worker, between `begin` and `end`."""
 
     def __init__(self) -> None:
         self._index = self._floor = _NOTHING
         self._earlier_floor = 0
-        """The floor of the node's earlier processes."""
+        """The minimum stale-read revision published before the node restarted."""
         self._earlier_until = 0.0
 
     def begin(self, place: str, token: bytes, connection: int) -> None:
-        """Map the node's memory. `connection` is the descriptor of the socket to the node. Raises OSError if the
-        memory is not this node's."""
+        """Map the node's shared memory.
+
+        `connection` is the descriptor of the socket to the node. Raises OSError if the memory is not this node's.
+        """
         if self._floor[_FLOOR] > self._earlier_floor:
             self._earlier_floor, self._earlier_until = self._floor[_FLOOR], time.monotonic() + EARLIER_FLOOR_S
         self._floor = _NOTHING
@@ -115,12 +117,12 @@ class IndexReader:
         self._index = self._floor = memoryview(memory)[:_WORDS_BYTES].cast("Q")  # keeps the mapping alive
 
     def index(self) -> int:
-        """Return a log index that covers everything acknowledged before this call, or 0 if the node must be asked."""
+        """Return a log index that covers all writes acknowledged so far, or 0 if the node must be queried."""
         index = self._index[_INDEX]
         return index if index and not self._poll.poll(0) else 0
 
     def floor(self) -> int | None:
-        """Return the read floor, also after `end`; None if the node must be asked."""
+        """Return the minimum revision that stale reads must see, even after `end`; None if it is not available."""
         if self._earlier_floor and time.monotonic() > self._earlier_until:
             self._earlier_floor = 0
         return None if self._floor is _NOTHING else max(self._earlier_floor, self._floor[_FLOOR])

@@ -3,7 +3,7 @@
     record, info = await client.call(GetCall(b"a", "stale", None, None, None), timeout_s)
 
 Each class is one method of the store: its name, its arguments and the type of its result. Both sides of the socket
-derive their encoding from it. A node of an earlier release may answer, so a new argument goes last, with a default.
+derive their encoding from it. A node of an earlier release may respond, so a new argument goes last, with a default.
 """
 
 from __future__ import annotations
@@ -26,11 +26,14 @@ ResultT = TypeVar("ResultT")
 
 
 class MethodCall(msgspec.Struct, Generic[ResultT], array_like=True):
-    """The arguments of a call, named like the parameters of the method. Their types must be closed: no `Any`."""
+    """The arguments of an RPC to the node process, named like the parameters of the method.
+
+    Their types must be closed: no `Any`.
+    """
 
     method: ClassVar[str]
     is_change: ClassVar[bool] = False
-    """Whether it changes something. If such a call fails, its outcome is unknown."""
+    """Whether the call modifies state. If such a call fails, its outcome is unknown."""
 
     def decode_result(self, result: msgspec.Raw) -> ResultT:
         decoder: msgspec.msgpack.Decoder[ResultT] = _result_decoder(self.method)
@@ -266,23 +269,25 @@ def _result_decoder(method: str) -> msgspec.msgpack.Decoder[Any]:
 
 
 class RowStore(Store, Accountant, Protocol):
-    """A store that can also read many keys at once, outcomes by their idempotency keys, and increments."""
+    """The node's side of the worker RPCs: a `Store` plus batched reads, stored retry results and backup pages."""
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
     ) -> tuple[ReadInfo, list[bytes | None]]:
-        """Return the newest encoded records of `keys`, from one snapshot; None for a key that does not exist. The
-        result is cut to what fits into one answer, but has at least the first."""
+        """Return the newest encoded records of `keys`, from one snapshot; None for a key that does not exist.
+
+        The result is truncated to what fits into one response, but has at least the first.
+        """
 
     async def recall(self, command: bytes) -> Outcome | None:
-        """See `raftkv_server.node.writes.recall`."""
+        """Return the stored result of a command by its idempotency key; see `raftkv_server.node.writes.recall`."""
 
     async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Answer an encoded request of `raftkv_server.fsm.snapshots.increment_pages`."""
+        """Return the next page of an incremental backup; see `raftkv_server.fsm.snapshots.increment_pages`."""
 
 
 class Sealer(Protocol):
-    """Seals the store; see `raftkv_server.node.writes.sealing`."""
+    """Closes the Raft log to writes before a change of engine; see `raftkv_server.node.writes.sealing`."""
 
     async def now(self) -> Any: ...
 
@@ -290,10 +295,10 @@ class Sealer(Protocol):
 
 
 class Calls:
-    """Runs calls on a store."""
+    """Decodes workers' RPCs and dispatches them to the node's store."""
 
     def __init__(self, store: RowStore, sealing: Sealer | None = None) -> None:
-        """Only a complete node has `sealing`."""
+        """`sealing` enables the `seal` and `sealed` RPCs; only a fully assembled node provides it."""
         self._store = store
         functions = {method: _bind(store, method) for method in _CALLS if hasattr(RowStore, method)}
         functions.update(members=self._members, add_member=self._add_member)

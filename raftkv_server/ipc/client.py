@@ -1,6 +1,6 @@
 """The client side of the node socket, for workers and the command line.
 
-It connects, and reconnects with growing delays, by itself. Requests that were not written to the socket before a
+It connects, and reconnects with exponential backoff, by itself. Requests that were not written to the socket before a
 connection was lost can be sent again (`Unavailable`). A command that was written may have been applied
 (`OutcomeUnknown`). The client never sends anything twice.
 
@@ -69,8 +69,10 @@ __all__ = ["NodeClient"]
 RECONNECT_MIN_S: Final = 0.02
 RECONNECT_MAX_S: Final = 1.0
 GRACE_S: Final = 0.25
-"""Extra time to wait for the node's answer after a deadline. The node enforces deadlines itself, and its errors are
-more precise."""
+"""Extra time to wait for the node's response after a deadline.
+
+The node enforces deadlines itself, and its errors are more precise.
+"""
 
 COMMANDS_TARGET: Final = 32
 """Number of commands sent at once without waiting for the end of the loop iteration. The node can then process them
@@ -79,7 +81,7 @@ smaller groups, and thus more syncs."""
 
 LARGE_BYTES: Final = 16 << 10
 AHEAD_BYTES: Final = 256 << 10
-"""Large commands go to the socket only about so much at a time, as no renewal or read can pass them there."""
+"""Approximate bytes of large commands written at a time, because renewals and reads queue behind them."""
 
 ResultT = TypeVar("ResultT")
 
@@ -89,7 +91,7 @@ _Gathered = tuple[bytes, int, float, asyncio.Future[Outcome]]
 
 
 class NodeClient:
-    """Keeps one connection to a node."""
+    """Client of the node process's Unix socket, which reconnects automatically."""
 
     def __init__(
         self,
@@ -135,7 +137,7 @@ class NodeClient:
         self.user_changes = 0
         self.leader_monitor = Monitor(self._check_not_hung)
 
-    # ---------------------------------------------------------------- life
+    # ---------------------------------------------------------------- lifecycle
 
     async def start(self, wait_s: float = 1.0) -> None:
         """Start connecting. Returns when connected or after `wait_s`."""
@@ -167,8 +169,11 @@ class NodeClient:
             raise self.unavailable()
 
     def set_node_silent(self, is_silent: bool) -> None:
-        """While the node process has no heartbeat, end watches and waits, and refuse new requests, so that clients go
-        to another node. The connection stays: a node that was only slow still answers the writes that it has."""
+        """Set whether the node process has stopped sending heartbeats.
+
+        If so, fail watches, waits and new requests, so that clients fail over. The connection stays: a node that was
+        only slow still completes its pending writes.
+        """
         self._is_node_silent = is_silent
         if is_silent:
             for request, changes in self._requests.values():
@@ -178,8 +183,11 @@ class NodeClient:
             self._end_waits()
 
     def set_node_stuck(self, is_stuck: bool) -> None:
-        """While the node's storage hangs, end watches and waits: they may see no further change. Other requests still
-        go to the node, whose status names the cause."""
+        """Set whether the node's storage hangs.
+
+        If so, fail watches and waits, because they may see no further change. Other requests still go to the node,
+        whose status names the cause.
+        """
         self._is_node_stuck = is_stuck
         if is_stuck:
             self.leader_monitor.review_guards()
@@ -256,7 +264,7 @@ class NodeClient:
             stream.put(self.unavailable())
         self._end_waits()
 
-    # ---------------------------------------------------------------- out
+    # ---------------------------------------------------------------- sending
 
     def send(self, message: WorkerMessage) -> None:
         """Send a message. Without a connection it is dropped."""
@@ -282,7 +290,10 @@ class NodeClient:
         return await future
 
     def barrier(self, level: Level, timeout_s: float, places: Sequence[Place] = ()) -> asyncio.Future[Any]:
-        """Return the index that a read must see. With `places`, the result may be their `Overlay` instead."""
+        """Request the log index that a read at `level` must see (ReadIndex).
+
+        With `places`, the keys or ranges to read, the result may instead be an `Overlay` of their uncommitted rows.
+        """
         request_id, future = self._request(timeout_s, changes=False)
         if self._protocol is not None:
             # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
@@ -305,7 +316,7 @@ class NodeClient:
             raise
 
     async def backup(self, timeout_s: float = 30.0) -> IncomingSnapshot:
-        """Begin a snapshot of the node's data. Its label and length are known when this returns."""
+        """Begin a snapshot of the node's data. Its log position and length are known when this returns."""
         future: asyncio.Future[msgspec.Raw]
         request_id, future = self._request(timeout_s, changes=False)
         stream = self._streams[request_id] = IncomingSnapshot(request_id, self.send, self._forget_stream)
@@ -322,7 +333,7 @@ class NodeClient:
         self._streams.pop(stream_id, None)
 
     def flush(self) -> None:
-        """Send the gathered commands. If the socket is full, this happens once it is writable again."""
+        """Send the batched commands. If the socket is full, this happens once it is writable again."""
         protocol = self._protocol
         if protocol is None or not self._gathered or not protocol.writable:
             return
@@ -390,7 +401,7 @@ class NodeClient:
     def _watch(self, begin: Sequence[KeyRange], end: Sequence[KeyRange], wants_progress: bool) -> None:
         self.send(Watch([*begin], [*end], wants_progress))
 
-    # ---------------------------------------------------------------- in
+    # ---------------------------------------------------------------- receiving
 
     def received(self, frame: NodeFrame) -> None:
         self._is_node_silent = False
@@ -446,7 +457,7 @@ class NodeClient:
 
 
 class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
-    """A single connection; the client outlives it."""
+    """One connection to the node process. `NodeClient` creates a new one on each reconnect."""
 
     def __init__(self, client: NodeClient) -> None:
         super().__init__(_decoder)
@@ -455,7 +466,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
         self.ended: asyncio.Future[None] = self._loop.create_future()
 
     async def greet(self, hello: Hello) -> None:
-        """Send the hello and wait for the welcome. Raises Unavailable with the node's reason."""
+        """Perform the `Hello`/`Welcome` handshake. Raises Unavailable if the node rejects it."""
         self.send(hello)
         try:
             await self._welcome

@@ -26,7 +26,7 @@ from raftkv_server.ipc.messages import FRAME_BYTES_MAX, FRAME_BYTES_TARGET, Outc
 __all__ = ["UNDECODABLE", "FrameError", "FrameProtocol"]
 
 UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-"""All that a decoder of msgspec raises for bad bytes."""
+"""The exceptions that a msgspec decoder raises for malformed input."""
 
 _HEAD: Final = 4
 
@@ -39,7 +39,10 @@ class FrameError(RaftkvError):
 
 
 class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
-    """One end of a connection. Subclasses implement the methods that raise NotImplementedError."""
+    """One end of a connection that exchanges length-prefixed msgpack frames.
+
+    Subclasses implement the methods that raise NotImplementedError.
+    """
 
     def __init__(self, decoder: msgspec.msgpack.Decoder[FrameT], *, frame_bytes_max: int = FRAME_BYTES_MAX) -> None:
         self._loop = asyncio.get_running_loop()
@@ -115,7 +118,10 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         return int(self._transport.get_extra_info("socket").fileno())
 
     def has_ended(self) -> bool:
-        """Return whether the peer can read nothing more. The kernel knows that before the event loop reports it."""
+        """Return whether the peer has closed the connection.
+
+        The kernel knows that before the event loop reports it.
+        """
         if self._transport is None or self._transport.is_closing():
             return True
         return bool(self._hang_up.poll(0))
@@ -186,7 +192,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
             self._buffer = bytearray(view[at:])
 
     def refuse(self, reason: str) -> None:  # noqa: ARG002 - kept for subclasses that log it
-        """End the connection, because the peer broke the protocol."""
+        """Abort the connection, because the peer broke the protocol."""
         self.abort()
 
 

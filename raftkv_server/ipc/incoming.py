@@ -40,7 +40,7 @@ class IncomingSnapshot:
                 yield item.data
 
     async def close(self) -> None:
-        """End the stream, and tell the node unless it is complete."""
+        """Close the stream, and cancel it on the node if it is incomplete."""
         self._forget(self._id)
         if not self._ended:
             self._ended = True

@@ -1,8 +1,8 @@
 """The messages between a worker and its node on the node socket.
 
 A frame carries all messages that one side sends in one iteration of its event loop. A frame to the node is a list of
-messages. A frame to a worker begins with the position of the node's store, so that each answer tells the worker when
-it must open a new generation:
+messages. A frame to a worker begins with the position of the node's store, so that each response tells the worker
+when it must open a new generation:
 
     worker → node   [message, …]
     node → worker   [index, term, generation, [message, …], standing if it has changed, leader state]
@@ -70,8 +70,11 @@ FRAME_BYTES_TARGET: Final = 4 << 20
 """Messages that need more than this are split into several frames."""
 
 FRAME_BYTES_MAX: Final = 128 << 20
-"""A longer frame ends the connection. The longest possible frame holds a page of changes, which cannot end within a
-revision: the end of a lease removes up to 48 MiB of records, and as much again in keys."""
+"""Maximum frame size; a longer frame closes the connection.
+
+The longest possible frame holds a page of changes, which cannot end within a revision: a lease's expiry removes up to
+48 MiB of records, and as much again in keys.
+"""
 
 
 class Hello(Struct, array_like=True, tag=0, frozen=True):
@@ -90,18 +93,20 @@ class Propose(Struct, array_like=True, tag=1, frozen=True):
     timeout_ms: int
     commands: list[bytes]
     sent_s: float = 0.0
-    """Start of the timeout, by `pause_detector.boottime`, however late the node reads the message. With 0 it starts
-    then."""
+    """Start of the timeout, by `pause_detector.boottime`, however late the node reads the message.
+
+    With 0, it starts on receipt.
+    """
 
 
 class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
-    """Asks when a read may begin; answered by `Reached`. With `lease`, a leader's lease is enough."""
+    """A worker's ReadIndex request; the reply is `Reached`. With `lease`, the leader's lease is enough."""
 
     id: int
     timeout_ms: int
     lease: bool
     places: Sequence[Place] = ()
-    """If the readers need only the newest records of these places, the answer may be an `Overlay`."""
+    """The keys or ranges to read. If only their newest records are needed, the reply may be an `Overlay`."""
     stale: bool = False
     """Whatever the node has applied is fresh enough. Requires `places`."""
 
@@ -113,7 +118,7 @@ class Subscribe(Struct, array_like=True, tag=3, frozen=True):
 
 
 class Call(Struct, array_like=True, tag=4, frozen=True):
-    """Calls one of the less frequent methods. Its own type decodes `arguments`."""
+    """A generic RPC to the node process. The method's `MethodCall` class decodes `arguments`."""
 
     id: int
     timeout_ms: int
@@ -144,7 +149,7 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
 
 
 class Awaited(Struct, array_like=True, tag=8, frozen=True):
-    """Says that a read waits for `revision`, so that the node commits at once if it has applied it."""
+    """Notifies the node that a read waits for `revision`, so that it commits to storage at once if it is applied."""
 
     revision: int
 
@@ -153,7 +158,7 @@ WorkerMessage = Hello | Propose | BarrierRequest | Subscribe | Call | Credit | C
 
 
 class Welcome(Struct, array_like=True, tag=0, frozen=True):
-    """Accepts a `Hello`."""
+    """The node's handshake reply that accepts a worker's `Hello`."""
 
     node_id: str
     pid: int
@@ -189,8 +194,7 @@ class Failed(Struct, array_like=True, tag=3, frozen=True):
 
 
 class Reached(Struct, array_like=True, tag=4, frozen=True):
-    """Answers a `BarrierRequest`: a read has the requested consistency if it sees `index` in the generation of this
-    frame."""
+    """Reply to a `BarrierRequest`: the log index that the read must see, in this frame's storage generation."""
 
     id: int
     index: int | Overlay
@@ -204,13 +208,13 @@ class Result(Struct, array_like=True, tag=5, frozen=True):
 
 
 class News(Struct, array_like=True, tag=6, frozen=True):
-    """Announces the revision that storage now shows."""
+    """Notifies a worker of the latest revision committed to storage."""
 
     revision: int
 
 
 class Chunk(Struct, array_like=True, tag=7, frozen=True):
-    """A piece of stream `id`. The last one has `more` set to false and may be empty."""
+    """A chunk of stream `id`. The last one has `more` set to false and may be empty."""
 
     id: int
     data: bytes
@@ -222,19 +226,21 @@ class Watching(Struct, array_like=True, tag=8, frozen=True):
 
     revision: int
     applied: int
-    """The newest revision, which storage may not show yet."""
+    """The newest applied revision, which may not be committed to storage yet."""
 
 
 class Changed(Struct, array_like=True, tag=9, frozen=True):
-    """Announces that storage shows `revision`. The stretches contain all watched changes since the last such
-    message."""
+    """Notifies a worker that `revision` is committed to storage.
+
+    `stretches` cover all watched changes since the last such message.
+    """
 
     revision: int
     stretches: list[RevisionSpan]
 
 
 class Applied(Struct, array_like=True, tag=10, frozen=True):
-    """All changes of a watched range above the revision `after`, before storage shows them."""
+    """Delivers a watched range's changes after revision `after` early, before they are committed to storage."""
 
     wanted: tuple[bytes, bytes | None]
     after: int
@@ -245,17 +251,17 @@ NodeMessage = Welcome | Refusal | Outcomes | Failed | Reached | Result | News | 
 
 
 class NodeFrame(Struct, array_like=True, frozen=True):
-    """One frame from the node: the position that storage shows, then the messages."""
+    """One frame from the node: the log position committed to storage, then the messages."""
 
     index: int
     term: int
     generation: int
     messages: list[NodeMessage]
     standing: Standing | None = None
-    """None if it is the same as in the connection's previous frames."""
+    """Term, epoch id and compacted revision; None if unchanged since the connection's previous frame."""
     leader_state: LeaderState = LeaderState.PRESENT
     user_changes: int = 0
-    """How many changes of users the node has applied. The messages may have data from after the last one."""
+    """The version of the user list that the node has applied. The messages may carry data written after it."""
     impairment: str = ""
 
 
