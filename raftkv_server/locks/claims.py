@@ -1,4 +1,4 @@
-"""Claims a name, waits until the claim holds it, and removes abandoned claims."""
+"""Acquires and releases locks. A claim is one client's entry in a lock's queue; the oldest claims hold the lock."""
 
 from __future__ import annotations
 
@@ -36,18 +36,18 @@ from raftkv_server.locks.waiting import ClaimWatcher, Waiter
 __all__ = ["CLAIMS_MAX", "Claims", "Held", "claims_in"]
 
 KEEPALIVES_PER_TTL: Final = 3
-"""How often a waiting claim is kept alive within its time to live."""
+"""How many times per TTL a waiter's lease is renewed."""
 RETRY_INTERVAL_S: Final = 0.5
 """Delay before trying again to remove an abandoned claim."""
 CLAIMS_MAX: Final = 10_000
-"""Limit on claims for one name."""
+"""Maximum number of holders and waiters of one lock."""
 
 Guarding = Callable[[Literal["read", "write"], bytes, bytes], contextlib.AbstractContextManager[None]]
-"""Makes a context that raises an error when the caller lacks, or loses, a right on a range of keys."""
+"""Returns a context manager that raises if the caller lacks, or loses, a permission on a key range."""
 
 
 class Held(NotApplied):
-    """Other claims held the name during the whole wait."""
+    """The lock could not be acquired: other clients held it for the whole wait."""
 
     code = "held"
 
@@ -57,7 +57,10 @@ class Held(NotApplied):
 
 
 class Claims:
-    """Claims of one kind; each kind has its own names. Use it only on the event loop's thread."""
+    """Acquires and releases locks, elections or semaphores; each `kind` is a namespace.
+
+    Use it only on the event loop's thread.
+    """
 
     def __init__(self, store: Store, kind: bytes) -> None:
         self._store = self._whole_store = store
@@ -71,14 +74,19 @@ class Claims:
     def of_caller(
         self, store: Store, guard: Guarding, update_rights: Callable[[], Awaitable[None]] | None = None
     ) -> Claims:
-        """Return claims that act through a caller's limited store. They share the watch with all other callers.
-        `update_rights` runs after a shared read, so that the guard's rights are as new as the data."""
+        """Return a copy that acts with one caller's permissions, and shares its watch with all other callers.
+
+        `update_rights` runs after a shared read, so that `guard` checks permissions that are as recent as the data.
+        """
         limited = copy.copy(self)
         limited._store, limited._guard, limited._update_rights = store, guard, update_rights
         return limited
 
     async def standing(self, name: str) -> list[Claim]:
-        """Return all claims on a name, oldest first. Raises Refused if a key among them is not a claim."""
+        """Return a lock's holders and waiters, oldest first.
+
+        Raises Refused if an unrelated key is under its prefix.
+        """
         prefix = prefix_of(self._kind, name)
         with self._guard("read", prefix, end_of(prefix)):
             claims, _revision = await self._read(prefix, store=self._store)
@@ -94,15 +102,17 @@ class Claims:
         lease: int | None = None,
         comes_back: Callable[[BaseException], bool] = lambda _error: False,
     ) -> Claim:
-        """Claim a name, and return once the claim holds it. The caller must then keep its lease alive, and release
-        it. Stale reads on this node then see all that earlier holders wrote.
+        """Acquire the lock `name`: queue a claim, and return it once it is granted.
+
+        The caller must then keep its lease alive, and release it. Stale reads on this node then see all that earlier
+        holders wrote.
 
         Raises Held if that takes longer than `wait_s`, and all errors of the store. After an error or a cancellation,
         the claim is removed.
 
-        `lease` is the id for a new lease; by default it is random. A caller that asks again with the same id
-        continues the claim that its first request left. `comes_back` tells whether the caller will do that after a
-        given error; the claim then keeps its place until its time to live is over.
+        `lease` is the id for a new lease; by default it is random. A caller that retries with the same id continues
+        the claim that its first request left. `comes_back` returns whether the caller will do that after a given
+        error; the claim then keeps its queue position until its TTL expires.
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
@@ -131,13 +141,16 @@ class Claims:
             raise
 
     async def release(self, name: str, lease: int) -> bool:
-        """Release a claim. Returns False if it no longer existed."""
+        """Release the lock held or awaited with `lease`. Returns False if that claim no longer existed."""
         key = prefix_of(self._kind, name) + b"%x" % lease
         outcome = raise_for_status(await self._store.propose(commands.delete(key)))
         return bool(outcome.payload[0])
 
     async def changed(self, name: str, token: int, wait_s: float) -> list[Claim]:
-        """Wait up to `wait_s` until the holder's token differs from `token` (0: none). Return the name's claims."""
+        """Wait up to `wait_s` until the holder's fencing token differs from `token` (0: no holder).
+
+        Returns the lock's holders and waiters.
+        """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
         with self._guard("read", prefix, end_of(prefix)), self._changes.of(prefix, token) as waiter:
@@ -154,7 +167,7 @@ class Claims:
     # ---------------------------------------------------------------- steps
 
     async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
-        """Raise Held if a new claim would have to wait. No rate refuses the retry of a claim that was made."""
+        """Raise Held if the lock cannot be acquired at once. The retry of an existing claim is never rate-limited."""
         try:
             claims, _revision = await self._read(prefix, store=self._store)
         except Overloaded:
@@ -168,7 +181,7 @@ class Claims:
     async def _find_place(
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
     ) -> tuple[Claim, list[Claim], int]:
-        """Return the claim that a write made or found, all claims on its name, and the revision of that state."""
+        """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
         if outcome.status == Status.LEASE_EXISTS:
             # The lease was not kept alive since the last request was interrupted.
             if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
@@ -191,7 +204,7 @@ class Claims:
         until: float,
         ttl_ms: int,
     ) -> None:
-        """Wait until there is a free place for the claim, and keep it alive. `claims` are those at `revision`."""
+        """Wait until `claim` holds the lock, renewing its lease meanwhile. `claims` is the queue at `revision`."""
         keeping = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
             while not keeping.done():
@@ -210,8 +223,11 @@ class Claims:
             keeping.cancel()
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
-        """Wait until `until` for any of the futures. Returns whether one is done. Raises Unavailable if the node is
-        cut off, because it would not see a release."""
+        """Wait until `until` for any of the futures.
+
+        Returns whether one is done. Raises Unavailable if the node is partitioned, because it would not see a
+        release.
+        """
         left_s = until - asyncio.get_running_loop().time()
         if left_s > 0:
             with self._store.leader_monitor().guard():
@@ -219,8 +235,11 @@ class Claims:
         return any(each.done() for each in awaited)
 
     async def _record_holder(self, claim: Claim, who: HolderInfo) -> Claim:
-        """Record the holder, and the time. This also proves that the claim still exists and belongs to this
-        request. Under a full quota only the request changes, which takes no more space."""
+        """Write the holder and the acquisition time to the lock key.
+
+        This also proves that the claim still exists and belongs to this request. Under a full quota only the request
+        id changes, which takes no more space.
+        """
         replace = msgspec.structs.replace
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
         for recorded in (replace(who, since=round(time.time(), 3)), replace(claim.who, request=who.request)):
@@ -240,8 +259,11 @@ class Claims:
         min_revision: int | None = None,
         store: Store | None = None,
     ) -> tuple[list[Claim], int]:
-        """Read the claims on a name. Callers share reads, so a separate guard checks each caller's right. The first
-        read of a request goes through the caller's own `store`, which charges it."""
+        """Read a lock's queue and its revision.
+
+        Callers share reads, so a separate guard checks each caller's permission. The first read of a request goes
+        through the caller's own `store`, which counts it against the rate limit.
+        """
         bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
         found = await (store or self._whole_store).range(
             prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
@@ -249,8 +271,10 @@ class Claims:
         return claims_in(prefix, found), found.info.revision
 
     async def _read_shared(self, prefix: bytes, revision: int) -> tuple[list[Claim], int]:
-        """Read the claims from this node, at `revision` or later. All observers of the same change share one read.
-        Waiters for the lock seldom read, and do so on their own."""
+        """Read a lock's queue from this node, at `revision` or later.
+
+        All observers of the same change share one read. Waiters for the lock seldom read, and do so on their own.
+        """
 
         async def read() -> tuple[list[Claim], int]:
             try:
@@ -266,10 +290,10 @@ class Claims:
                 return claims, seen
 
     async def _keep_alive(self, lease: int, ttl_ms: int) -> None:
-        """Keep the lease of a waiting claim alive.
+        """Keep renewing a waiter's lease.
 
-        Returns when the claim is gone or may be gone: a node that is cut off still shows the old holder, and the
-        client can ask another node.
+        Returns when the lease has expired or may have: a partitioned node still shows the old holder, and the client
+        can fail over to another node.
         """
         every_s = ttl_ms / 1_000 / KEEPALIVES_PER_TTL
         missed = 0
@@ -281,7 +305,7 @@ class Claims:
                 missed = 0 if raise_for_status(outcome).payload[0] else KEEPALIVES_PER_TTL
 
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
-        """Remove an abandoned claim, even if its caller may no longer write it.
+        """Delete the lock key of a failed or cancelled acquire, even if its caller may no longer write it.
 
         If the outcome of its put is unknown, this continues for the claim's time to live, because the put may still
         be applied. If a later request has taken the claim over, perhaps at another node, it stays.
@@ -309,8 +333,10 @@ class Claims:
 
 
 def claims_in(prefix: bytes, page: Range) -> list[Claim]:
-    """Return the claims in a page of the keys below a name's prefix, oldest first. Raises Overloaded if the page
-    could not hold all, and Refused if a key is not a claim."""
+    """Decode a lock's holders and waiters from a range read of its prefix, oldest first.
+
+    Raises Overloaded if the page could not hold all, and Refused if a key is not a claim.
+    """
     if page.more:
         raise Overloaded(
             f"this name has more than {CLAIMS_MAX} claims, or too large ones; retry later, or delete keys below "
@@ -320,12 +346,12 @@ def claims_in(prefix: bytes, page: Range) -> list[Claim]:
 
 
 def _claims_of(prefix: bytes, rows: list[tuple[bytes, Record]]) -> list[Claim]:
-    """Return the claims in these rows, oldest first."""
+    """Decode a lock's keys into its queue of holders and waiters, oldest first."""
     return sorted((claim_of(prefix, key, record) for key, record in rows), key=lambda claim: claim.token)
 
 
 def _first_token(claims: list[Claim]) -> int:
-    """Return the token of the oldest claim, which holds the name; 0 if there is none."""
+    """Return the fencing token of the lock's oldest holder; 0 if the lock is free."""
     return claims[0].token if claims else 0
 
 
@@ -337,22 +363,24 @@ def _place(claims: list[Claim], key: bytes) -> int:
 
 
 def _ahead(claims: list[Claim], claim: Claim) -> int:
-    """Return how many older claims must go before this claim holds."""
+    """Return how many earlier entries must leave the lock's queue before `claim` is granted."""
     place = _place(claims, claim.key)
     _check_places(claim.who, claims)
     return _blocking_claims(claim.who, claims[:place])
 
 
 def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
-    """Return how many of these claims must go before a newer one holds. A shared claim also waits for exclusive ones
-    that are still waiting, so readers cannot starve a writer."""
+    """Return how many of the `older` queue entries must leave before `who` gets the lock.
+
+    A shared claim also waits for exclusive ones that are still waiting, so readers cannot starve a writer.
+    """
     if who.shared:
         return sum(not claim.who.shared for claim in older)
     return max(0, len(older) - who.holders + 1)
 
 
 def _check_places(who: HolderInfo, claims: list[Claim]) -> None:
-    """Raise Held if a claim disagrees about the number of holders, because together they would allow too many."""
+    """Raise Held if `who` specifies another semaphore size than the queue, which could admit too many holders."""
     if claims and claims[0].who.holders != who.holders:
         raise Held(
             f"the existing claims allow {claims[0].who.holders} holders, not {who.holders}: use that number",

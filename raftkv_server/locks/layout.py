@@ -1,5 +1,7 @@
-"""Stores claims as keys `locks/NAME/LEASE`, with the lease id in hexadecimal digits. The value is a document about
-the claimant."""
+"""The key layout of locks: each holder or waiter has a key (a claim) `locks/NAME/LEASE`.
+
+The lease id is hexadecimal. The value is a JSON document that describes the client.
+"""
 
 from __future__ import annotations
 
@@ -33,23 +35,26 @@ __all__ = [
 
 LEASE_DIGITS_MAX = 16
 LISTED_MAX = limits.COMMAND_REPLACED_BYTES_MAX // limits.VALUE_BYTES_MAX - 2
-"""Limit on the claims that the write of a claim lists. The store does not refuse that many of up to 1 MiB each."""
+"""Maximum queue entries that an acquire transaction reads back. That many values of 1 MiB fit a command's limits."""
 
 
 class HolderInfo(Struct, omit_defaults=True):
-    """Information about a claimant, for other clients. Any field may be missing, because other clients write other
-    values."""
+    """Describes a lock's holder or waiter, for other clients.
+
+    Any field may be missing, because other clients write other values.
+    """
 
     holder: str = ""
-    """The name that the claimant chose."""
+    """The name that the client gave itself."""
     address: str = ""
     """The address that the request came from."""
     since: float = 0.0
-    """When the claim was made or, once it holds, when it got the name. In seconds since 1970, by the clock of the
-    node that took the request.
+    """When the client joined the queue or, once it holds the lock, when it acquired it.
+
+    In seconds since 1970, by the clock of the node that took the request.
     """
     holders: int = 1
-    """Number of places of the semaphore."""
+    """The semaphore's maximum number of holders."""
     request: str = ""
     """Identifies the latest request for this claim; earlier ones no longer control it."""
     shared: bool = False
@@ -62,32 +67,34 @@ class Claim(NamedTuple):
     key: bytes
     lease: int
     token: int
-    """The revision that created the key. A later holder has a higher token."""
+    """The fencing token: the revision that created the key. A later holder has a higher token."""
     who: HolderInfo
 
 
 def holding(claims: list[Claim]) -> list[Claim]:
-    """Return the claims that hold the name, given all claims on it, oldest first."""
+    """Return the current holders, given a lock's whole queue, oldest first."""
     if claims and not claims[0].who.shared:
         return claims[: claims[0].who.holders]
     return list(takewhile(lambda claim: claim.who.shared, claims))
 
 
 def escape_name(name: bytes) -> bytes:
-    """Return a name, or its beginning, as it stands in keys. A `/` is escaped, because the lock `a/b` would otherwise
-    be among the claims on `a`."""
+    """Escape a lock name, or a prefix of one, for use in a key.
+
+    A `/` is escaped, because the keys of the lock `a/b` would otherwise fall under the prefix of `a`.
+    """
     return name.replace(b"%", b"%25").replace(b"/", b"%2F")
 
 
 def name_of(kind: bytes, prefix: bytes) -> str | None:
-    """Return the name whose claims have this key prefix; None if there is no such name."""
+    """Return the lock name that a key prefix encodes; None if it encodes no valid name."""
     escaped = prefix[len(kind) + 1 : -1]
     name = escaped.replace(b"%2F", b"/").replace(b"%25", b"%").decode(errors="replace")
     return name if name and escape_name(name.encode()) == escaped else None
 
 
 def prefix_of(kind: bytes, name: str) -> bytes:
-    """Return the key prefix of all claims on `name`."""
+    """Return the key prefix under which the lock `name` stores its holders and waiters."""
     escaped = escape_name(name.encode())
     if not escaped:
         raise InvalidRequest("the name must not be empty", code="empty_name")
@@ -102,13 +109,15 @@ def prefix_of(kind: bytes, name: str) -> bytes:
 
 
 def end_of(prefix: bytes) -> bytes:
-    """Return the end of the keys below a prefix that ends in `/`."""
+    """Return the exclusive range end for a key prefix that ends in `/`."""
     return prefix[:-1] + b"0"
 
 
 def put_and_list(put: Operation, prefix: bytes) -> bytes:
-    """Build a transaction that puts a claim and lists the claims below `prefix`. A separate read would have to wait
-    for a storage commit."""
+    """Build a transaction that joins a lock's queue and reads the queue back.
+
+    A separate read would have to wait for a storage commit.
+    """
     return commands.txn([], [put, commands.op_get(prefix, end_of(prefix), limit=LISTED_MAX)])
 
 
@@ -119,8 +128,10 @@ def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
 
 
 def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:
-    """Return whether a put is a claim without data of its client. Its value is empty, as in etcd's locks, or exactly
-    what `Claims` writes."""
+    """Return whether a put writes a lock key that carries no application data.
+
+    Its value is empty, as in etcd's locks, or exactly what `Claims` writes.
+    """
     if not is_claim(key, value, lease):
         return False
     try:
@@ -131,8 +142,10 @@ def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:
 
 
 def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
-    """Read a claim from its key and record. Raises Refused if the key is not a claim, because then the holder cannot
-    be determined."""
+    """Decode a lock's holder or waiter from its key and record.
+
+    Raises Refused if the key is not a claim, because then the holder cannot be determined.
+    """
     digits = key[len(prefix) :]
     if not record.lease or digits != b"%x" % record.lease:
         raise Refused(

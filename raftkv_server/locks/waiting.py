@@ -1,7 +1,7 @@
-"""Waits until older claims are gone, for any number of tasks with a single watch.
+"""Lets any number of tasks wait for locks with a single watch.
 
-Each waiter notes the older claims that end, and wakes only when it may be its turn. So releasing a lock, or a place
-of a semaphore, wakes one waiter, however many there are, and that one need not read the claims again.
+Each waiter tracks the deletions of older claims, and wakes only when it may have acquired the lock. So releasing a
+lock or a semaphore slot wakes one waiter, however many there are, and that waiter need not read the queue again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ RETRY_INTERVAL_S = 0.2
 
 
 class Waiter:
-    """Notes changes to the claims on one name: the end of claims up to `token`, or with token 0, new claims."""
+    """Tracks a lock's queue for a waiting task: deletions of keys created up to `token`, or puts if that is 0."""
 
     def __init__(self, token: int) -> None:
         self.token = token
@@ -34,7 +34,7 @@ class Waiter:
         self._enough: asyncio.Future[None] | None = None
 
     def remaining(self, claims: list[Claim]) -> list[Claim]:
-        """Return the claims that have not ended since the last call."""
+        """Return `claims` without the lock keys that were deleted since the last call."""
         ended, self._noted = self._noted, {}
         return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
 
@@ -66,8 +66,11 @@ class Waiter:
 
 
 class ClaimWatcher:
-    """Watches claims for waiters. Inside `with watcher.of(prefix) as waiter:`, learn the claims. Then, before each
-    wait for `waiter.changes(...)`, ask `watch_from` whether they are new enough."""
+    """Shares one watch among all tasks that wait for locks.
+
+    Inside `with watcher.of(prefix) as waiter:`, read the lock's queue. Then, before each wait for
+    `waiter.changes(...)`, call `watch_from` to check that the read is recent enough.
+    """
 
     def __init__(self, store: Store, start: bytes, end: bytes) -> None:
         """Watch keys with start <= key < end."""
@@ -77,11 +80,11 @@ class ClaimWatcher:
         self._waiting: defaultdict[bytes, set[Waiter]] = defaultdict(set)
         self._watching: asyncio.Task[None] | None = None
         self._since = 0
-        """The revision after which the watch began, or went on after a failure."""
+        """The revision after which the watch began, or resumed after a failure."""
 
     @contextlib.contextmanager
     def of(self, prefix: bytes, token: int = sys.maxsize) -> Iterator[Waiter]:
-        """Register a waiter on the claims below `prefix`. This starts no watch."""
+        """Register a waiter for the lock at `prefix`. This starts no watch."""
         waiter = Waiter(token)
         self._waiting[prefix].add(waiter)
         try:
@@ -95,8 +98,10 @@ class ClaimWatcher:
                 self._watching = None
 
     def watch_from(self, revision: int) -> int:
-        """Start the watch after `revision`, unless it runs. Returns the revision after which waiters learn of all
-        changes; one that knows only older claims must read them again."""
+        """Start the watch after `revision`, unless it is already running.
+
+        Returns the revision after which waiters learn of all changes; a waiter whose read is older must repeat it.
+        """
         if self._watching is None:
             self._since = revision
             self._watching = asyncio.ensure_future(self._watch(revision))
