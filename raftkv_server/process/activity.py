@@ -1,4 +1,4 @@
-"""What the kernel knows of a process's work. It tells a slow or busy process from a hung one."""
+"""Reads a process's CPU and I/O activity from /proc, to distinguish a slow or busy process from a hung one."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ __all__ = ["Activity", "read_activity"]
 
 class Activity(NamedTuple):
     is_runnable: bool
-    """One of its threads runs, or waits for a processor."""
+    """Whether one of the process's threads is running or waiting for a CPU."""
     processor_s: float
     moved_bytes: int
-    """What it has read and written so far."""
+    """Total bytes that the process has read and written."""
     resident_bytes: int = 0
-    """Its memory, which grows as it reads a mapped file."""
+    """Resident memory, which grows as the process reads a mapped file."""
 
     def bytes_since(self, earlier: Activity) -> int:
-        """Return how much it has moved or loaded. Memory that it has freed takes nothing away from that."""
+        """Return the bytes of I/O plus memory growth since `earlier`. Freed memory is not subtracted."""
         return self.moved_bytes - earlier.moved_bytes + max(0, self.resident_bytes - earlier.resident_bytes)
 
 
 def read_activity(pid: int) -> Activity:
-    """Raises OSError if the process has ended."""
+    """Read a process's CPU, I/O and memory counters from /proc. Raises OSError if the process has exited."""
     folder = Path(f"/proc/{pid}")
     stat = _read_stat(folder)
     moved_bytes, resident_bytes = 0, int(stat[21]) * os.sysconf("SC_PAGE_SIZE")

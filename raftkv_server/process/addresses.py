@@ -1,5 +1,4 @@
-"""The addresses that a node listens on, and waiting until this machine has them: its network may come up after the
-node.
+"""Waits until the node's listen addresses are assigned to this host, whose network may come up after the node.
 
 A mistyped address looks the same, so the wait is logged repeatedly.
 """
@@ -29,7 +28,7 @@ class Bound(NamedTuple):
     """One address that a node listens on."""
 
     transport: str
-    """Empty for the consensus engine."""
+    """The transport's name; empty for the consensus engine."""
     what: str
     """The listener's name, or `raft`."""
     bind: str
@@ -40,7 +39,7 @@ class Bound(NamedTuple):
 
 
 def bound(config: Config, registry: Registry) -> list[Bound]:
-    """Return all addresses, those for clients first."""
+    """Return all addresses that the node listens on, client listeners first."""
     found = [Bound(transport, listener.name, listener.bind) for transport, listener in listeners(config, registry)]
     if "replicated" in capabilities(config, registry):
         found.append(Bound("", "raft", config.node.raft_bind))
@@ -59,7 +58,7 @@ def bind_error(address: Address) -> OSError | None:
 
 
 def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> bool:
-    """Wait until this machine has all addresses. Return False if a signal asked to stop first."""
+    """Wait until all listen addresses are assigned to this host. Returns False if a stop signal arrives first."""
     log_at = 0.0
     with Signals(reloads=True) as signals:
         while (missing := next(missing_addresses(config, registry), None)) and not signals.stops:
@@ -72,7 +71,10 @@ def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> 
 
 
 def missing_addresses(config: Config, registry: Registry) -> Iterator[str]:
-    """Yield the addresses that this machine does not have. Other problems are reported when the address is bound."""
+    """Yield the listen addresses that are not assigned to this host.
+
+    Other problems are reported when the address is bound.
+    """
     for transport, what, bind in bound(config, registry):
         address = Address.parse(bind)
         if address.port == -1 or address.is_wildcard:

@@ -14,14 +14,14 @@ __all__ = ["installed_commit", "installed_from"]
 
 
 def installed_commit() -> str:
-    """Return the first twelve digits of the commit, or ""."""
+    """Return the first twelve digits of the git commit that RaftKV was installed from, or ""."""
     with suppress(KeyError):
         return str(_origin()["vcs_info"]["commit_id"])[:12]
     return ""
 
 
 def installed_from() -> str:
-    """Return the URL of the folder, wheel or commit, as pip takes it, or ""."""
+    """Return the pip-compatible URL of the directory, wheel or commit that RaftKV was installed from, or ""."""
     origin = _origin()
     if vcs := origin.get("vcs_info"):
         return f"{vcs['vcs']}+{origin['url']}@{vcs['commit_id']}"

@@ -47,7 +47,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """Have the kernel kill this process when its parent ends for any reason.
+    """Have the kernel kill this process when its parent exits for any reason.
 
     `parent_pid` is the pid that the parent gave as its own. If the parent is already gone, this process exits at
     once. The kernel watches the parent's thread that started this process, so parents must start children from their
@@ -68,7 +68,7 @@ def follow_supervisor(environ: Mapping[str, str] = os.environ) -> None:
 
 
 def notify_ready(environ: Mapping[str, str] = os.environ) -> None:
-    """Notify the supervisor, if there is one, that clients can connect. Ignore a supervisor that has ended."""
+    """Notify the supervisor, if there is one, that clients can connect. Ignore a supervisor that has exited."""
     if number := environ.get(READY_FD):
         fd = int(number)
         try:
@@ -80,8 +80,11 @@ def notify_ready(environ: Mapping[str, str] = os.environ) -> None:
 
 
 def wait_for_node() -> None:
-    """Return when the node is ready. For a transport's first process, after `follow_supervisor`. It uses the time to
-    scan all imported objects for garbage collection once, so that its workers need not."""
+    """Block until the node is ready.
+
+    For a transport's parent process, after `follow_supervisor`. It uses the time to scan all imported objects for
+    garbage collection once, so that its workers need not.
+    """
     if number := os.environ.pop(WAIT_FD, None):
         tune_gc()
         fd = int(number)
@@ -122,8 +125,11 @@ class Child:
         output: IO[bytes] | None = None,
         is_fork: bool = False,
     ) -> None:
-        """`output` receives standard output and error; None means those of this process. For `is_fork`, see
-        `forks.preload`."""
+        """Start `command` in its own session.
+
+        `output` receives standard output and error; None means those of this process. For `is_fork`, see
+        `forks.preload`.
+        """
         environ = {**environ, PARENT_PID: str(os.getpid())}
         # The child inherits the mask. A tool that has renewed a certificate may send SIGHUP to every process.
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})

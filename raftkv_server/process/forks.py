@@ -39,7 +39,10 @@ from raftkv_server.process.observability import get_logger
 __all__ = ["Fork", "holds_more", "preload"]
 
 NEWEST_KNOWN_PYTHON: Final = (3, 14)
-"""A fork ends with private calls of CPython. Raise this once the matrix passes with forks on a newer one."""
+"""The newest Python on which children are forked, because they exit through private CPython calls.
+
+Raise this once the test matrix passes with forks on a newer version.
+"""
 
 _PR_SET_NAME, _PR_SET_MM, _PR_SET_MM_MAP = 15, 35, 14
 if system.IS_LINUX:  # a node in one process imports this module too
@@ -48,11 +51,12 @@ if system.IS_LINUX:  # a node in one process imports this module too
 
 
 def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
-    """Import what the node's processes need, and return whether they may be forks.
+    """Import what the node's processes need, and return whether they may be started by fork without exec.
 
-    They may not with an engine or transport of another distribution, which expects a new interpreter, on an
-    unknown Python, or if the kernel does not let a fork change its command line. Ask `holds_more` too, once the
-    plugins' checks have run."""
+    They may not with an engine or transport of another distribution, which expects a new interpreter, on an unknown
+    Python, or if the kernel does not let a fork change its command line. Check `holds_more` too, once the plugins'
+    checks have run.
+    """
     if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or holds_more(own_fds):
         return False
     registry = keep_registry(config)
@@ -102,7 +106,7 @@ def holds_more(own_fds: Collection[int] = ()) -> bool:
     """Return whether a plugin has started a thread or opened a descriptor, which a fork would lose. `own_fds` are
     those that the caller has opened; those that it was started with are inheritable."""
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
-        with suppress(OSError):  # the listing's own
+        with suppress(OSError):  # the descriptor of this directory listing
             if number not in own_fds and not os.get_inheritable(number):
                 return True
     writers = sum(thread.name == WRITER for thread in threading.enumerate())
@@ -143,8 +147,10 @@ def _run(
     output: IO[bytes] | None,
     mask: Collection[int],
 ) -> NoReturn:
-    """Run the command, and end as an interpreter does. This never returns to the supervisor's code, which would
-    release what belongs to the supervisor."""
+    """Run the command in the forked child, and exit as an interpreter does.
+
+    This never returns to the supervisor's code, which would release what belongs to the supervisor.
+    """
     status = 1
     try:
         try:
@@ -171,7 +177,7 @@ def _run(
 
 
 def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
-    """Give up the supervisor's session, files and exit handlers."""
+    """Detach a forked child from the supervisor's session, file descriptors and exit handlers."""
     gc.freeze()  # a socket in its garbage would later close whatever has got the same number
     atexit._clear()
     os.setsid()
@@ -182,7 +188,7 @@ def _detach(pass_fds: Sequence[int], output: IO[bytes] | None) -> None:
         os.dup2(output.fileno(), 2)
     sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__
     for number in {*map(int, os.listdir("/proc/self/fd"))} - {0, 1, 2, *pass_fds}:  # noqa: PTH208
-        with suppress(OSError):  # the listing's own
+        with suppress(OSError):  # the descriptor of this directory listing
             os.close(number)
     for number in pass_fds:
         os.set_inheritable(number, True)

@@ -3,8 +3,8 @@
     start_heartbeat("transport http")     # early in the process's life
     beat()                                # then every second, from the loop that does its work
 
-A process that calls `frontend.worker.connect` needs neither: its store beats while the event loop turns. Without a
-supervisor, nothing here has an effect.
+A process that calls `frontend.worker.connect` needs neither: its store sends heartbeats while the event loop runs.
+Without a supervisor, nothing here has an effect.
 """
 
 from __future__ import annotations
@@ -25,28 +25,31 @@ from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_
 __all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "set_stuck", "start_heartbeat"]
 
 NODE_SILENCE_S: Final = 4.5
-"""Workers send their clients elsewhere once the node process has been silent for this long."""
+"""Seconds without a heartbeat from the node process, after which workers make their clients fail over."""
 FINDING_SILENCE_S: Final = 10.0
 FINDING_START_S: Final = 30.0
-"""For a process that has beaten at most once, and may still be importing."""
+"""Silence tolerated before a warning, for a process with at most one heartbeat, which may still be importing."""
 
 
 def start_heartbeat(name: str, *, is_worker: bool = False, is_node: bool = False) -> None:
-    """Have this process watched until it ends. `name` is for logs and findings. A worker holds clients' connections
-    but no state, so it is replaced in half the time."""
+    """Register this process with the supervisor's watchdog until it exits.
+
+    `name` is for logs and findings. A worker holds clients' connections but no state, so it is replaced in half the
+    time.
+    """
     if (table := _table(os.getpid())) is not None and not table.has_joined:
         faulthandler.register(STACK_SIGNAL, table.descriptor)
         table.join(Kind.NODE if is_node else Kind.WORKER if is_worker else Kind.OTHER, name)
 
 
 def beat() -> None:
-    """Show that this process's loop has turned. It never blocks."""
+    """Send a heartbeat to show that this process's main loop is running. Never blocks."""
     if (table := _table(os.getpid())) is not None:
         table.beat()
 
 
 def set_stuck(is_stuck: bool) -> None:
-    """Say whether a thread hangs that this process needs. The watchdog then counts it as hung, although it beats."""
+    """Report whether an essential thread hangs. If so, the watchdog treats the process as hung despite heartbeats."""
     if (table := _table(os.getpid())) is not None:
         table.is_stuck = is_stuck
 
@@ -55,8 +58,11 @@ async def keep_beating(
     note_node: Callable[[bool], None] = lambda _is_silent: None,
     note_stuck: Callable[[bool], None] = lambda _is_stuck: None,
 ) -> None:
-    """Beat until cancelled. Each time, tell `note_node` whether the node process is silent, and `note_stuck` whether
-    its storage hangs. A process that has not called `start_heartbeat` is watched only meanwhile."""
+    """Send heartbeats until cancelled.
+
+    Each time, pass to `note_node` whether the node process is silent, and to `note_stuck` whether its storage hangs.
+    A process that has not called `start_heartbeat` is watched only meanwhile.
+    """
     if (table := _table(os.getpid())) is None:
         return
     ended = threading.Event()
@@ -75,8 +81,11 @@ async def keep_beating(
 
 
 def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None:
-    """A plugin's own program may run its loop only during requests. It leaves when it is asked for its stack. Only
-    the main thread can set that handler, so a loop in any other thread is polled until `ended`."""
+    """Register with the watchdog only for as long as the current event loop keeps running.
+
+    A plugin's own program may run its loop only during requests. It deregisters when the watchdog signals it for a
+    stack dump. Only the main thread can set that handler, so a loop in any other thread is polled until `ended`.
+    """
     loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
 
     def leave_if_idle(*_arguments: object) -> None:
@@ -106,7 +115,7 @@ def liveness_failure() -> str:
 
 
 def hang_findings() -> list[Finding]:
-    """Return a finding for each other process of the node that is silent now."""
+    """Return a warning for each of the node's other processes that has stopped sending heartbeats."""
     if (table := _table(os.getpid())) is None:
         return []
     return [
@@ -131,7 +140,7 @@ def _remedy(table: HeartbeatTable, kind: int) -> str:
 
 @cache
 def _table(_pid: int) -> HeartbeatTable | None:
-    """Open the table once in each process, also in a fork."""
+    """Open the shared heartbeat table, once per process id so that a fork opens its own."""
     if variable := os.environ.get(HEARTBEATS):
         try:
             return HeartbeatTable.open(variable)

@@ -1,8 +1,8 @@
-"""The table in which every process of a node counts its heartbeats, and sees who is silent.
+"""A shared table in which each process of a node records heartbeats, and sees which others have stopped.
 
 It is a file in memory, which the supervisor makes. A process owns a row by locking its first byte. So the kernel
-frees the row when the process ends, and names the owner's pid, which is never out of date. Far behind the rows, each
-has room for a stack. The sidecar writes its row in Go (`internal/heartbeat`).
+frees the row when the process exits, and names the owner's pid, which is never out of date. Far behind the rows, each
+has space for a stack dump. The sidecar writes its row in Go (`internal/heartbeat`).
 """
 
 from __future__ import annotations
@@ -29,16 +29,19 @@ HEARTBEATS: Final = "RAFTKV_HEARTBEATS"
 """Environment variable of a child: the table's path and inode, and `node.hang_timeout_s`."""
 INTERVAL_S: Final = 1.0
 STEP_S_MAX: Final = 1.5
-"""The most that one look adds to a silence. A process that looks later was paused, perhaps with all others."""
+"""The most that one poll adds to a measured silence.
+
+A later poll means that this process was paused, perhaps with all others.
+"""
 STACK_SIGNAL: Final = 50
-"""Asks a process for its stack. It is a real-time signal, as gunicorn and Go use the usual ones."""
+"""The signal that makes a process dump its stack. It is a real-time signal, as gunicorn and Go use the usual ones."""
 ROWS_MAX: Final = 1_024
 NEW_ROWS_MAX: Final = 32
-"""Rows that one look reads beyond the known ones."""
+"""Rows that one poll reads beyond the known ones."""
 STACK_BYTES_MAX: Final = 256 << 10
 
 _ROW: Final = struct.Struct("<QB55s")
-"""The number of beats, the `Kind`, and the name."""
+"""Row layout: the heartbeat count, the `Kind`, and the process name."""
 _STUCK: Final = 0x80
 """Added to the kind of a process that reports a hung thread."""
 _FLOCK: Final = struct.Struct("hhqqi4x")
@@ -52,30 +55,33 @@ class Kind(IntEnum):
 
 
 class Silence(NamedTuple):
-    """A living process that has not beaten since the last look."""
+    """A live process that has sent no heartbeat since the last poll."""
 
     pid: int
     kind: int
     name: str
     beats: int
-    """0 while it starts."""
+    """The number of heartbeats so far; 0 while the process starts."""
     row: int | None
-    """None for a process without a heartbeat."""
+    """The process's row in the heartbeat table; None if it has none."""
     seconds: float
 
 
 class HeartbeatTable:
-    """One process's access to the table. Open it only once: closing any descriptor would free the row."""
+    """One process's handle on the shared heartbeat table.
+
+    Open it only once: closing any descriptor would free the row.
+    """
 
     def __init__(self, descriptor: int, timeout_s: float, now: Callable[[], float] = time.monotonic) -> None:
         self.descriptor = descriptor
         self.timeout_s = timeout_s
         self.silent: Mapping[int, Silence] = {}
-        """By pid, as of the last `beat`."""
+        """The processes without a recent heartbeat, by pid, as of the last `beat`."""
         self.stuck: Mapping[int, Silence] = {}
-        """Likewise, the processes that report a hung thread, whether they beat or not."""
+        """The processes that report a hung thread, by pid, whether or not they send heartbeats."""
         self.is_stuck = False
-        """What this process reports with its next beat."""
+        """Whether this process reports a hung thread with its next heartbeat."""
         self._now = now
         self._looked_at = now()
         self._seen: list[tuple[int, int, bytes]] = []
@@ -84,14 +90,14 @@ class HeartbeatTable:
 
     @classmethod
     def create(cls, timeout_s: float, now: Callable[[], float] = time.monotonic) -> HeartbeatTable:
-        """Make a table, with this process as its supervisor."""
+        """Create the heartbeat table, and register this process as the supervisor."""
         table = cls(create_memory_file(b"raftkv-heartbeats"), timeout_s, now)
         table.join(Kind.SUPERVISOR, "supervisor")
         return table
 
     @classmethod
     def open(cls, variable: str) -> HeartbeatTable:
-        """Open the table that `environ` names. Raises OSError."""
+        """Open the table described by `variable`, the value of RAFTKV_HEARTBEATS. Raises OSError."""
         path, inode, timeout_s = variable.split(",")
         if os.stat(path).st_ino != int(inode):  # noqa: PTH116
             raise OSError(f"{path} does not belong to this node's supervisor")
@@ -99,7 +105,10 @@ class HeartbeatTable:
 
     @property
     def environ(self) -> Mapping[str, str]:
-        """For the children. A path also reaches those of their children that inherit no descriptors."""
+        """The environment variable that lets children open the table.
+
+        It holds a path, which also works for grandchildren that inherit no descriptors.
+        """
         inode = os.fstat(self.descriptor).st_ino
         return {HEARTBEATS: f"/proc/{os.getpid()}/fd/{self.descriptor},{inode},{self.timeout_s}"}
 
@@ -108,7 +117,7 @@ class HeartbeatTable:
         return self._own is not None
 
     def join(self, kind: Kind, name: str) -> None:
-        """Take a free row. Raises OSError if there is none."""
+        """Register this process in an unused row of the table. Raises OSError if there is none."""
         for row in range(ROWS_MAX):
             with suppress(BlockingIOError):
                 fcntl.lockf(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, row * _ROW.size)
@@ -122,7 +131,7 @@ class HeartbeatTable:
         fcntl.lockf(self.descriptor, fcntl.LOCK_UN)
 
     def beat(self) -> None:
-        """Count a beat of this process, and update `silent` and `stuck`."""
+        """Record a heartbeat of this process, and poll the other rows to update `silent` and `stuck`."""
         self._beats += 1
         self._write_row()
         now = self._now()
@@ -143,11 +152,11 @@ class HeartbeatTable:
         self.silent, self.stuck = silent, stuck
 
     def silence_s(self, kind: Kind) -> float:
-        """Return for how long a process of this kind has been silent."""
+        """Return the longest time for which a process of this kind has sent no heartbeat."""
         return max((each.seconds for each in self.silent.values() if each.kind == kind), default=0.0)
 
     def read_stack(self, row: int) -> str:
-        """Return what the row's process wrote after `STACK_SIGNAL`; "" if it wrote nothing."""
+        """Return the stack dump that the row's process wrote after `STACK_SIGNAL`; "" if there is none."""
         written = os.pread(self.descriptor, STACK_BYTES_MAX, _stack_offset(row))
         return written.partition(b"\0")[0].decode(errors="replace")
 

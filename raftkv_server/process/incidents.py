@@ -1,4 +1,4 @@
-"""Carries trouble that any process of a node logs to the node's status, where the doctor and its alert find it.
+"""Forwards problems logged by any process of a node to the node's status, for `raftkv doctor` and its alert.
 
     logger.error("the sidecar ended", check="crashes")              # with `logging`: extra={"check": "crashes"}
     report("overload", "clients were refused")                      # without a line in the log
@@ -6,9 +6,9 @@
 Every logged traceback counts too, as the check `errors`. The first incidents of a check are notes, because the node
 has coped with them; the third in ten minutes is a warning.
 
-The way is a pipe that the supervisor makes and all processes inherit. Unlike the node's socket, it also serves the
-supervisor and a transport's first process, and it keeps what they write while the node is down. Unlike a file, it
-never waits for a disk.
+Incidents travel through a pipe that the supervisor makes and all processes inherit. Unlike the node's socket, it also
+serves the supervisor and a transport's first process, and it keeps what they write while the node is down. Unlike a
+file, it never waits for a disk.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ INCIDENTS_FD: Final = "RAFTKV_INCIDENTS_FD"
 """Environment variable of a child: both ends of the pipe, and its inode."""
 
 WINDOW_S: Final = 600.0
-"""How long an incident counts, and stays a finding: time for an alert to fire, and for its reader to look."""
+"""How long an incident stays reported: enough for an alert to fire and an operator to investigate."""
 REPEATS: Final = 3
 BURST_S: Final = 1.0
-"""Incidents that follow another this closely are the same one."""
+"""Incidents less than this many seconds apart count as one."""
 SUMMARY_LETTERS_MAX: Final = 400
-"""Keeps a line below the 4 KiB that a pipe takes whole."""
+"""Maximum summary length, which keeps a line within the 4 KiB that a pipe writes atomically."""
 READ_BYTES: Final = 1 << 20
 
 REMEDIES: Final = {
@@ -54,11 +54,11 @@ REMEDIES: Final = {
     "stalls": "Find what else uses that machine's disk and processors, or give the node a faster one",
 }
 LASTING: Final = frozenset({"routes"})
-"""Checks whose trouble is logged once, and lasts until a restart."""
+"""Kinds of incident that are logged once, but persist until a restart."""
 
 
 class IncidentPipe:
-    """Both ends of the pipe, and the recent incidents of this process. Nothing blocks."""
+    """A non-blocking pipe through which a node's processes report problems to the node process."""
 
     def __init__(self, ends: tuple[int, int] | None = None, now: Callable[[], float] = time.monotonic) -> None:
         self.ends = ends or os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -67,11 +67,11 @@ class IncidentPipe:
 
     @property
     def environ(self) -> Mapping[str, str]:
-        """For a child that inherits `ends`."""
+        """The environment variable that identifies the pipe to a child that inherits `ends`."""
         return {INCIDENTS_FD: f"{self.ends[0]},{self.ends[1]},{os.fstat(self.ends[1]).st_ino}"}
 
     def report(self, check: str, summary: str) -> None:
-        """Send an incident of a check in `REMEDIES`."""
+        """Report an incident to the node process. `check` is its kind, a key of `REMEDIES`."""
         now, times = self._now(), self._times.setdefault(check, deque(maxlen=REPEATS))
         if check not in LASTING and times and now - times[-1] < BURST_S:
             return
@@ -88,7 +88,7 @@ class IncidentPipe:
             os.write(self.ends[1], msgspec.json.encode(finding) + b"\n")
 
     def read(self) -> Iterator[Finding]:
-        """Yield what has arrived. Only the node reads."""
+        """Yield the incidents received so far. Only the node process calls this."""
         with suppress(BlockingIOError):
             for line in os.read(self.ends[0], READ_BYTES).splitlines():
                 with suppress(msgspec.DecodeError):  # a transport's program wrote to a descriptor that is not its own

@@ -14,7 +14,7 @@ __all__ = ["was_replaced"]
 
 
 def _stamp() -> tuple[int, int] | None:
-    """Identify the file with the version. pip writes it anew at each installation."""
+    """Return the version file's inode and modification time, which change with each pip installation."""
     try:
         found = Path(VERSION_FILE).stat()
     except OSError:

@@ -20,14 +20,17 @@ __all__ = ["check_join_files", "join_tls", "join_token"]
 
 
 def check_join_files(node: NodeSettings, layout: Layout) -> None:
-    """Raise ConfigError, which names the key, for an unusable file. Members are not checked: they need none."""
+    """Raise ConfigError, which names the key, if a join token or certificate file is invalid.
+
+    Members are not checked: they need none.
+    """
     if node.join_addr and not layout.has_joined():
         join_token(node)
         join_tls(node)
 
 
 def join_token(node: NodeSettings) -> str:
-    """Return the first token in the file; "" without a file."""
+    """Return the first token in `node.join_token_file`; "" if that is not set."""
     try:
         return read_tokens(Path(node.join_token_file))[0].decode() if node.join_token_file else ""
     except ConfigError as error:
@@ -35,7 +38,7 @@ def join_token(node: NodeSettings) -> str:
 
 
 def join_tls(node: NodeSettings) -> SSLContext | None:
-    """Return the TLS context for the connection to the member, or None without TLS."""
+    """Return the TLS context for the join request, or None without TLS."""
     if not (node.join_ca_file or node.join_cert_file):
         return None
     from raftkv_core.authorities import client_context  # noqa: PLC0415  (slow to import, and rarely needed)

@@ -41,7 +41,7 @@ NODE_LABEL: Final = "raftkv_core.node"
 SERVICE_FAILED: Final = 75
 """Exit status of a service's process that has reported its failure to the node."""
 SERVICE_STOP_S: Final = 5
-"""Seconds that a cancelled service may take; then its process ends anyway."""
+"""Seconds that a cancelled service gets to stop before its process is killed."""
 
 
 class LogFunction(Protocol):
@@ -71,9 +71,9 @@ class Launch:
     output: IO[bytes] | None = None
     """Receives the children's output; None means the output of this process."""
     incidents: IncidentPipe | None = None
-    """All children inherit it."""
+    """The pipe for reporting problems, which all children inherit."""
     heartbeats: HeartbeatTable | None = None
-    """All processes of the node beat in it."""
+    """The table in which all processes of the node record their heartbeats."""
     forks: bool = False
     """Children are forks of this process, which has imported their modules (`forks.preload`)."""
 
@@ -98,11 +98,11 @@ class Launch:
 
     @property
     def own_fds(self) -> tuple[int, ...]:
-        """All that it holds open."""
+        """All file descriptors that this object holds open."""
         return self.node_fds if self.heartbeats is None else (*self.node_fds, self.heartbeats.descriptor)
 
     def close(self) -> None:
-        """Release the data directory. Call this after all children have ended."""
+        """Release the data directory. Call this after all children have exited."""
         if self.lock is not None:
             self.lock.close()
         if self.incidents is not None:
@@ -165,7 +165,7 @@ def prepare(config: Config, registry: Registry, *, output: IO[bytes] | None = No
 
 
 def without_current_folder(command: Sequence[str]) -> Sequence[str]:
-    """Keep `python -m` from importing modules in the current folder. Python 3.10 has no option for that."""
+    """Keep `python -m` from importing modules from the working directory. Python 3.10 has no option for that."""
     if not hasattr(sys.flags, "safe_path") or tuple(command[:2]) != (sys.executable, "-m"):
         return command
     return (command[0], "-P", *command[1:])

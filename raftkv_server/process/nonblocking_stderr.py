@@ -25,18 +25,20 @@ from typing import Final, Literal
 __all__ = ["WRITER", "NonblockingWriter", "make_nonblocking"]
 
 PIECES_MAX: Final = 4096
-"""Maximum number of pieces that wait to be written; a log line is one piece."""
+"""Maximum number of queued writes; a log line is one write."""
 END_S: Final = 1.0
-"""Seconds to write the last lines when the process ends."""
+"""Seconds to wait at exit for queued output to be written."""
 WRITER: Final = "output"
-"""The name of the thread."""
+"""The name of the writer thread."""
 _LEVEL: Final = re.compile(r'\S+Z \[(\w+) *\] |\{"timestamp": ?"[^"]*", ?"level": ?"(\w+)"')
 _PRIORITIES: Final = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical": 2}
 
 
 def make_nonblocking(log: Callable[..., object], stream: Literal["stderr", "stdout"] = "stderr") -> None:
-    """Replace that stream of `sys`, unless another object has already replaced it. `log(event, lines=7)` logs how
-    many lines were dropped."""
+    """Replace `sys.stderr` or `sys.stdout` with a non-blocking writer, unless it is already replaced.
+
+    `log(event, lines=7)` logs how many lines were dropped.
+    """
     own = getattr(sys, f"__{stream}__")
     if own is not None and getattr(sys, stream) is own and not stat.S_ISREG(os.fstat(own.fileno()).st_mode):
         setattr(sys, stream, NonblockingWriter(own.fileno(), log))
@@ -64,7 +66,7 @@ class NonblockingWriter(io.TextIOBase):
     def _begin(self) -> None:
         self._waiting: SimpleQueue[str | Event] = SimpleQueue()
         self._dropped = self._reported = 0
-        """Total numbers of lines."""
+        """Total lines dropped, and how many of them have been reported."""
         self._thread: Thread | None = None
 
     def _finish(self) -> None:

@@ -36,7 +36,7 @@ Event = MutableMapping[str, Any]
 
 _COLOURS: Final = {"debug": "2", "info": "32", "warning": "33", "error": "31", "critical": "31;1"}
 _SELF_REPORTING: Final = frozenset({"raftkv.service", "raftkv.sign_in"})
-"""Loggers for plugins' failures, which are findings for as long as they last."""
+"""Loggers whose errors are not incidents, because they report plugin failures to `raftkv doctor` themselves."""
 _SECRET_HEADERS: Final = frozenset({"authorization", "cookie", "set-cookie", "proxy-authorization"})
 
 
@@ -88,7 +88,7 @@ def configure_logging(settings: LoggingSettings, *, to: TextIO | None = None, **
 
 
 def _incident_handler(process: str) -> logging.Handler:
-    """Return the handler that reports lines with a `check`, and tracebacks; see `incidents`."""
+    """Return a log handler that forwards tracebacks and records with a `check` field to `raftkv doctor`."""
     import logging  # noqa: PLC0415
 
     class Incidents(logging.Handler):
@@ -106,7 +106,7 @@ def _incident_handler(process: str) -> logging.Handler:
 
 
 def ignore_abandoned_requests() -> None:
-    """Keep asyncio from logging a request that fails after its caller has left.
+    """Keep asyncio from logging a request that fails after its caller was cancelled.
 
     Python 3.14 logs every failure behind a cancelled `asyncio.shield` with a traceback, even one that is handled. The
     doctor would then report a fault whenever clients give up on a cluster without a leader.
@@ -122,7 +122,10 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
 
 
 def keep_logging() -> None:
-    """Keep this process running when nobody reads its logs. Call it before `configure_logging`."""
+    """Make stderr non-blocking, so that an unread log cannot stall this process.
+
+    Call it before `configure_logging`.
+    """
     make_nonblocking(lambda event, **fields: get_logger("raftkv.log").warning(event, **fields, check="log_lost"))
 
 

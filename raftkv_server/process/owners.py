@@ -1,4 +1,4 @@
-"""Leaves what root writes in a user's folder to that user, whose node could otherwise not open it again.
+"""Changes the owner of files that root creates in a user's directory, so that the user's node can open them.
 
 Root does not become that user, who may be unable to read the backup, the configuration or the program.
 """
@@ -17,16 +17,16 @@ __all__ = ["Owner", "other_owner"]
 
 
 class Owner(NamedTuple):
-    """A user other than root, and the highest of the folders that it gets."""
+    """The non-root owner of a directory, and the top of the tree whose files should belong to that owner."""
 
     uid: int
     gid: int
     top: Path
 
     def give_back(self) -> None:
-        """Give it all of root's files and folders from `top` down. Raises OSError.
+        """Recursively chown root's files and directories under `top` to this user. Raises OSError.
 
-        The user may change the folder meanwhile, so this follows no link, and changes only what it has opened.
+        The user may change the directory meanwhile, so this follows no link, and changes only what it has opened.
         """
         if not self.top.is_dir():
             self._give(str(self.top))
@@ -48,8 +48,10 @@ class Owner(NamedTuple):
 
 
 def other_owner(path: Path) -> Owner | None:
-    """Return whose `path` is, or will be by the folder above it; None unless this is root and that is another user.
-    Call it before creating `path`. A folder in which everybody may write, such as /tmp, makes nothing its owner's."""
+    """When running as root, return the non-root owner of `path` or of its nearest existing parent; else None.
+
+    Call this before creating `path`. The owner of a world-writable parent, such as /tmp, does not count.
+    """
     if not system.IS_LINUX or os.geteuid():
         return None
     top = existing = path.resolve()

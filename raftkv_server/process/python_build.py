@@ -15,7 +15,7 @@ __all__ = ["PythonBuild", "this_python"]
 
 
 class PythonBuild(NamedTuple):
-    """`str` gives the text for people: `Python 3.13.5, optimised build`."""
+    """A Python version and build type. `str` gives, for example, `Python 3.13.5, optimised build`."""
 
     version: str
     optimised: bool
@@ -30,10 +30,12 @@ def this_python() -> PythonBuild:
 
 
 def _is_optimised() -> bool:
-    """Check the build's recorded options. Most optimised builds were configured as such: those of the official
-    images, uv and conda. `make profile-opt` does the same without that option, and leaves the profile's flag among
-    the compiler's. Debian and Ubuntu build that way, then clear every record of that flag, so that extension modules
-    are not compiled with it."""
+    """Return whether this Python was built with profile-guided optimisation, judging by its build options.
+
+    Most optimised builds were configured as such: those of the official images, uv and conda. `make profile-opt` does
+    the same without that option, and leaves the profile's flag among the compiler's. Debian and Ubuntu build that
+    way, then clear every record of that flag, so that extension modules are not compiled with it.
+    """
     noted = {name: str(value) for name, value in sysconfig.get_config_vars().items()}
     if "--enable-optimizations" in noted.get("CONFIG_ARGS", ""):
         return True

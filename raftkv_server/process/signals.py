@@ -30,11 +30,11 @@ class Signals:
     exit."""
 
     def __init__(self, *, reloads: bool = False) -> None:
-        """With `reloads`, SIGHUP is a stop only if this process's terminal was closed."""
+        """With `reloads`, SIGHUP counts as a stop signal only if this process's terminal was closed."""
         self.stops = 0
         """How many stop signals have arrived."""
         self.reloads = 0
-        """How many SIGHUPs have arrived that are no stops."""
+        """How many SIGHUPs have arrived that request a reload rather than a stop."""
         self._can_reload = reloads
         self._terminals = _terminals()
 
@@ -56,8 +56,10 @@ class Signals:
         os.close(self._write)
 
     def wait(self, descriptors: Iterable[int] = (), *, until: float | None = None) -> None:
-        """Return after a signal, the end of a child, when a descriptor is readable or closed, or at `until`
-        (`time.monotonic()`). May return earlier."""
+        """Block until a signal arrives, a child exits, a descriptor is readable or closed, or `until` is reached.
+
+        `until` is a `time.monotonic()` value. May return earlier.
+        """
         poll = select.poll()
         for descriptor in (self._wake, *descriptors):
             poll.register(descriptor, select.POLLIN)
@@ -119,5 +121,5 @@ def exiting_on_sigterm() -> Iterator[None]:
 
 
 def _terminals() -> set[int]:
-    """Return the standard descriptors that are terminals. A closed terminal is none any more."""
+    """Return the standard descriptors that are terminals. A closed terminal no longer counts."""
     return set(filter(os.isatty, range(3)))

@@ -24,7 +24,7 @@ _NAME: Final = "node.sock"
 
 
 def create(last: Path) -> Path:
-    """Return a socket path in a new directory. `last` is the folder to use if no other works."""
+    """Return a socket path in a new directory. `last` is the parent directory to use if no other works."""
     tried = []
     for base in temporary_places(last):
         try:
@@ -43,7 +43,7 @@ def create(last: Path) -> Path:
 
 
 def read_record(file: Path) -> str:
-    """Return the path that a file records, however damaged; "" if there is no file."""
+    """Return the socket path stored in `file`, without validating it; "" if there is no file."""
     try:
         return os.fsdecode(file.read_bytes()).strip()
     except FileNotFoundError:

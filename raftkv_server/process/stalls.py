@@ -21,7 +21,7 @@ class StallDetector:
         self._since = 0.0
 
     def seconds(self, pid: int, now: float) -> float:
-        """Return how long the process has been seen in its current wait; 0.0 if it is not blocked."""
+        """Return how long the process has been in its current uninterruptible wait; 0.0 if it is not blocked."""
         wait = _wait_of(pid)
         if wait != self._wait:
             self._wait, self._since = wait, now
@@ -29,7 +29,7 @@ class StallDetector:
 
 
 def _wait_of(pid: int) -> str:
-    """Return an id for the current wait; "" for a thread that runs, or that a signal could wake."""
+    """Return an id for the process's current uninterruptible wait (state D); "" if it is not in one."""
     with suppress(OSError):  # the process has ended
         lines = Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace").splitlines()
         fields = dict(line.split(":\t", 1) for line in lines if ":\t" in line)

@@ -7,7 +7,7 @@ watch   A dead node is restarted, after a longer delay each time; transports kee
         fails before it was ever ready, everything stops. The `Watchdog` kills processes that hang.
 stop    First the transports, so that no new requests arrive, then the node.
 
-Services start and stop with the transports, but are always restarted: their end never stops anything.
+Services start and stop with the transports, but are always restarted: their exit never stops anything.
 
 After an upgrade has replaced the program's files, nothing is started that would load them: everything stops instead.
 Forks of transports and services load none, so they are still restarted.
@@ -47,9 +47,9 @@ CRASHES: Final = frozenset(
     -each for each in signal.Signals if each.name in ("SIGBUS", "SIGSEGV", "SIGABRT", "SIGFPE")
 )
 HUNG: Final = "a hang"
-"""How a process ended that the watchdog has killed."""
+"""The exit reason recorded for a process that the watchdog killed."""
 START_CRASHES_MAX: Final = 2
-"""A damaged store can crash a node while it starts. After this many crashes the node knows that, and says so."""
+"""Startup crashes to retry. A corrupt store can cause them; after this many, the node detects and reports that."""
 
 
 class Phase(Enum):
@@ -67,7 +67,7 @@ class Phase(Enum):
 
 @dataclass(frozen=True)
 class Timeouts:
-    """Delays and limits in seconds."""
+    """The supervisor's stop timeout and restart backoff, in seconds."""
 
     node_stop: float = 15.0
     restart_first: float = 0.1
@@ -76,7 +76,7 @@ class Timeouts:
     is a transport that runs for less than `restart_max`."""
 
     def next_delay(self, last: float) -> float:
-        """Return the delay after one of `last` seconds; 0 means that there was none."""
+        """Return the next restart backoff, given the `last` one (0 for the first restart)."""
         return min(max(self.restart_first, 2 * last), self.restart_max)
 
     still_starting: float = 10.0
@@ -88,7 +88,7 @@ class _Transport:
     name: str
     command: Sequence[str]
     child: Child | None = None
-    """None while it waits for its restart."""
+    """The running process; None while it waits for its restart."""
     start_at: float = 0.0
     """Time of the last start, or of the next one."""
     delay: float = 0.0
@@ -97,30 +97,30 @@ class _Transport:
     """The transport has served before, so its failure may be temporary. For example, its port is only free after the
     last process of its predecessor has ended."""
     kind: str = "transport"
-    """Or "service"."""
+    """Either "transport" or "service"."""
     unreported: Sequence[str] = ()
     """How a service's last process ended, if it could not report that itself; an argument for the next one."""
 
     @property
     def fields(self) -> dict[str, str]:
-        """Its name in log lines."""
+        """The log fields that identify this transport or service."""
         return {self.kind: self.name}
 
 
 @dataclass
 class NodeSupervisor:
-    """One node and its transports."""
+    """Starts, monitors, restarts and stops one node process and its transport and service processes."""
 
     launch: Launch
     log: LogFunction
     restart: bool = True
-    """Restart a dead node; otherwise its end stops everything. A hung one is always replaced."""
+    """Whether to restart a node that exits; otherwise everything stops. A hung node is always restarted."""
     timeouts: Timeouts = field(default_factory=Timeouts)
     clock: Callable[[], float] = time.monotonic
 
     state: Phase = field(default=Phase.STARTING, init=False)
     exit_code: int = field(default=0, init=False)
-    """The exit status for the whole; final when `state` is ENDED."""
+    """The supervisor's exit status; final when `state` is ENDED."""
     _node: Child | None = field(default=None, init=False)
     _transports: list[_Transport] = field(default_factory=list, init=False)
     _ready_pipe: int | None = field(default=None, init=False)
@@ -145,13 +145,13 @@ class NodeSupervisor:
 
     @property
     def pids(self) -> list[int]:
-        """Every child that has not been reaped."""
+        """The pids of all children that have not been reaped."""
         children = [transport.child for transport in self._transports]
         return [child.pid for child in (*children, self._node) if child is not None]
 
     @property
     def descriptors(self) -> list[int]:
-        """Call `step` when one of these is readable."""
+        """The file descriptors to poll. Call `step` when one is readable."""
         return [] if self._ready_pipe is None else [self._ready_pipe]
 
     @property
@@ -161,7 +161,7 @@ class NodeSupervisor:
         return min((at for at in (self._wake_at, self._check_at, *restarts) if at is not None), default=None)
 
     def start(self) -> None:
-        """Start everything. May be called again after everything has ended."""
+        """Start the node and its transports. May be called again after all of them have exited."""
         self.state, self.exit_code, self._start_crashes = Phase.STARTING, 0, 0
         if self._stop_if_upgraded():
             self._continue_stop()
@@ -173,7 +173,7 @@ class NodeSupervisor:
         self._check_at = None if self.launch.heartbeats is None else self.clock() + INTERVAL_S
 
     def step(self) -> None:
-        """Process events since the last call, and act on them."""
+        """Handle child exits, readiness and expired timers since the last call. Never blocks."""
         self._check_node()
         self._check_ready_pipe()
         self._check_transports()
@@ -187,7 +187,7 @@ class NodeSupervisor:
         self._continue_stop()
 
     def stop(self) -> None:
-        """Begin an orderly stop; keep calling `step` until ENDED. Further calls do nothing."""
+        """Begin a graceful shutdown; keep calling `step` until ENDED. Further calls do nothing."""
         if self.state not in (Phase.DRAINING, Phase.STOPPING, Phase.ENDED):
             self._drain()
 
@@ -319,8 +319,10 @@ class NodeSupervisor:
             self.log("info", f"{transport.kind} started", **transport.fields, pid=transport.child.pid)
 
     def _check_transports(self) -> None:
-        """Restart dead transports. While the node starts, do nothing: its own error may explain why a transport
-        ended."""
+        """Restart dead transports.
+
+        While the node starts, do nothing: its own error may explain why a transport exited.
+        """
         for transport in list(self._transports) if self.state is not Phase.STARTING else ():
             if transport.child is None:
                 if self._serves and self.clock() >= transport.start_at:
@@ -419,7 +421,7 @@ class NodeSupervisor:
             self._wake_at = self._check_at = None
 
     def _on_deadline(self) -> None:
-        """Act on a deadline of the current state."""
+        """Handle the phase's timer: kill children that are slow to stop, restart the node, or log a slow start."""
         if self.state is Phase.DRAINING:
             for transport in self._transports:
                 self.log("warning", f"{transport.kind} did not stop in time, killing it", **transport.fields)
@@ -436,7 +438,7 @@ class NodeSupervisor:
 
 
 def _ending(code: int) -> str:
-    """Describe how a process ended."""
+    """Describe a process's exit status or terminating signal."""
     if code >= 0:
         return f"exit status {code}"
     try:
@@ -446,9 +448,9 @@ def _ending(code: int) -> str:
 
 
 def run(supervisor: NodeSupervisor) -> int:
-    """Run one node until everything has ended, as `raftkv serve` does; return the exit status.
+    """Run one node until all its processes have exited, as `raftkv serve` does; return the exit status.
 
-    The first SIGTERM or SIGINT stops in order, the second one at once. SIGHUP needs no action: listeners compare
+    The first SIGTERM or SIGINT stops gracefully, the second one at once. SIGHUP needs no action: listeners compare
     their TLS files at every new connection.
     """
     with Signals(reloads=True) as signals:

@@ -16,14 +16,14 @@ serves."""
 
 
 def notify(message: str, flags: int = 0) -> None:
-    """Raises OSError."""
+    """Send a message to systemd's notification socket (sd_notify). Raises OSError."""
     path = os.environ[NOTIFY_SOCKET]
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         sender.sendto(message.encode(), flags, f"\0{path[1:]}" if path.startswith("@") else path)
 
 
 def feed_watchdog(*, is_wanted: bool) -> None:
-    """Pass a heartbeat on, if the unit has `WatchdogSec`; turn that off unless it `is_wanted`. It never blocks."""
+    """Ping systemd's watchdog if the unit has `WatchdogSec`, or disable it unless `is_wanted`. Never blocks."""
     if os.environ.get("WATCHDOG_USEC") and os.environ.get(NOTIFY_SOCKET):
         if not faulthandler.is_enabled():
             faulthandler.enable()  # systemd ends a hung process with SIGABRT, which then logs the stack

@@ -1,4 +1,4 @@
-"""Folders for temporary files on machines where little is writable.
+"""Finds directories for temporary files on hosts where little is writable.
 
 `tempfile` fails if none of its own candidates works; a service often has only XDG_RUNTIME_DIR or its data directory.
 """
@@ -14,8 +14,10 @@ _NAMED: tuple[str, ...] = ("XDG_RUNTIME_DIR", "TMPDIR", "TEMP", "TMP")
 
 
 def temporary_places(last: Path) -> list[str]:
-    """Return writable folders, best first. `last` is the fallback; if it does not exist yet, its closest existing
-    parent counts instead."""
+    """Return writable directories for temporary files, best first.
+
+    `last` is the fallback; if it does not exist yet, its closest existing parent counts instead.
+    """
     named = [os.environ.get(name, "") for name in _NAMED]
     places = [place for place in named if place] + ["/tmp", "/var/tmp"]  # noqa: S108 - only for random names
     path = last.absolute()

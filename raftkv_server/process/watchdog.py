@@ -1,7 +1,7 @@
 """Kills the processes of a node that hang. Their parents reap and replace them, like any process that dies.
 
-A process hangs if it has neither beaten nor moved data for `node.hang_timeout_s`. Only the time counts in which it
-slept or computed: not that in which it waited for a processor, nor that in which the supervisor was paused too. It
+A process hangs if it has neither sent a heartbeat nor done I/O for `node.hang_timeout_s`. Only the time counts in
+which it slept or computed: not that in which it waited for a CPU, nor that in which the supervisor was paused too. It
 also hangs if it reports a stuck thread for that long.
 """
 
@@ -22,13 +22,13 @@ from raftkv_server.process.launch import LogFunction
 __all__ = ["Watchdog"]
 
 PROGRESS_BYTES: Final = 256 << 10
-"""Less than this is no progress: other threads of a hung process may still log, or answer pings."""
+"""Minimum I/O that counts as progress: other threads of a hung process may still log or respond to pings."""
 FREED_BYTES: Final = 32 << 20
 """Once a process has freed this much, its growth counts from there. An endless loop may free and refill less."""
 FACTOR_MAX: Final = 16
 """The timeout doubles for the successor of a hung process, up to this factor."""
 HEALTHY_TIMEOUTS: Final = 10
-"""A successor that beats for this many timeouts gets the plain timeout again."""
+"""A restarted process that stays healthy for this many timeouts gets the normal timeout again."""
 
 
 @dataclass
@@ -38,13 +38,13 @@ class _Suspect:
     at_progress: Activity
     hung_s: float = 0.0
     computed_s: float = 0.0
-    """Processor time since the last beat; counted only for a worker."""
+    """CPU time since the last heartbeat; counted only for a worker."""
     was_asked: bool = False
     was_killed: bool = False
 
 
 class Watchdog:
-    """Call `check` every `INTERVAL_S`, after the table's `beat`."""
+    """Detects and kills hung processes. Call `check` every `INTERVAL_S`, after the heartbeat table's `beat`."""
 
     def __init__(
         self, table: HeartbeatTable, log: LogFunction, read: Callable[[int], Activity] = read_activity
@@ -57,13 +57,15 @@ class Watchdog:
         """By the name of a process that has hung: the factor for its successor, and until when."""
 
     def has_killed(self, pid: int) -> bool:
-        """Ask when the process is reaped, before the next `check`."""
+        """Return whether the watchdog killed `pid`. Call this when reaping the process, before the next `check`."""
         return pid in self._suspects and self._suspects[pid].was_killed
 
     def check(self, now: float, children: Mapping[int, str], starting: int | None = None) -> list[str]:
-        """Return the names of the processes that it has killed. `children` has the names of the supervisor's own, by
-        pid; one without a heartbeat hangs only if it is stopped. `starting` is the pid of a node that is not ready
-        yet."""
+        """Kill the processes that hang, and return their names.
+
+        `children` names the supervisor's direct children by pid; a child without a heartbeat hangs only if it is
+        stopped. `starting` is the pid of a node that is not ready yet.
+        """
         silent = {
             pid: Silence(pid, Kind.OTHER, name, 0, None, 0.0) for pid, name in children.items() if is_stopped(pid)
         } | {**self._table.silent, **self._table.stuck}
@@ -80,7 +82,10 @@ class Watchdog:
         return killed
 
     def _examine(self, process: Silence, now: float, *, is_starting: bool) -> bool:
-        """Take the next step with a silent process. Returns whether that was to kill it."""
+        """Check a silent process for progress; on timeout request its stack, then kill it.
+
+        Returns whether it was killed.
+        """
         activity = self._read(process.pid)
         factor, until = self._factors.get(process.name, (1, now))
         new = _Suspect(factor if now < until else 1, activity, activity)

@@ -1,4 +1,4 @@
-"""Opens a data directory for a node, and records the steps of its life there."""
+"""Opens a node's data directory, and manages its marker files for joins, restores, recoveries and migrations."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class DataDirectory(Layout):
         migrating: bool = False,
         restoring: bool = False,
     ) -> DataDirectory:
-        """Take the lock (or the supervisor's), check the directory's identity, and create its folders.
+        """Take the lock (or the supervisor's), check the directory's identity, and create its subdirectories.
 
         `recovering` and `migrating` also open a directory in which that operation was interrupted. `restoring` marks
         a new directory as unrestored before it writes anything else.
@@ -105,36 +105,40 @@ class DataDirectory(Layout):
 
     @property
     def faulty(self) -> str:
-        """The reason not to trust the data here, or ""."""
+        """Why this node's data is marked as corrupt or diverged; "" if it is not."""
         return self.faulty_file.read_text(encoding="utf-8").strip() if self.faulty_file.exists() else ""
 
     def mark_faulty(self, reason: str) -> None:
-        """Store the reason durably; only a repair removes it. Raises OSError."""
+        """Durably mark this node's data as untrustworthy. Only a repair clears the mark. Raises OSError."""
         write_file(self.faulty_file, f"{reason}\n".encode())
 
     def mark_unrestored(self) -> None:
-        """Mark the directory as empty until `raftkv restore` has loaded the cluster's initial data: before that, no
-        entry can be applied. Raises OSError."""
+        """Mark the directory as awaiting `raftkv restore`; no log entry can be applied before that.
+
+        Raises OSError.
+        """
         write_file(self.unrestored_file, b"raftkv restore\n")
 
     def begin_joining(self) -> None:
-        """Make every start ask to join the cluster, until `end_joining`. Raises DirectoryFull or OSError."""
+        """Write the marker that makes each start send a join request. Raises DirectoryFull or OSError."""
         if not self.joining_file.exists():
             self.write_running(self.joining_file, b"node.join_addr\n")
 
     def end_joining(self) -> None:
-        """Stop asking to join, because this node is a member. If it is removed later, it does not ask again."""
+        """Remove the join marker of a new member, so that it does not rejoin if it is removed later."""
         if self.joining_file.exists():
             _remove(self.joining_file)
 
     def end_beginning(self) -> None:
-        """Drop the request of `ask_to_begin`, so that it acts only once."""
+        """Remove the bootstrap marker written by `ask_to_begin`, so that it takes effect only once."""
         if self.beginning_file.exists():
             _remove(self.beginning_file)
 
     def mark_overtaken(self, address: str) -> None:
-        """Record that another cluster answers at `address`; see `refuse_if_overtaken`. Raises DirectoryFull or
-        OSError."""
+        """Record that this restored node found a running cluster at `address`; see `refuse_if_overtaken`.
+
+        Raises DirectoryFull or OSError.
+        """
         self.write_running(self.overtaken_file, f"{address}\n".encode())
 
     def begin_recovery(self) -> None:
@@ -149,7 +153,7 @@ class DataDirectory(Layout):
         write_file(self.migration_file, _document(migration))
 
     def end_migration(self, migration: Migration) -> None:
-        """Assign the directory to the new engine."""
+        """Finish a change of consensus engine: record the new engine, and remove the migration marker."""
         self.identity.consensus = migration.to
         self._write_identity()
         _remove(self.migration_file)
@@ -186,7 +190,7 @@ class DataDirectory(Layout):
         lock.close(for_children=for_children)
 
     def leave_to_parent(self) -> None:
-        """Leave the lock to the parent. Call this in a forked child, whose copy would outlast the parent."""
+        """Close a forked child's copy of the directory lock, which would otherwise outlive the parent."""
         if self._lock is not None:
             self._lock.leave_to_parent()
             self._lock = None

@@ -28,7 +28,10 @@ _Id = Annotated[str, msgspec.Meta(pattern="^([0-9a-fA-F]{2})*$")]
 
 
 class DirectoryIdentity(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
-    """The directory's identity. `cluster_id` is 32 hex digits, or "" until the node has one."""
+    """The cluster, node and engines that a data directory belongs to.
+
+    `cluster_id` is 32 hex digits, or "" until the node has one.
+    """
 
     format: int
     directory_id: _Id = ""

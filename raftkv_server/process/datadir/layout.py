@@ -1,4 +1,4 @@
-"""The files and folders of a data directory.
+"""The files and subdirectories of a data directory.
 
 DATA/identity.json    cluster id, node id, engines, format version
 DATA/lock             held while a node runs; contains the pid of the holder
@@ -6,7 +6,7 @@ DATA/faulty           the reason, if this node's data once differed from the oth
 DATA/damaged/         the store, while the node repairs it (`node/damage/files.py`)
 DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
 DATA/joining          exists while the node asks to join a cluster
-DATA/beginning        left by `raftkv begin`, until the node has begun a cluster
+DATA/beginning        left by `raftkv begin`, until the node has bootstrapped a cluster
 DATA/overtaken        the address at which this restored node found another cluster; it starts no more
 DATA/recovering       exists while `raftkv recover` changes the directory
 DATA/migrating        exists while `raftkv migrate` changes the directory; holds the target (`Migration`)
@@ -73,7 +73,7 @@ class Layout:
             ) from None
 
     def read_hiding(self) -> list[str]:
-        """Return the tables in which the node has found that damage hides rows."""
+        """Return the tables in which the node has found rows lost to corruption."""
         with suppress(FileNotFoundError):
             return self.hiding_file.read_text("utf-8", "replace").split()
         return []
@@ -85,7 +85,7 @@ class Layout:
         return "unknown"
 
     def require_store(self) -> None:
-        """Raise DataDirectoryError if the store is set aside for a repair."""
+        """Raise DataDirectoryError if the store is corrupt and has been moved aside for repair."""
         if self.damaged.exists():
             raise DataDirectoryError(
                 f"the store in {self.path} is damaged and waits for its repair; start the node, use another "
@@ -93,11 +93,11 @@ class Layout:
             )
 
     def write_running(self, path: Path, data: bytes) -> None:
-        """Write a small file. If the disk is full, release the log's reserve first. Raises DirectoryFull."""
+        """Write a small file. If the disk is full, release the log's reserved space first. Raises DirectoryFull."""
         self.with_room(path, lambda: write_file(path, data))
 
     def with_room(self, path: Path, write: Callable[[], None]) -> None:
-        """Call `write` to create `path`; if the disk is full, release the log's reserve and try again."""
+        """Call `write` to create `path`; if the disk is full, release the log's reserved space and retry."""
         for is_last in (False, True):
             try:
                 write()
@@ -113,7 +113,7 @@ class Layout:
                 return
 
     def holds_data(self) -> bool:
-        """Return whether a node has ever written here: an identity file, or anything in the data folders."""
+        """Return whether a node has ever written here: an identity file, or anything in the subdirectories."""
         return self.identity_file.exists() or any(
             folder.is_dir() and any(folder.iterdir()) for folder in self._with_data
         )
@@ -123,7 +123,10 @@ class Layout:
         return self.holds_data() and not self.joining_file.exists()
 
     def ask_to_begin(self) -> None:
-        """Let a node with `node.auto_join` begin a cluster, now or at its next start. Raises OSError."""
+        """Write the marker that lets a `node.auto_join` node bootstrap a cluster, now or at its next start.
+
+        Raises OSError.
+        """
         make_folder(self.path)
         write_file(self.beginning_file, b"raftkv begin\n")
 

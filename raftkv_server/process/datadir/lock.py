@@ -1,8 +1,8 @@
 """Keeps a second process out of a data directory.
 
-The lock is an `flock`, so the kernel releases it however the process ends. It is on the directory, which nobody takes
-for a leftover, and on the file, which is all that earlier releases lock. The supervisor takes it first and passes its
-descriptors to the node, so the directory stays locked while a dead node is restarted.
+The lock is an `flock`, so the kernel releases it however the process exits. It is on the directory, which no operator
+deletes as a stale lock, and on the file, which is all that earlier releases lock. The supervisor takes it first and
+passes its descriptors to the node, so the directory stays locked while a dead node is restarted.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ LOCK_FD: Final = "RAFTKV_LOCK_FD"
 
 
 class DirectoryLock:
-    """Exclusive use of a data directory, until `close` or the end of every process that has the descriptors.
+    """An exclusive lock on a data directory, held until `close` or until every process that shares it has exited.
 
-    If root locks another user's directory, that user gets all that root has written there, at `close`.
+    If root locks another user's directory, `close` changes the owner of root's files there to that user.
     """
 
     def __init__(self, descriptors: Sequence[int], owner: Owner | None = None) -> None:
@@ -57,7 +57,7 @@ class DirectoryLock:
                 ) from error
             lock = cls((guard, file), owner)
             lock._give_back()  # now too, so that the next command still finds the owner if this one is killed
-            if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise it is somebody's own file
+            if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
                 layout.with_room(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
         return lock
@@ -82,7 +82,8 @@ class DirectoryLock:
         """Release the lock.
 
         With `for_children`, their copies of the descriptors lose the lock too. Raises DataDirectoryError if root's
-        files cannot be left to the directory's owner."""
+        files cannot be handed over to the directory's owner.
+        """
         try:
             self._give_back()
         finally:
@@ -93,7 +94,7 @@ class DirectoryLock:
                 os.close(descriptor)
 
     def leave_to_parent(self) -> None:
-        """Leave the lock to the parent. Call this in a forked child, whose copy would outlast the parent."""
+        """Close a forked child's copy of the lock, which would otherwise outlive the parent."""
         self._owner = None
         self.close()
 

@@ -30,7 +30,7 @@ def write_pid(descriptor: int) -> None:
 
 
 def read_pid(descriptor: int) -> str | None:
-    """Return what `write_pid` wrote; "" for an empty file, and None for any other content."""
+    """Return the pid in a pid file; "" for an empty file, and None for any other content."""
     content = system.read_at(descriptor, _PID_BYTES + 1, 0)
     is_ours = len(content) in (0, _PID_BYTES) and re.fullmatch(rb"\d*\n*", content)
     return content.decode().strip() if is_ours else None
