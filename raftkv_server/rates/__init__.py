@@ -1,4 +1,4 @@
-"""Limits the rates of users, and counts what each caller uses, for `raftkv top`. DESIGN.md has the reasons.
+"""Per-user rate limits, and per-caller usage statistics for `raftkv top`. DESIGN.md has the reasons.
 
     in each worker                                      in the node
     metered_store   counts and charges one caller

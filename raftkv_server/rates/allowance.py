@@ -1,4 +1,4 @@
-"""The credit of one limited user in one worker. It comes from the node's ledger, a little at a time."""
+"""A worker's rate limit credit for one user, fetched in small amounts from the node's token buckets."""
 
 from __future__ import annotations
 
@@ -15,36 +15,42 @@ from raftkv_server.rates.messages import COUNTS, Accountant
 __all__ = ["Allowance", "RateLimited"]
 
 SCANS_MAX: Final = 4
-"""Reads of ranges that run at once. Their cost is known only afterwards, so all of them might pass on one credit."""
+"""Maximum concurrent range reads per user.
+
+Their cost is known only afterwards, so all of them might pass on one credit.
+"""
 OVER_S: Final = 1.0
-"""They run one at a time for so long after reads were refused, or each new credit would begin with a burst."""
+"""How long range reads run one at a time after a rejected read, so that new credit does not start a burst."""
 ALONE_S: Final = 0.25
 """A read that takes longer lets the next one begin: it may be waiting for a revision, for up to a minute."""
 QUICK_REFUSALS: Final = 50
 QUICK_REFUSALS_PER_S: Final = 10
 HOLD_S: Final = 0.9
-"""Further refusals come up to this late. It is below a second, so that the caller loses none of its rate."""
+"""Maximum delay of rejections beyond `QUICK_REFUSALS`. It is below a second, so the caller loses none of its rate."""
 FLOODING_TURN_S: Final = 0.005
-"""While that happens, watches begin and long polls wake this far apart: each may hurry a storage commit."""
+"""Spacing of new watches and long-poll wake-ups while a user floods: each may force an early storage commit."""
 TURN_WAIT_S_MAX: Final = 0.5
-"""One that has queued this long goes on without a pause, so that a thousand polls do not outlast their timeouts."""
+"""A request queued this long skips that spacing, so that a thousand long polls do not exceed their timeouts."""
 RETRY_INTERVAL_S: Final = 0.1
 
 _UNITS: Final = {"writes": "writes", "write_bytes": "written bytes", "reads": "reads", "scans": "reads of ranges"}
 
 
 class RateLimited(Overloaded):
-    """The caller has used up one of its rates."""
+    """The caller has exceeded one of its rate limits."""
 
     code = "rate_limited"
     retry_after_s = 1.0
-    """The time until it has some again."""
+    """Seconds until the caller has credit again."""
     hold_s = 0.0
-    """A transport should answer this much later, after it has freed the request's body."""
+    """Seconds by which a transport should delay the response, after freeing the request's body."""
 
 
 class Allowance:
-    """A request passes while there is any credit, and may leave a debt. So one of any size can pass."""
+    """One user's rate limiter in one worker.
+
+    A request passes while there is any credit, and may leave a debt, so a request of any size can pass.
+    """
 
     def __init__(self, accountant: Accountant, name: str, limits: Mapping[str, int]) -> None:
         self._accountant = accountant
@@ -61,11 +67,14 @@ class Allowance:
         self._drawing: dict[str, asyncio.Task[None]] = {}
         self._over_until = -inf
         self._quick_until = -inf
-        """The time up to which quick refusals are spent."""
+        """The time until which the budget of undelayed rejections is spent."""
         self._floods_until = -inf
 
     async def check(self, *kinds: str) -> RateLimited | None:
-        """Return None if there is credit of all these kinds. Charge it before the next `await`."""
+        """Return a RateLimited error if one of these rate limits is exhausted, else None.
+
+        Charge the request before the next `await`.
+        """
         credit = self._credit
         while lacking := [kind for kind in kinds if credit.get(kind, 1) <= 0]:
             kind = max(lacking, key=self._closed_until.__getitem__)
@@ -83,7 +92,7 @@ class Allowance:
 
     @asynccontextmanager
     async def scanning(self) -> AsyncIterator[None]:
-        """Wait until another read of a range may run."""
+        """Hold one of the user's slots for concurrent range reads, waiting for it if necessary."""
         loop = asyncio.get_running_loop()
         async with self._scans:
             with ExitStack() as alone:
@@ -94,7 +103,10 @@ class Allowance:
                 yield
 
     def charge(self, **counts: int) -> None:
-        """Spend credit of some kinds. A debt goes to the node at once, for the other workers to see."""
+        """Deduct from the user's rate limit credit.
+
+        A debt is reported to the node at once, for other workers to see.
+        """
         credit = self._credit
         for kind, count in counts.items():
             if count and kind in credit:
@@ -107,8 +119,11 @@ class Allowance:
             await asyncio.sleep(hold_s)
 
     def choose_hold_s(self) -> float:
-        """Slow down a caller that retries without a pause: refusing it would cost as much as serving it. The time
-        is random, or its connections would all return at once, and others would wait behind them."""
+        """Return how long to delay a rejection, to slow down a caller that retries without backoff.
+
+        Rejecting such a caller would cost as much as serving it. The delay is jittered, or its connections would all
+        return at once and hold up other clients.
+        """
         now = asyncio.get_running_loop().time()
         if self._quick_until < now:
             self._quick_until = max(self._quick_until, now - QUICK_REFUSALS / QUICK_REFUSALS_PER_S)
@@ -119,11 +134,11 @@ class Allowance:
 
     @property
     def is_flooding(self) -> bool:
-        """Whether refusals are being held."""
+        """Whether the user retries so fast that its rejections are being delayed."""
         return asyncio.get_running_loop().time() < self._floods_until
 
     async def take_turn(self) -> None:
-        """Return to one waiter at a time, with a turn of the event loop for all other callers in between."""
+        """Let this user's waiting requests proceed one at a time, yielding to the event loop in between."""
         now = asyncio.get_running_loop().time
         late_at = now() + TURN_WAIT_S_MAX
         async with self._turn:

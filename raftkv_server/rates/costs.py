@@ -1,4 +1,4 @@
-"""What a request costs, in writes and reads."""
+"""Computes the cost of a request for rate limiting, in writes and reads."""
 
 from __future__ import annotations
 
@@ -28,33 +28,33 @@ __all__ = [
 
 BYTES_PER_READ: Final = 16 << 10
 COUNTED_PER_READ: Final = 100
-"""The bytes of values, and the rows that are only counted, which take about as long as one get."""
+"""How many value bytes, or counted rows, cost as much as one get."""
 STATUS_READS: Final = 20
 
 _RELEASE_COMPARES_MAX: Final = 2
 
 
 class Cost(NamedTuple):
-    """What is known of a command before it is applied."""
+    """A command's rate limit cost, as far as it is known before the command is applied."""
 
     command: Command
     key: bytes = b""
-    """The first key that it names."""
+    """The command's first key."""
     writes: int = 1
-    """Its operations that write, in all branches; at least 1, as every command takes room in the log."""
+    """Number of write operations in all branches; at least 1, because every command takes log space."""
     reads: int = 0
-    """Its compares and gets."""
+    """Number of compares and gets."""
     compared: Sequence[Bounds] = ()
-    """The ranges of its compares."""
+    """The key ranges that the command compares."""
     has_ranges: bool = False
     wide_ranges: Sequence[Bounds] = ()
     """The ranges that the operations of a wide transaction read or delete."""
     is_scan: bool = False
-    """It has ranges, other than the claims of the lock that it claims."""
+    """Whether the command covers key ranges, other than the queue of a lock that it acquires."""
 
 
 def cost_of(command: Command) -> Cost:
-    """Raises InvalidRequest."""
+    """Estimate a command's rate limit cost before it is applied. Raises InvalidRequest."""
     operation = command.operation
     try:
         if isinstance(operation, LeaseOperation):
@@ -101,7 +101,7 @@ def reads_of_page(page: Range) -> int:
 
 
 def rows_examined(operation: TypedOperation, result: Any) -> int:
-    """Return the reads that show only in the result of a successful command: rows of ranges, and large values."""
+    """Return the extra read cost that only a command's result reveals: rows of ranges, and large values."""
     if result is None:  # a retry, whose result was too large to be remembered
         return 0
     if isinstance(operation, Transaction):
@@ -118,8 +118,10 @@ def rows_examined(operation: TypedOperation, result: Any) -> int:
 
 
 def release_of(operation: TypedOperation) -> tuple[bytes, Sequence[TypedCompare]] | None:
-    """Return key and compares of a command that only deletes one key, perhaps under small conditions on it, as the
-    release of a claim does; otherwise None."""
+    """Return (key, compares) if the command looks like a lock release; otherwise None.
+
+    A release deletes exactly one key, optionally under small compares on that key.
+    """
     match operation:
         case Delete(key=key, end=None):
             return key, ()

@@ -1,4 +1,4 @@
-"""The node's accounts: the rates and watches of each user over all workers, and what callers used lately."""
+"""The node's accounting across its workers: each user's token buckets and watch count, and recent usage."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ from raftkv_server.rates.top import WINDOW_S, shortened
 __all__ = ["Ledger"]
 
 DRAWS_PER_S: Final = 20
-"""A worker gets this part of a second's rate at a time. So much may lie unused in each."""
+"""A worker gets one second's credit divided by this number at a time. That much may lie unused in each worker."""
 WAIT_MIN_S: Final = 0.01
 SILENT_S: Final = 4.5
-"""A worker that has not reported for this long has ended, and so have its watches."""
+"""A worker that has not reported for this long is considered dead, and its watches closed."""
 
 _Caller = tuple[str, str]
 
 
 class Ledger:
-    """Implements `Accountant`, except for `waive`."""
+    """The node's token buckets, watch counts and usage statistics. Implements `Accountant`, except for `waive`."""
 
     def __init__(self, machine: StateMachine, now: Callable[[], float]) -> None:
         self._machine = machine
         self._now = now
         self._buckets: dict[tuple[str, str], tuple[int, float]] = {}
-        """The rate of each user and kind, and the time up to which it is spent. It saves up one second's worth."""
+        """Token buckets by (user, kind): the rate, and the time up to which it is spent.
+
+        The burst is one second's worth.
+        """
         self._watches: dict[int, tuple[float, dict[_Caller, int]]] = {}
-        """When each worker was last heard, and its watches."""
+        """Each worker's last report time and watch counts."""
         self._reports: deque[tuple[float, list[Use]]] = deque()
         self._totals: dict[str, list[int]] = {}
         """The `COUNTS` and refusals of each limited user."""
@@ -68,7 +71,7 @@ class Ledger:
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
 
     def _forget(self) -> float:
-        """Drop old reports and dead workers. Returns the time."""
+        """Drop expired usage reports and dead workers. Returns the current time."""
         now = self._now()
         while self._reports and self._reports[0][0] <= now - WINDOW_S:
             self._reports.popleft()
@@ -82,7 +85,7 @@ class Ledger:
         ]
 
     def usage(self, *, with_prefixes: bool = True) -> Any:
-        """Return this node's part of `top`, ready for JSON."""
+        """Return this node's recent per-caller usage for `raftkv top`, ready for JSON."""
         limits, leases = self._machine.users.limits, self._machine.leases.counts
         rows = self._watching() + [use for _told, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
@@ -98,7 +101,7 @@ class Ledger:
         return msgspec.to_builtins(uses)
 
     def limited_names(self) -> list[dict[str, Any]]:
-        """Describe each limited user, for metrics."""
+        """Return the limits and usage counters of each user who has limits, for metrics."""
         machine = self._machine
         if not machine.users.limits:
             return []

@@ -1,4 +1,4 @@
-"""What workers and their node tell each other about the use of callers."""
+"""The messages about usage and rate limits that workers exchange with their node."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from raftkv_core.values import Outcome
 __all__ = ["COUNTS", "Accountant", "Use", "Waiver", "add_counts", "summed"]
 
 COUNTS: Final = ("writes", "write_bytes", "reads")
-"""The kinds of rates, in the order of the counts of a prefix."""
+"""The metered quantities, in the order of each prefix's counter list."""
 
 
 class Use(Struct, array_like=True):
-    """What one caller used in some time. It has a name, an address, or neither: then it stands for all others."""
+    """One caller's usage over an interval.
+
+    The caller is a user, an address, or (with neither) all remaining callers.
+    """
 
     name: str
     address: str
@@ -27,14 +30,17 @@ class Use(Struct, array_like=True):
     leases: int = 0
     limits: dict[str, int] = {}
     scan_debt_s: float = 0.0
-    """How long its next scan must wait."""
+    """Seconds until the caller's next range read is allowed."""
 
     @property
     def totals(self) -> list[int]:
         return [sum(counts[place] for counts in self.prefixes.values()) for place in range(len(COUNTS))]
 
     def add(self, other: Use) -> None:
-        """Add what was used elsewhere. Leases and limits are the same on all members, so they are not summed."""
+        """Merge in the usage from another report.
+
+        Leases and limits are the same on all members, so they are not summed.
+        """
         for prefix, counts in other.prefixes.items():
             add_counts(self.prefixes, prefix, counts)
         self.refusals += other.refusals
@@ -51,7 +57,7 @@ def add_counts(prefixes: dict[str, list[int]], prefix: str, counts: Iterable[int
 
 
 def summed(uses: Iterable[Use]) -> list[Use]:
-    """Return one new row for each caller."""
+    """Merge usage reports into one new `Use` per caller."""
     callers: dict[tuple[str, str], Use] = {}
     for use in uses:
         callers.setdefault((use.name, use.address), Use(use.name, use.address)).add(use)
@@ -59,30 +65,39 @@ def summed(uses: Iterable[Use]) -> list[Use]:
 
 
 class Waiver(NamedTuple):
-    """The node's answer about a command that may be free, or may be a retry."""
+    """The node's decision on whether a command is exempt from rate limits, or is a retry."""
 
     charged: int | None = None
-    """It may pass whatever the rate, and counts as this many writes. None: it needs credit like any other."""
+    """If set, the command passes despite the rate limit, and counts as this many writes."""
     remembered: Outcome | None = None
-    """The answer to an earlier attempt with the same idempotency key."""
+    """The stored result of an earlier attempt with the same idempotency key."""
     is_in_flight: bool = False
     """An earlier attempt still waits for its outcome."""
 
 
 class Accountant(Protocol):
-    """The node's side, which every store of this release offers beside `Store`. A `worker` is a random id. All
-    methods may raise Unavailable or Overloaded."""
+    """The node's rate accounting API, which every store of this release offers in addition to `Store`.
+
+    A `worker` is a random id. All methods may raise Unavailable or Overloaded.
+    """
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
-        """Report the use since the last report, with all callers that have watches. Repeat that while there are any,
-        or the node takes the worker for dead."""
+        """Report a worker's usage since its last report, including all callers that have watches.
+
+        Keep reporting while any watch is open, or the node considers the worker dead.
+        """
 
     async def draw(self, name: str, kind: str, rate: int, owed: int) -> tuple[int, float]:
-        """Pay what a user has spent beyond its credit, and ask for more. Returns the new credit; if that is 0, also
-        the seconds until there is some."""
+        """Settle a user's rate limit debt `owed`, and request more credit from the node's token bucket.
+
+        Returns the new credit; if that is 0, also the seconds until there is some.
+        """
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:
         """Report how many watches a user has or wants at this worker. Returns how many it has at the others."""
 
     async def waive(self, command: bytes) -> Waiver:
-        """Ask about a user's command, with its principal. A free one is then counted as sent."""
+        """Check whether a command is exempt from rate limits or is a retry.
+
+        `command` includes its user prefix. A granted exemption counts as used.
+        """

@@ -1,4 +1,4 @@
-"""The callers of one worker. It reports their use to the node, and is silent while there is none."""
+"""Collects the usage of one worker's callers and reports it to the node. An idle worker sends nothing."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ __all__ = ["Meter"]
 
 REPORT_INTERVAL_S: Final = 0.5
 REPEAT_INTERVAL_S: Final = 2.0
-"""Between reports that only say that the same watches are still open."""
+"""Interval between reports when the only usage is watches that remain open."""
 URGENT_S: Final = 0.02
-"""How soon the node hears that a limited user's watch has ended."""
+"""Delay before reporting that a user with a watch limit has closed a watch."""
 SURVEY_KEEP_S: Final = 0.5
-"""Any user may ask for `top`, but none can make a worker ask the members more often than this."""
+"""How long member statuses are cached for `top`, which any user may request."""
 
 
 class Meter:
-    """Use it only on the event loop's thread."""
+    """Tracks a worker's per-caller usage and reports it to the node. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -43,21 +43,21 @@ class Meter:
         self._is_closed = False
 
     def of(self, name: str, address: str) -> MeteredStore:
-        """Return the store of a user, whatever its credential and address; or that of an address without a name."""
+        """Return the metered store of a user, or of the client address if the caller is anonymous."""
         caller = name, "" if name else address
         if (store := self._callers.get(caller)) is None:
             store = self._callers[caller] = MeteredStore(self._store, Tally(*caller, self._note), self._id)
         return store
 
     async def statuses(self) -> dict[str, dict[str, Any]]:
-        """Return a recent `Store.statuses`."""
+        """Return all members' statuses, cached for `SURVEY_KEEP_S`."""
         now = asyncio.get_running_loop().time()
         if self._survey is None or (self._survey.done() and now >= self._survey_until):
             self._survey, self._survey_until = asyncio.ensure_future(self._store.statuses()), now + SURVEY_KEEP_S
         return await asyncio.shield(self._survey)
 
     async def close(self) -> None:
-        """Report no more. The node then forgets this worker's watches."""
+        """Stop reporting usage. The node then drops this worker's watch counts."""
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -85,7 +85,7 @@ class Meter:
         task.add_done_callback(self._reports.discard)
 
     async def _report(self) -> None:
-        """Count and send in one step, so that the node gets counts of watches in their order."""
+        """Send the usage to the node. Collects and sends without yielding, so that watch counts arrive in order."""
         uses = [tally.take() for tally in [*self._active]]
         if len(nameless := [use for use in uses if not use.name]) > ADDRESSES_MAX:  # or `top` would stall the node
             uses = [use for use in uses if use.name] + shortened(nameless)

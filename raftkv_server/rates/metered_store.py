@@ -28,32 +28,35 @@ from raftkv_server.rates.watch_count import OpenWatch, WatchCount
 __all__ = ["SKIPPED_PER_READ", "MeteredStore", "begin_request"]
 
 SKIPPED_PER_READ: Final = 10
-"""Rows of others that count as one read: revisions that a watch passes, or quotas. The caller did not choose them."""
+"""Skipped rows that cost one read: revisions that a watch passes over, or quotas. The caller did not choose them."""
 YIELD_S: Final = 0.25
-"""A stream waits this much longer than it must, so that the other requests of its user get their turn."""
+"""Extra wait of a rate-limited stream, so that its user's other requests get some credit."""
 LOOK_AGAIN_S: Final = 1.0
-"""A stream that waits notices a changed limit this soon."""
+"""How often a waiting stream checks whether its limit has changed."""
 HELD_BYTES_MAX: Final = 16 << 10
-"""The refusal of a larger command is not held here, where it would keep its memory."""
+"""Largest command whose rejection is delayed here. A delay would keep a larger command in memory."""
 
 _CLAIMS: Final = (b"locks/", b"elections/", b"semaphores/")
-"""Reading these counts like gets, so that a scan's debt delays no lock."""
+"""Key prefixes of locks. Range reads of these count as gets, so that debt from scans never delays a lock."""
 _READING: Final = ("reads", "scans")
 _WRITING: Final = ("writes", "write_bytes")
 
 ResultT = TypeVar("ResultT")
 
 _admitted: Final[ContextVar[set[str] | None]] = ContextVar("admitted", default=None)
-"""What this request is not refused any more: "reads", "scans", "writes". None if its calls count one by one."""
+"""The limits that this request has already passed: "reads", "scans", "writes". None if each call is checked."""
 
 
 def begin_request() -> None:
-    """See `LimitedStore.begin_request`."""
+    """Treat this task's following calls as one request for rate limiting. See `LimitedStore.begin_request`."""
     _admitted.set(set())
 
 
 class MeteredStore:
-    """Its reads are those of `Store`. They also raise RateLimited, and Overloaded for too many watches."""
+    """Wraps a `Store` to count one caller's usage and enforce its limits.
+
+    Methods also raise RateLimited, and Overloaded for too many watches.
+    """
 
     def __init__(self, store: Store, tally: Tally, worker: int) -> None:
         self._store = store
@@ -77,7 +80,7 @@ class MeteredStore:
         await allowance.hold_refusal()
 
     async def wait_for_rate(self, what: str, refresh: Callable[[], object]) -> None:
-        """See `LimitedStore.wait_for_rate`. `refresh` looks the caller up again."""
+        """Wait until the caller is within its read or write rate limit. `refresh` reloads the caller's limits."""
         kinds = _WRITING if what == "writes" else _READING
         while self.allowance is not None and (refusal := await self.allowance.check(*kinds)):
             await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LOOK_AGAIN_S))
@@ -87,7 +90,10 @@ class MeteredStore:
     # ---------------------------------------------------------------- writes
 
     async def admit(self, command: Command, cost: Cost) -> Outcome | None:
-        """Charge a command, or raise RateLimited. Returns the answer to an earlier attempt, if that replaces it."""
+        """Charge a command to the rate limits, or raise RateLimited.
+
+        For a retry, may return the earlier attempt's result.
+        """
         size_bytes = len(command.data)
         if (allowance := self.allowance) is None:
             self.tally.add(cost.key, cost.writes, size_bytes, cost.reads)
@@ -114,7 +120,7 @@ class MeteredStore:
         return None
 
     async def settle(self, cost: Cost, outcome: Outcome) -> None:
-        """Charge what only the outcome of a command shows."""
+        """Charge the part of a command's cost that is known only from its result."""
         if self.allowance is None:
             return
         if outcome.status == Status.TOO_MANY_LEASES:
@@ -127,8 +133,11 @@ class MeteredStore:
     async def _unless_retry(
         self, allowance: Allowance, refusal: RateLimited, cost: Cost, sent: bytes
     ) -> Outcome | None:
-        """Raise the refusal, unless "not applied" would be wrong of an earlier attempt, or the command is free after
-        all. Then return that attempt's answer, or None to let the command pass."""
+        """Raise the rate limit error, unless the command is a retry of an earlier attempt or is exempt.
+
+        "Not applied" would be wrong for such a retry. Returns the earlier attempt's result, or None to let the
+        command pass.
+        """
         if len(sent) > HELD_BYTES_MAX:
             refusal.hold_s = allowance.choose_hold_s()
         else:
@@ -145,7 +154,7 @@ class MeteredStore:
         raise refusal
 
     async def _charge_ranges(self, ranges: Sequence[tuple[bytes, bytes | None]]) -> None:
-        """Count rows that no outcome tells of, up to the most that a transaction may examine."""
+        """Charge the keys in `ranges`, which the result does not reveal, up to a transaction's scan limit."""
         left = WIDE_EXAMINED_ROWS_MAX if self.allowance is not None and "reads" in self.allowance.limits else 0
         for start, end in ranges:
             if left:
@@ -154,7 +163,7 @@ class MeteredStore:
                 left -= rows
 
     async def _charge_if_too_large(self, cost: Cost, outcome: Outcome) -> None:
-        """The costliest transactions are those that examine rows until they are refused."""
+        """Charge the ranges of a transaction rejected as too large, which has scanned the most rows of all."""
         if outcome.status == Status.TOO_LARGE:
             with suppress(RequestError):  # the caller needs the outcome, not this error
                 await self._charge_ranges(cost.wide_ranges)
@@ -225,7 +234,7 @@ class MeteredStore:
         return await self.scan(b"", partial(self._store.leases, first, **options), lambda found: len(found[0]))
 
     async def read_keys(self, key: bytes, count: int, read: Callable[[], Awaitable[ResultT]]) -> ResultT:
-        """Run a read whose cost is known beforehand."""
+        """Charge `count` reads to the rate limit, then run the read."""
         if (allowance := self.allowance) is None:
             self.tally.count_gets(key, count)
         elif refusal := await _admit_read(allowance, "reads"):
@@ -238,7 +247,7 @@ class MeteredStore:
     async def scan(
         self, key: bytes, read: Callable[[], Awaitable[ResultT]], rows_of: Callable[[ResultT], int]
     ) -> ResultT:
-        """Run a read whose cost shows only in its result. It costs at least 1, also if it fails."""
+        """Run a range read, and charge the rows in its result to the rate limit; at least 1, even if it fails."""
         allowance = self.allowance
         if allowance is None or "reads" not in allowance.limits:
             found = await read()
@@ -257,7 +266,7 @@ class MeteredStore:
     # ---------------------------------------------------------------- watches
 
     async def open_watch(self) -> OpenWatch:
-        """See `LimitedStore.open_watch`."""
+        """Count a new watch against the caller's limit, or raise Overloaded. See `LimitedStore.open_watch`."""
         allowance = self.allowance
         if allowance is not None:  # it costs a read, or a caller could begin and end watches without a limit
             if refusal := await _admit_read(allowance, "reads"):

@@ -11,15 +11,24 @@ from raftkv_server.rates.messages import Use, add_counts
 __all__ = ["Tally"]
 
 PREFIXES_MAX: Final = 16
-"""Prefixes of two folders in one report. Further keys count for their first folder; after as many more, for ""."""
+"""Maximum two-segment prefixes per report.
+
+Further keys count under their first segment; after as many more, under "".
+"""
 GAP_MAX: Final = 101
-"""A prime, so that a caller that goes round some keys is not always sampled at the same one."""
+"""Maximum sampling interval.
+
+It is prime, so that a caller cycling through keys is not always sampled at the same key.
+"""
 
 _FOLDERS: Final = re.compile(rb"(/?[^/]{1,64}/)?(?:[^/]{1,64}/)?")
 
 
 class Tally:
-    """Its owner adds to `puts` and `put_bytes` itself, and gives a sample once `puts` reaches `gap`."""
+    """One caller's usage counters, attributed to key prefixes by sampling.
+
+    The owner increments `puts` and `put_bytes` directly, and calls `sample_puts` once `puts` reaches `gap`.
+    """
 
     __slots__ = (
         "_get_key",
@@ -48,14 +57,14 @@ class Tally:
         self._prefixes: dict[str, list[int]] = {}
 
     def sample_puts(self, key: bytes) -> None:
-        """Count the puts since the last sample for the prefix of this key."""
+        """Attribute the puts since the last sample to the prefix of `key`."""
         self._put_key = key
         self._sample(key, self.puts, self.put_bytes, 0)
         self.puts = self.put_bytes = 0
 
     def count_gets(self, key: bytes, rows: int) -> None:
         """Count rows that were read. Only the prefixes of single rows are sampled."""
-        if rows > 1:  # as a sample, a list would take the gets before it
+        if rows > 1:  # as a sample, a range read would also claim the preceding gets
             self.add(key, 0, 0, rows)
             return
         self.gets += 1
@@ -73,7 +82,7 @@ class Tally:
         self.add(key, *counts)
 
     def add(self, key: bytes, *counts: int) -> None:
-        """Add `COUNTS` to the prefix of a key."""
+        """Add (writes, write bytes, reads) to the counters of the key's prefix."""
         prefixes, folders = self._prefixes, _FOLDERS.match(key)
         assert folders is not None
         if not prefixes:
@@ -94,7 +103,7 @@ class Tally:
         self._on_use(self, is_urgent)
 
     def take(self) -> Use:
-        """Return the use since the last call."""
+        """Return the usage since the last call, and reset the counters."""
         if self.puts:
             self.sample_puts(self._put_key)
         if self.gets:

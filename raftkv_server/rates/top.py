@@ -1,4 +1,4 @@
-"""Makes the answer of `/v1/top` from the members' statuses, whose field `usage` has what each has counted."""
+"""Builds the response of `/v1/top` from the `usage` field of each member's status."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ WINDOW_S: Final = 5
 NAMES_MAX: Final = 400
 ADDRESSES_MAX: Final = 100
 PREFIXES_MAX: Final = 10
-"""Of each caller in a status, and in the answer."""
+"""Maximum prefixes per caller in a status, and in the response."""
 BYTES_PER_WRITE: Final = 1_000
 READS_PER_WRITE: Final = 10
-"""What weighs as much as one write, in the order of rows."""
+"""How many bytes or reads weigh as much as one write when callers are ranked."""
 
 
 def _weight(counts: Sequence[int]) -> float:
@@ -54,7 +54,7 @@ def shortened(uses: Sequence[Use]) -> list[Use]:
 
 
 def top_of(statuses: Mapping[str, Mapping[str, Any]], only: Use | None) -> dict[str, Any]:
-    """With `only`, an empty row of the caller, show nothing of the others."""
+    """Build the `/v1/top` response. `only`, an empty row for one caller, restricts the response to that caller."""
     counted = {node_id: status["usage"] for node_id, status in statuses.items() if "usage" in status}
     uses = [use for usage in counted.values() for use in msgspec.convert(usage, list[Use])]
     if only is not None:

@@ -1,7 +1,7 @@
-"""Decides which commands of a limited user are free, so that a limit never costs a lock; and recognises retries.
+"""Exempts lease renewals and lock releases from rate limits, so that a limited user keeps its locks.
 
-Only the node knows whose a lease is, and its time to live. Each free thing has a small rate of its own, so none can
-be used for a flood.
+Also recognises retries. Only the node knows a lease's owner and TTL. Each exemption has a small rate limit of its
+own, so that none can be used for a flood.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from raftkv_server.rates.messages import Waiver
 __all__ = ["Waivers"]
 
 FREE_PER_TTL: Final = 6
-"""Keep-alives of a lease within its time to live: twice what clients send."""
+"""Exempt keepalives per lease and TTL: twice what clients send."""
 BURST: Final = 3
-"""How many of each free thing may come at once."""
+"""Burst size of each exemption."""
 INTERVAL_S: Final = 0.2
-"""The interval for the other free things, which a client needs once, and again only after a failure."""
+"""Minimum interval of the other exempt commands, which a client needs once, and again only after a failure."""
 PRUNE_MIN: Final = 1_024
 
 
@@ -46,7 +46,7 @@ class Waivers:
         self._prune_at = PRUNE_MIN
 
     async def waive(self, command: bytes) -> Waiver:
-        """Implement `Accountant.waive`."""
+        """Decide whether a command is exempt from rate limits or is a retry. See `Accountant.waive`."""
         principal, inner = split_user(command)
         decoded = decode_command(inner)
         charged = self._charge_for(user_of(principal), decoded)
@@ -64,7 +64,7 @@ class Waivers:
                 return len(renewed) - free if free else None
             case LeaseRevoke(lease), _:
                 is_free = leases.ttl_ms_of(lease, name) and self._spend((lease, b""))
-            case Txn([], [], []), bytes():  # gives up a write, as our client must before it releases a lock
+            case Txn([], [], []), bytes():  # cancels a write, as our client must before it releases a lock
                 is_free = self._spend(name)
             case LeasedTxn([], [PutLeased(key=key, lease=lease, ttl_ms=ttl_ms), Get()], []), None if ttl_ms:
                 # The retry of a claim that was made. Apply refuses it, and the worker then continues that claim.
@@ -78,7 +78,7 @@ class Waivers:
         return 0 if is_free else None
 
     def _spend(self, what: Hashable, interval_s: float = INTERVAL_S) -> bool:
-        """Return whether one more of these is free."""
+        """Consume one rate limit exemption for `what`; return False if its own small rate is exceeded."""
         now = self._now()
         if len(self._spent_until) >= self._prune_at:
             self._spent_until = {each: until for each, until in self._spent_until.items() if until > now}

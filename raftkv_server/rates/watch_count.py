@@ -1,4 +1,4 @@
-"""Counts the watches of one caller in one worker, and ends those that a lowered limit no longer allows."""
+"""Counts the watches of one caller in one worker, and cancels those that a lowered limit no longer allows."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ CLOSING_S: Final = 0.1
 
 
 class OpenWatch:
-    """A watch that counts against its caller's limit. Call it when the watch has ended."""
+    """A watch that counts against its caller's limit. Call the object when the watch closes."""
 
     __slots__ = ("_close", "_error", "_guards")
 
@@ -33,7 +33,7 @@ class OpenWatch:
         self._close(self)
 
     def guard(self) -> Guard:
-        """Return a context to wait in. It raises Overloaded once the watch is one too many."""
+        """Return a context manager that raises Overloaded if a lowered limit cancels this watch."""
         return Guard(self._raise_if_ended, self._guards)
 
     def end(self, error: Overloaded) -> None:
@@ -53,7 +53,7 @@ class WatchCount:
         self._tally = tally
         self._worker = worker
         self._open: dict[OpenWatch, None] = {}
-        """Oldest first."""
+        """The open watches, oldest first."""
         self._most: int | None = None
         self.ending: asyncio.Task[None] | None = None
 
@@ -63,7 +63,7 @@ class WatchCount:
             self.ending = asyncio.ensure_future(self._end_surplus())
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
-        """Return None if the caller has all the watches that it may have."""
+        """Register a new watch; return None if the caller has reached its watch limit."""
         if allowance is None or (most := self._most) is None:
             return self._add()
         for pause_s in (0.0, CLOSING_S):
@@ -103,7 +103,7 @@ class WatchCount:
             self._tally.count_watches(-1, is_urgent=self._most is not None)
 
     async def _count_elsewhere(self, own: int) -> int:
-        """Tell the node this worker's count, and return that of all others."""
+        """Report this worker's watch count for the user, and return the total at all other workers."""
         try:
             return await self._accountant.count_watches(self._worker, self._tally.name, own)
         except RequestError as error:
@@ -112,8 +112,11 @@ class WatchCount:
             return 0
 
     async def _end_surplus(self) -> None:
-        """End the newest watches. All workers do so at once, so each claims its part of the limit, keeps what the
-        others have left over too, and counts again."""
+        """Cancel the newest watches until the user is within its limit.
+
+        All workers do so concurrently, so each takes its proportional share of the limit, plus what the others leave
+        unused, and counts again.
+        """
         while self._open:
             with suppress(RequestError):  # the node is busy
                 total = await self._count_elsewhere(len(self._open)) + len(self._open)
