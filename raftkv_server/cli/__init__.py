@@ -10,7 +10,7 @@ supervisor fast. Read it in this order:
     backup, seal                   backup and restore; the first step of a migration
     recover, migrate, shrink       change the data directory of a stopped node, with offline/
     forget-witness                 undo a refusal that a copy of a member caused
-    salvage                        export the keys of a damaged store
+    salvage                        export the keys of a corrupt store
 """
 
 from __future__ import annotations
@@ -50,7 +50,10 @@ def main(args: Sequence[str] | None = None) -> int:
 
 @contextmanager
 def _early_signals(words: list[str]) -> Iterator[None]:
-    """A tool that has renewed a certificate may send SIGHUP while `serve` is still importing its modules."""
+    """For `serve`, ignore SIGHUP and user signals from the start.
+
+    A certificate renewal tool may send SIGHUP while the modules are still being imported.
+    """
     if next((word for word in words if not word.startswith("-")), None) != "serve":
         yield
         return

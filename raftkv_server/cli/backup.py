@@ -163,8 +163,10 @@ def restore(
 
 
 def _members_advice(listed: list[str], members: list[str]) -> str:
-    """Say what to check if the `listed` nodes are not the `members` of the backup's cluster. The files of a cluster
-    do not follow its changes of members."""
+    """Return a warning if the `listed` nodes are not the `members` of the backup's cluster.
+
+    Configuration files do not track membership changes.
+    """
     remedy = (
         "list the nodes that you restore in cluster.members of each file before you start them; you need not "
         "restore again. For a cluster from `raftkv init`, use `raftkv init FOLDER --restore` instead"

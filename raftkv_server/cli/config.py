@@ -78,7 +78,10 @@ def new(
 
 
 def _save(path: Path, content: bytes, *, replace: bool) -> None:
-    """Write a whole configuration or none. One that is replaced keeps its mode, its owner and the links to it."""
+    """Write a configuration file atomically.
+
+    A file that is replaced keeps its mode, its owner and the links to it.
+    """
     if replace and path.exists() and not path.is_file():  # such as /dev/stdout
         path.write_bytes(content)
         return

@@ -57,7 +57,9 @@ def fresh_cluster_id() -> str:
 
 
 def render(registry: Registry, values: Mapping[str, Any], *, title: str = "") -> str:
-    """Return a complete file. Plugins are those in `<kind>.use` of `values`, or the defaults.
+    """Render a complete, commented TOML configuration.
+
+    Plugins are those in `<kind>.use` of `values`, or the defaults.
 
     Raises ConfigError for an unknown key or an invalid value, PluginError for an unusable plugin.
     """
@@ -119,7 +121,7 @@ def toml_value(value: Any) -> str:
 
 
 class _Writer:
-    """Writes tables, and remembers their keys."""
+    """Renders configuration tables as commented TOML, and records the keys it has seen."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
         self.values = dict(values)

@@ -19,7 +19,7 @@ from raftkv_server.node.storage.backup import Backup, Progress, read_backup
 __all__ = ["download"]
 
 SILENCE_S: Final = 30.0
-"""How long a node may send nothing, and how long the nodes are tried before one begins."""
+"""Read timeout of the download, and how long to keep trying nodes until one starts sending."""
 
 
 class _Receiver:
@@ -48,7 +48,10 @@ class _Receiver:
             self._progress(self._done, self._length_bytes)
 
     def check(self) -> None:
-        """Behind a proxy, a broken connection may look like the end of the answer."""
+        """Verify the download's length and checksum.
+
+        Behind a proxy, a broken connection may look like a normal end.
+        """
         if self._done != self._length_bytes or self._rest != END.pack(END_MARK, self._checksum.intdigest()):
             raise Unavailable("the backup was cut short or damaged on its way, and was not saved; try again")
 
@@ -72,7 +75,7 @@ def download(
     stale: bool,
     replace: bool,
 ) -> Backup:
-    """Save a backup to `to`, completely and synced, or not at all. Ends the command after an error."""
+    """Download a backup to `to`, atomically and durably. Exits the command after an error."""
     with saving(to, replace=replace) as file:
         with reported(), _make_client(url, token_file, ca_file) as db:
             receiver = _Receiver(file, progress)

@@ -30,7 +30,7 @@ __all__ = ["ExitCode", "exit_code_of", "report"]
 
 
 class ExitCode(IntEnum):
-    """The exit codes of `raftkv`; the table above explains them."""
+    """The exit codes of `raftkv`; the module docstring explains them."""
 
     OK = 0
     ERROR = 1
@@ -76,8 +76,10 @@ def report(error: BaseException) -> int:
 
 
 def _client_failures(error: BaseException) -> Any:
-    """Return the client's module for errors if this is one of the client's, as from a plugin's command; else None.
-    Only a command that has imported the client can raise one. An older client beside this server lacks `report`."""
+    """Return the client's error-reporting module if `error` is a ClientError, as from a plugin's command; else None.
+
+    Only a command that has imported the client can raise one. An older client beside this server lacks `report`.
+    """
     client = sys.modules.get("raftkv_client.errors")
     if client is None or not isinstance(error, client.ClientError):
         return None

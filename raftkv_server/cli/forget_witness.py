@@ -1,4 +1,4 @@
-"""`raftkv forget-witness`: take back a refusal that a copy of a member has caused."""
+"""`raftkv forget-witness`: unblock a node that refuses to start because it met a clone of another member."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def forget_witness(
     *,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Let a node start again that a copy of another member has stopped.
+    """Unblock a node that refuses to start because it met a copy of another member.
 
     A node refuses to start once a peer, the witness, has shown that it `lacks
     committed entry`, or that `logs have diverged`. Use this on the stopped node
@@ -55,7 +55,7 @@ def forget_witness(
 
 
 def _open_parts(env: NodeEnvironment) -> OfflineParts:
-    """A refused node cannot repair its store, so this must also work without one."""
+    """Open the stopped node's components, even if its store is lost: a node that cannot start cannot repair it."""
     triage = Triage(env.config, env.registry, env.data, env.logger)
     if not triage.files.is_set_aside:
         with suppress(StoreLost):

@@ -61,7 +61,7 @@ _LINUX_ONLY: Final = (
     "seal",
     "migrate",
 )
-"""`serve` is refused earlier, before it handles signals."""
+"""Commands that need Linux. `serve` is checked earlier, before it handles signals."""
 
 _COMPLETION_OPTIONS = {"install_completion", "show_completion"}
 
@@ -115,7 +115,7 @@ def _with_plain_help(command: Any) -> Any:
 
 
 class LazyCommand(TyperCommand):
-    """Knows a command's name and help; imports the command when it is invoked."""
+    """A placeholder with a command's name and help, which imports the command only when it is invoked."""
 
     def __init__(self, plugin: CommandPlugin, distribution: str) -> None:
         super().__init__(name=plugin.name, help=plugin.help)

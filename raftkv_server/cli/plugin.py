@@ -33,8 +33,11 @@ COMMANDS: Final = tuple(
     for group, commands in _BY_GROUP.items()
     for name, load, summary in commands
 )
-"""The command line reads these directly, so that it works even if no plugin can be loaded. They are also registered,
-so that a plugin's command with the same name is reported as a conflict."""
+"""The server's commands.
+
+The command line reads them directly, so that it works even if no plugin can be loaded. They are also registered, so
+that a plugin's command with the same name is reported as a conflict.
+"""
 
 
 @hookimpl

@@ -1,4 +1,4 @@
-"""Makes a new plugin's project for `raftkv plugins new`: an example of the guide, under another name.
+"""Scaffolds a plugin project for `raftkv plugins new`, by renaming an example from the plugin guide.
 
 The examples are working projects in `docs/examples`, so no template can differ from what the guide shows and tests.
 The example of consensus takes its engine from the plugin `solo`, for the same reason.
@@ -44,7 +44,7 @@ _PATTERNS: Final = ("*.md", "*.py", "*.toml", "tox.ini", "raftkv_*/*.py", "tests
 
 
 def write_project(kind: str, name: str, parent: Path) -> Path:
-    """Write the project into a new folder in `parent`, and return it. Raises ConfigError for bad input."""
+    """Write the project into a new directory in `parent`, and return it. Raises ConfigError for bad input."""
     if kind not in EXAMPLES:
         raise ConfigError(
             f"there is no project for the kind {kind!r}; choose one of {', '.join(EXAMPLES)}."
@@ -72,7 +72,10 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
 
 
 def example_files(kind: str) -> dict[str, str]:
-    """Return the texts of a kind's example, by path. A wheel has the examples beside this module."""
+    """Return the files of the example project for a plugin kind, as {path: text}.
+
+    A wheel has the examples beside this module.
+    """
     packed = Path(__file__).with_name("examples")
     folder = (packed if packed.is_dir() else Path(__file__).parents[2] / "docs" / "examples") / EXAMPLES[kind]
     paths = sorted(path for pattern in _PATTERNS for path in folder.glob(pattern))
@@ -101,7 +104,7 @@ def _fault_of(kind: str, name: str, distribution: str) -> str:
 
 
 def _clash_in(files: dict[str, str], old: str, name: str) -> str:
-    """Return which renamed class or constant would hide another one, or ""."""
+    """Return an error message if renaming the example would shadow another identifier; otherwise ""."""
     used = {
         token.string
         for path, text in files.items()
@@ -115,7 +118,7 @@ def _clash_in(files: dict[str, str], old: str, name: str) -> str:
 
 
 def _rename(text: str, old: str, name: str) -> str:
-    """Replace the example's name, each time in the spelling of that place. `sqlite3` and `SQLite` stay."""
+    """Replace the example's name, matching each occurrence's case style. `sqlite3` and `SQLite` stay."""
     words = re.split("[-_]", name)
     spellings = {
         rf"(?<=_){old}(?![a-z0-9])|\b{old}(?=_)": "_".join(words),

@@ -1,4 +1,4 @@
-"""`raftkv plugins`: list the installed plugins, their capabilities and their errors, or begin a new one."""
+"""`raftkv plugins`: list the installed plugins, their capabilities and their errors, or create a new one."""
 
 from __future__ import annotations
 

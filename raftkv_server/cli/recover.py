@@ -74,7 +74,7 @@ def recover(
 
 
 def _print_json(found: Survivor | None) -> None:
-    """`null` stands for an interrupted recovery, which is complete now."""
+    """Print the node's data summary as JSON; `null` if this run only completed an interrupted recovery."""
     facts = found and {
         **{name: getattr(found, name) for name in ("node_id", "history_id", "revision", "keys")},
         **{"log_index": found.last.index, "log_term": found.last.term},

@@ -1,4 +1,4 @@
-"""`raftkv salvage`: export the readable keys of a stopped node whose store is damaged."""
+"""`raftkv salvage`: export the readable keys of a stopped node whose store is corrupt."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What commands do only on a terminal: ask for confirmation, and show progress."""
+"""Interactive helpers for commands: confirmation prompts and progress display."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["confirm_by_name", "progress"]
 
 
 def confirm_by_name(cluster_name: str, *, yes: bool) -> None:
-    """Return if the user confirms, or at once if `yes`. Raise ConfigError otherwise."""
+    """Ask the user to confirm by typing the cluster's name, unless `yes`. Raises ConfigError if not confirmed."""
     if yes:
         return
     if not sys.stdin.isatty():

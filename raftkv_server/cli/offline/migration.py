@@ -43,7 +43,7 @@ _REPLACE: Final = "replace this node (a new node id and an empty data directory)
 
 @dataclass(frozen=True)
 class SealedNode:
-    """The data that a node migrates. Everything but its id is the same on every member."""
+    """Summary of a sealed node's data before a change of engine. All but `node_id` is equal on every member."""
 
     node_id: str
     cluster_name: str
@@ -53,7 +53,7 @@ class SealedNode:
     revision: int
     keys: int
     digest: str
-    """16 hex digits."""
+    """The state hash, as 16 hex digits."""
     members: Sequence[Member]
     history_id: str
     next_history_id: str
@@ -96,7 +96,7 @@ def migrate(
                 raise _not_sealed(old)
             migration = _plan(found, new, to, registry)
             confirm(found)
-        if erase:  # before the mark, so that a disk without room for the copy leaves a node that starts
+        if erase:  # before the mark, so that a disk without space for the copy leaves a node that starts
             with progress("rewriting the store"):
                 rewrite_store(old, registry, data)
         data.begin_migration(migration)
@@ -111,7 +111,7 @@ def migrate(
 
 
 async def _inspect(config: Config, registry: Registry, data: DataDirectory, logger: Any) -> SealedNode | None:
-    """Return the node's data, or None if it is not sealed."""
+    """Verify the stopped node's store and summarize it; return None if `raftkv seal` has not sealed it."""
     if data.faulty:
         raise DataDirectoryError(f"the engine cannot be changed here: {data.faulty}; {_REPLACE}")
     opened = OfflineParts(NodeEnvironment(config, registry, data, logger))
@@ -145,9 +145,11 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
 
 
 def _configured(config: Config, registry: Registry, data: DataDirectory, opened: OfflineParts) -> Sequence[Member]:
-    """Return the members for an engine that keeps none. A single-node engine returns only this node, even if the
-    configuration already lists later members. The directory id is kept, so that a lost disk is noticed after others
-    join."""
+    """Return the configured members, for a consensus engine that does not store membership.
+
+    A single-node engine returns only this node, even if the configuration already lists later members. The directory
+    id is kept, so that a lost disk is noticed after others join.
+    """
     members = configured_members(opened.parts.env.config)
     if "replicated" in capabilities(config, registry):
         return members
@@ -165,7 +167,10 @@ def _not_sealed(config: Config) -> DataDirectoryError:
 
 
 def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migration:
-    """Plan the change. Raises ConfigError or DataDirectoryError if the new engine could not start with this data."""
+    """Plan the change of consensus engine.
+
+    Raises ConfigError or DataDirectoryError if the new engine could not start with this data.
+    """
     load_selected(new, registry)
     check_machine(new, registry, prepare=True)
     if found.node_id not in [member.node_id for member in found.members]:
@@ -182,6 +187,6 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
 
 
 def _continue_epoch(history_id: str, txn: WriteTransaction) -> None:
-    """Start the new epoch, unless an earlier attempt has done so."""
+    """Unseal the store under the new epoch id `history_id`, unless an earlier attempt has done so."""
     if read_meta(txn).identity.history_id.hex() != history_id:
         continue_after_seal(txn)

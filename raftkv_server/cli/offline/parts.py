@@ -1,5 +1,4 @@
-"""The parts of a stopped node, for commands that work on its data directory: `raftkv recover`, `raftkv migrate` and
-`raftkv shrink`."""
+"""Opens a stopped node's components for offline commands: `raftkv recover`, `migrate` and `shrink`."""
 
 from __future__ import annotations
 
@@ -49,7 +48,8 @@ def rewrite_store(
     """Copy the store into new files and remove the old ones, whose free pages still hold compacted values. After a
     crash or an error there is the old store or the new one.
 
-    Raises StorageError, or DataDirectoryError if the disk has no room for the copy or the store is damaged."""
+    Raises StorageError, or DataDirectoryError if the disk has no space for the copy or the store is corrupt.
+    """
     data.require_store()
     storage, snapshot_file = make_storage(config, registry, data)
     try:
@@ -87,7 +87,7 @@ def _copy(
 
 
 async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begins_log: bool = False) -> None:
-    """Bootstrap the engine at the store's position if `begins_log` (see `Assembly`), else with a new epoch.
+    """Bootstrap the consensus engine offline: at the store's applied position if `begins_log`, else from index 0.
 
     Raises DataDirectoryError.
     """
@@ -102,10 +102,10 @@ async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begin
 
 
 class OfflineParts:
-    """The parts of a node without its start. `failure` holds the first fatal error."""
+    """A node's components, assembled but not started. `failure` holds the first fatal error."""
 
     def __init__(self, env: NodeEnvironment, *, begins_log: bool = False, triage: Triage | None = None) -> None:
-        """`begins_log` and `triage`: see `Assembly`."""
+        """Open the node's storage, log and engine. See `Assembly` for `begins_log` and `triage`."""
         self.failure = ""
         self._tasks: set[asyncio.Task[None]] = set()
         self.parts = Assembly(env, fatal=self._fatal, spawn=self._spawn, begins_log=begins_log, triage=triage)

@@ -36,7 +36,7 @@ __all__ = ["Survivor", "recover"]
 
 @dataclass(frozen=True)
 class Survivor:
-    """The data that one node has of its cluster."""
+    """Summary of a surviving node's data and log, shown before a disaster recovery."""
 
     node_id: str
     cluster_name: str
@@ -91,7 +91,7 @@ def recover(
 
 
 def _check_trusted(data: DataDirectory) -> None:
-    """Refuse data that differed from the other members'."""
+    """Raise DataDirectoryError if this node's data is marked as diverged from the other members'."""
     if data.faulty:
         raise DataDirectoryError(
             f"{data.path} cannot be recovered: {data.faulty}. Recover another node of the cluster; if there is "

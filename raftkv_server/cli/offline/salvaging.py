@@ -1,4 +1,4 @@
-"""Reads the keys that are left in a damaged store, and notes those that are not."""
+"""Extracts the readable keys from a corrupt store, and records those that are lost."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftkv_server.node.storage.snapshot_file import chunks_of
 __all__ = ["Salvage"]
 
 PROBES: Final = 256
-"""Places between two damaged pages at which to look for readable rows."""
+"""Number of positions to probe for readable rows between two corrupt pages."""
 
 ItemT = TypeVar("ItemT")
 _Open = Callable[[], StorageReader]
@@ -33,11 +33,14 @@ _Records = Iterator[tuple[bytes, Record]]
 
 
 class Salvage:
-    """Iterate over `from_storage` or `from_file` once, then read the attributes."""
+    """Recovers keys from a corrupt store.
+
+    Iterate over `from_storage` or `from_file` once, then read the attributes.
+    """
 
     def __init__(self) -> None:
         self.state: State | None = None
-        """None if it cannot be read."""
+        """The store's state row; None if it cannot be read."""
         self.keys = 0
         self.bad_keys: list[bytes] = []
         self.gaps: list[tuple[bytes, bytes]] = []
@@ -47,16 +50,16 @@ class Salvage:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the keys that were read have the store's digest."""
+        """Whether the recovered keys match the store's hash, which proves that none is missing."""
         return self.state is not None and self.state.kv_digest == self._digest & DIGEST_MASK
 
     @property
     def doubtful_keys(self) -> int:
-        """The number of keys for which neither a checksum nor the digest vouches."""
+        """The number of recovered keys that neither a row checksum nor the store's hash verifies."""
         return 0 if self.is_complete else self._unchecked
 
     def from_storage(self, open_engine: _Open) -> _Records:
-        """Read each range from both ends up to the damage, then look for more rows between these two places."""
+        """Yield the readable keys: scan each range from both ends up to the corruption, then probe in between."""
         with suppress(StorageError):
             (self.state,) = _in_child(open_engine, _read_state)
         ranges: list[tuple[bytes, bytes | None]] = [(b"", None)]
@@ -75,7 +78,7 @@ class Salvage:
                     self.gaps.append((start[1:-1], user_key(end or b"")))
 
     def from_file(self, path: Path) -> _Records:
-        """Read a snapshot file up to the first place where its structure is damaged."""
+        """Yield the keys of a snapshot file, up to the first structural corruption."""
         key = b""
         try:
             for table, rows in read_rows(chunks_of(path)):
@@ -114,7 +117,7 @@ def _scan(start: bytes, end: bytes | None, reverse: bool, engine: StorageReader)
 
 
 def _find_readable(open_engine: _Open, start: bytes, end: bytes | None) -> bytes | None:
-    """Return the key of a whole row inside a range, from evenly spaced probes."""
+    """Return the key of an intact row in a range, found by evenly spaced probes; None if there is none."""
     bounds = start or KEY_PREFIX, end or KEYS_END
     width = max(map(len, bounds)) + 2
     low, high = (int.from_bytes(bound.ljust(width, b"\0"), "big") for bound in bounds)
@@ -128,7 +131,7 @@ def _find_readable(open_engine: _Open, start: bytes, end: bytes | None) -> bytes
 
 
 def _in_child(open_engine: _Open, read: Callable[[StorageReader], Iterator[ItemT]]) -> Iterator[ItemT]:
-    """Read in a child process, because a damaged page may crash the engine. Raises StorageDamaged if it fails."""
+    """Read in a child process, because a corrupt page may crash the engine. Raises StorageDamaged if it fails."""
     context = multiprocessing.get_context("fork")
     receiver, sender = context.Pipe(duplex=False)
 
