@@ -1,4 +1,4 @@
-"""Makes a backup of a store that never ran, from the commands that would fill it."""
+"""Builds a backup file offline, by applying commands to a temporary store."""
 
 from __future__ import annotations
 
@@ -28,8 +28,11 @@ _PENDING_BYTES_MAX: Final = 16 << 20
 
 
 def build_backup(filling: Iterable[bytes], to: Path) -> None:
-    """Apply commands to a new store, and write its backup, completely or not at all. Blocks. Memory stays flat; the
-    folder of `to` needs room for that store too. Raises Refused for a command that fails, StorageError or OSError."""
+    """Apply commands to a new store, and write its backup, completely or not at all.
+
+    Blocks. Memory stays flat; the directory of `to` needs space for that store too. Raises Refused for a command that
+    fails, StorageError or OSError.
+    """
     registry, history_id = Registry.discover(), os.urandom(16)
     plugin = registry.storage(STORAGE)
     with (

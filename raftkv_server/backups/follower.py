@@ -1,4 +1,4 @@
-"""Follows a store from one cut to the next, and takes the full backups that these increments build on."""
+"""Produces incremental backups, and the full backups that they build on. Each increment ends at a *cut*."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from raftkv_server.reads.backups import open_backup
 __all__ = ["BackupGap", "Follower", "FullBackup"]
 
 POLL_INTERVAL_S: Final = 0.2
-"""Under full load, the default history holds only a few seconds."""
+"""How often changes are read. Under full load, the default history holds only a few seconds."""
 PAGE_TIMEOUT_S: Final = 30.0
-"""A cut reads all leases, which may be millions."""
+"""Timeout per page. An increment's last page reads all leases, which may be millions."""
 
 _logger = logging.getLogger("raftkv.backups")
 _PAGE: Final = msgspec.msgpack.Decoder(Page)
 
 
 class BackupGap(RaftkvError):
-    """The changes since a position cannot be known. Only a new full backup can continue."""
+    """The changes since the last backup are no longer available, so a new full backup is needed."""
 
     def __init__(self, message: str, reason: Literal["compacted", "epoch"]) -> None:
         super().__init__(message)
@@ -44,7 +44,7 @@ class BackupGap(RaftkvError):
 
 
 class FullBackup:
-    """A full backup that has begun."""
+    """A full backup in progress, as a stream of chunks with its position and length."""
 
     def __init__(
         self, position: BackupPosition, length_bytes: int, first: list[bytes], rest: AsyncIterator[bytes]
@@ -55,7 +55,7 @@ class FullBackup:
         self._rest = rest
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the backup file, once. Raises RequestError if the node goes away."""
+        """Yield the backup file, once. Raises RequestError if the node becomes unreachable."""
         while self._first:
             yield self._first.pop(0)
         async for chunk in self._rest:
@@ -63,17 +63,19 @@ class FullBackup:
 
 
 class Follower:
-    """Makes a chain of increments. It needs the store that a service gets, on any member."""
+    """Produces a chain of incremental backups. Needs a service plugin's store, on any member."""
 
     def __init__(self, store: Store, after: BackupPosition | None = None) -> None:
         """`after` is the position of a full backup or an increment, from any member. Without one, begin with
         `open_backup`."""
         self._store = cast(RowStore, store)
         self.position = after
-        """The last cut."""
+        """The position at which the last backup or increment ended."""
         self.has_reset = False
-        """Whether the last increment has all names, granted leases and settings. Only such a one can be the first
-        after a full backup, which matters if another follower took that."""
+        """Whether the last increment has all users, granted leases and settings.
+
+        Only such an increment can be the first after a full backup, which matters if another follower took that.
+        """
         self._known: set[bytes] = set()
         """The ids of the unversioned rows that the chain has. While it is empty, the next cut brings all of them."""
         self._full: BackupPosition | None = None
@@ -83,8 +85,10 @@ class Follower:
 
     @asynccontextmanager
     async def open_backup(self) -> AsyncIterator[FullBackup]:
-        """Begin a full backup with every write that was acknowledged before, and no history. Another task should go
-        on calling `increment` meanwhile. Raises Unavailable or Overloaded."""
+        """Begin a full backup with every write that was acknowledged before, and no history.
+
+        Another task should keep calling `increment` meanwhile. Raises Unavailable or Overloaded.
+        """
         async with AsyncExitStack() as stack:
             async with self._cutting:
                 began_s = time.time()
@@ -101,18 +105,21 @@ class Follower:
             yield _without_history(FullBackup(position, stream.length_bytes, first, rest), rows)
 
     async def has_diverged(self, position: BackupPosition) -> bool:
-        """Return whether the store's past lacks this position of its epoch, as after its disks went back in time.
-        False if the history is too short to tell. Raises RequestError."""
+        """Return whether the store's history no longer matches a backup's position, as after a disk rollback.
+
+        False if the history is too short to tell. Raises RequestError.
+        """
         page = await self._read(PageRequest(position.epoch, None, cut=True, digest_at=position.revision))
         if (await self._store.status())["applied_index"] < position.index:
             return True
         return position.revision >= page.compacted and page.keys_digest != position.keys_digest
 
     async def increment(self, interval_s: float) -> AsyncIterator[bytes]:
-        """Follow the store for `interval_s`, then cut. Yields one increment, in chunks of a few megabytes; at its end
-        `position` is the cut. Call it again at once: nobody follows in between.
+        """Collect changes for `interval_s`, and yield them as one incremental backup in chunks of a few megabytes.
 
-        If nothing changed, it yields nothing, and only `position.complete_s` moves. It waits while the node is away
+        Afterwards `position` is the increment's end. Call this again at once: no changes are collected in between.
+
+        If nothing changed, it yields nothing, and only `position.complete_s` moves. It waits while the node is down
         or has no quorum. Raises BackupGap. If it does not reach its end, drop its chunks and make a new `Follower`.
         """
         after = self.position
@@ -150,7 +157,10 @@ class Follower:
         self._members = [key for table, key, _row in end.rows if table == "members"]
 
     async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
-        """Read a page that ends the increment if it can. An `end` without rows means that nothing changed."""
+        """Read the next page, and finish the incremental backup if it has caught up.
+
+        An `end` without rows means that nothing changed.
+        """
         async with self._cutting:
             after, full = self.position, self._full
             assert after is not None
@@ -181,7 +191,7 @@ class Follower:
 
 
 async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], dict[bytes, bytes]]:
-    """Read a snapshot up to its state. Returns the chunks that this took, and the rows of `meta` so far."""
+    """Read a snapshot up to its state row. Returns the chunks consumed, and the rows of `meta` so far."""
     reader, taken = SnapshotReader(), []
     found: dict[bytes, bytes] = {}
     while STATE_KEY not in found:

@@ -1,4 +1,4 @@
-"""Decodes rows of `meta` that are in no store."""
+"""Decodes `meta` rows that were read from a backup rather than from a store."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ __all__ = ["meta_from"]
 
 
 def meta_from(rows: Mapping[bytes, bytes]) -> Meta:
-    """Return what `read_meta` would in a store with these rows. Raises StorageError for a newer format."""
+    """Decode store metadata from a dictionary of `meta` rows. Raises StorageError for a newer format."""
     return read_meta(_MetaRows(rows))
 
 

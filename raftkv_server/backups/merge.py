@@ -56,12 +56,13 @@ _AFTER_ALL: Final = (KEYS_END, b"")
 
 
 def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], to: Path | BinaryIO) -> BackupPosition:
-    """Write a backup file with the state at the last increment's cut, and return its position. If no increment ends
-    after the full backup, the file is a copy of that.
+    """Merge a full backup and its increments into one backup file, and return the resulting position.
+
+    If no increment ends after the full backup, the file is a copy of that.
 
     Pass the increments with a higher index than the full backup, in order. All of them are read first, then the full
-    backup; each once, in chunks of any length. Blocks. Memory stays flat; the folder of `to` needs room for the
-    increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a part is damaged,
+    backup; each once, in chunks of any length. Blocks. Memory stays flat; the directory of `to` needs space for the
+    increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a part is corrupt,
     missing or of another epoch.
 
     `to` may be an open temporary file instead, which is overwritten.
@@ -91,7 +92,7 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
 
 
 class _Chain:
-    """Checks that increments follow each other, and collects their rows."""
+    """Checks that incremental backups are contiguous, and collects their rows."""
 
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
@@ -152,7 +153,10 @@ class _Merge:
         return self._cut
 
     def _write_meta(self, old: Iterable[Row]) -> int:
-        """Returns the offset of the state's row, whose counters are known only at the end."""
+        """Write the `meta` table.
+
+        Returns the file offset of the state row, whose counters are filled in at the end.
+        """
         scratch, meta = self._scratch, self._meta
         scratch.keep(("meta", key, row) for key, row in old if _is_time("meta", key))
         if names := dict(scratch.kept("meta", USERS_KEY, USERS_KEY + b"\0")).get(USERS_KEY):
@@ -209,7 +213,7 @@ class _Merge:
 
 
 class _Tables:
-    """The rows of the full backup, for a reader that asks for its tables in order."""
+    """Streams a full backup's rows table by table. Tables must be requested in snapshot order."""
 
     def __init__(self, chunks: Iterable[bytes]) -> None:
         self._batches = _read_full(chunks)
@@ -222,13 +226,13 @@ class _Tables:
             self._batch = next(self._batches, None)
 
     def finish(self) -> None:
-        """Read the rest, for the checksum."""
+        """Read the rest of the backup, to verify its checksum."""
         for _batch in self._batches:
             pass
 
 
 def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPosition:
-    """Copy a full backup, and check it as a merged one is."""
+    """Copy a full backup unchanged, verifying its counters and hashes. Returns its position."""
 
     def written() -> Iterator[bytes]:
         for chunk in full:
@@ -248,7 +252,7 @@ def _copy(full: Iterable[bytes], file: BinaryIO, complete_s: float) -> BackupPos
 
 
 def _overlay(old: Iterable[Row], changed: Iterator[tuple[bytes, bytes | None]]) -> Iterator[Row]:
-    """Replace, insert and delete (None) rows. Both inputs are in order."""
+    """Merge sorted changes into sorted rows. A change with the value None deletes its row."""
     change = next(changed, None)
     for row in chain(old, [_AFTER_ALL]):
         while change is not None and change[0] < row[0]:
@@ -274,7 +278,7 @@ def _check(recount: Recount, meta: Meta) -> None:
 
 
 def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Return the beginning of a backup, with its label, and all its chunks."""
+    """Return a backup's first bytes (header and label), and an iterator that still yields the whole backup."""
     chunks, head = iter(chunks), b""
     while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
         head += chunk

@@ -1,5 +1,7 @@
-"""Sorts the rows of a merge on disk, in an SQLite database that has no name, so that even a killed process leaves no
-data behind."""
+"""Sorts the rows of a backup merge on disk.
+
+The SQLite file is unlinked, so even a killed process leaves no data behind.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ _SET_UP: Final = """
 
 @contextmanager
 def open_scratch(folder: Path) -> Iterator[Scratch]:
-    """Raises OSError, also for errors of the database within the block."""
+    """Open a temporary SQLite database in `folder`. Raises OSError, also for database errors within the block."""
     try:
         with NamedTemporaryFile(dir=folder, prefix=".raftkv-merge-") as file:
             database = sqlite3.connect(file.name)
@@ -42,15 +44,17 @@ def open_scratch(folder: Path) -> Iterator[Scratch]:
 
 
 class Scratch:
-    """The newest rows of all increments. The tables beside `kv` are collected as *kept* rows before they are
-    written."""
+    """Temporary on-disk storage for merging backups, which holds the newest version of each row.
+
+    Rows of tables other than `kv` are staged in the table `kept` before they are written.
+    """
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._run = database.execute
         self._run_each = database.executemany
 
     def add(self, rows: Rows) -> None:
-        """Apply a frame of an increment."""
+        """Apply one frame of an incremental backup."""
         records = {**rows.records, **dict.fromkeys(rows.deleted)}
         self._run_each(
             "INSERT OR REPLACE INTO records VALUES (?, ?, ?)",
@@ -67,7 +71,7 @@ class Scratch:
         return self._run("SELECT key, row FROM records ORDER BY key")
 
     def ids(self) -> Iterator[bytes]:
-        """Iterate over the ids of the unversioned rows."""
+        """Iterate over the hashes of the rows without revision history: users, leases, settings and quotas."""
         return (each for (each,) in self._run("SELECT id FROM unversioned"))
 
     def keep(self, rows: Iterable[TableRow]) -> None:
@@ -77,7 +81,7 @@ class Scratch:
         self._run("INSERT OR REPLACE INTO kept SELECT name, key, row FROM unversioned")
 
     def keep_own_leases(self) -> None:
-        """Keep the leases that came with their keys."""
+        """Stage the single-key leases that the incremental backups stored with their keys."""
         place = LEASE_OF_RECORD.start + 1, LEASE_OF_RECORD.stop - LEASE_OF_RECORD.start
         self._run(
             "INSERT OR REPLACE INTO kept SELECT 'lease', substr(row, ?, ?), own_lease "
@@ -86,7 +90,7 @@ class Scratch:
         )
 
     def keep_used_leases(self, leases: Iterable[Row]) -> None:
-        """Keep those of these leases that have a kept key, and no kept row yet."""
+        """Stage each of these leases that still has a key and is not staged yet."""
         self._run_each(
             "INSERT OR IGNORE INTO kept SELECT 'lease', :lease, :row WHERE :lease = (SELECT substr(key, 1, 8) "
             "FROM kept WHERE name = 'lease_keys' AND key > :lease ORDER BY key LIMIT 1)",
@@ -94,7 +98,7 @@ class Scratch:
         )
 
     def kept(self, table: str, start: bytes = b"", end: bytes | None = None) -> Iterator[Row]:
-        """Iterate over the kept rows with start <= key < end, in order."""
+        """Iterate over a table's staged rows with start <= key < end, in order."""
         return self._run(
             "SELECT key, row FROM kept WHERE name = :table AND key >= :start AND (:end ISNULL OR key < :end) "
             "ORDER BY key",

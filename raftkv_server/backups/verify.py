@@ -18,7 +18,7 @@ from raftkv_server.node.storage.backup import read_backup, snapshot_in
 __all__ = ["verify_backup"]
 
 STORAGE: Final = "lmdb"
-"""It holds keys and values of every size, and more data than memory does."""
+"""The storage engine for test restores. It holds keys and values of every size, and more data than fits in memory."""
 
 
 def verify_backup(file: Path, folder: Path) -> BackupPosition:
