@@ -1,5 +1,7 @@
-"""`python -m raftkv_server.services NAME [ENDED]`: the process of a service. `ENDED` says how the last one ended, if
-that one could not report it."""
+"""`python -m raftkv_server.services NAME [ENDED]`: the process of a service.
+
+`ENDED` says how the previous process exited, if it could not report it.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,7 @@ from raftkv_server.process.launch import SERVICE_FAILED, SERVICE_STOP_S
 from raftkv_server.services.runner import ServiceRunner
 
 _limit_exit: Final = partial(signal.alarm, SERVICE_STOP_S)
-"""The kernel then ends even a service that blocks, ignores its cancellation, or has left a thread."""
+"""Starts a kill timer, which stops even a service that blocks, ignores cancellation, or has left a thread."""
 
 
 async def main(name: str, ended: str = "") -> int:

@@ -1,4 +1,4 @@
-"""Runs one service for as long as its node qualifies, and reports its failures as a finding.
+"""Runs one service plugin while its node is eligible, and reports failures to `raftkv doctor`.
 
 A process runs its service once. After a failure or the loss of leadership it exits, and the supervisor starts a new
 one, so that no task, thread or connection of the last run survives.
@@ -20,15 +20,15 @@ from raftkv_core.interfaces.transport import Finding, Store
 __all__ = ["ServiceRunner"]
 
 POLL_INTERVAL_S: Final = 0.5
-"""Interval between questions to the node about its role."""
+"""Interval between polls of the node's role."""
 RECOVERED_S: Final = 60.0
-"""A failure stays a finding until the next process has lasted this long."""
+"""A failure is reported until the service's next process has run this long."""
 
 _logger = logging.getLogger("raftkv.service")
 
 
 class ServiceRunner:
-    """One run of a service."""
+    """Runs a service plugin once: waits until the node is eligible, and stops the service when it no longer is."""
 
     def __init__(self, store: Store, plugin: ServicePlugin, settings: Any, load: Callable[[], Service]) -> None:
         """`load` imports the service; a follower that waits for leadership never calls it."""
@@ -37,7 +37,7 @@ class ServiceRunner:
         self._settings = settings
         self._load = load
         self._source = f"{plugin.name}.process"
-        """Apart from the service's own findings."""
+        """Source name for process failures, kept separate from the service's own findings."""
 
     async def run(self, stop: asyncio.Event, ending: Callable[[], object]) -> bool:
         """Run until the service ends, `stop` is set, or the node loses the leadership that the service needs. Calls
@@ -62,13 +62,13 @@ class ServiceRunner:
         return not has_failed
 
     async def report(self, how: str) -> None:
-        """Publish that the service has ended in this way."""
+        """Report to `raftkv doctor` that the service has stopped; `how` describes the cause."""
         name = self._plugin.name
         remedy = f"It is started again by itself. The node's log has the cause, in the lines with process={name}"
         await self._tell(self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)])
 
     async def _work(self, started: asyncio.Event) -> None:
-        while not await self._qualifies(to_start=True):  # noqa: ASYNC110 - another process knows
+        while not await self._qualifies(to_start=True):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         service = self._load()
         _logger.info("the service runs")
@@ -78,12 +78,15 @@ class ServiceRunner:
     async def _lead(self, started: asyncio.Event) -> None:
         """Return when a running service has lost the leadership that it needs."""
         await (started if self._plugin.leader_only else asyncio.Event()).wait()
-        while await self._qualifies(to_start=False):  # noqa: ASYNC110 - another process knows
+        while await self._qualifies(to_start=False):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         _logger.info("the node is no longer the leader, so the service stops")
 
     async def _qualifies(self, *, to_start: bool) -> bool:
-        """A service starts only on a ready node, or its first request would fail after each start of a cluster."""
+        """Return whether the service may start or keep running, given the node's readiness and role.
+
+        A service starts only on a ready node, or its first request would fail after each start of a cluster.
+        """
         try:
             status = await self._store.status()
         except RequestError:  # the node is down, so it does not lead
@@ -92,11 +95,11 @@ class ServiceRunner:
 
     async def _recover(self) -> None:
         await asyncio.sleep(RECOVERED_S)
-        while not await self._tell(self._source, []):  # noqa: ASYNC110 - another process must answer
+        while not await self._tell(self._source, []):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _tell(self, source: str, findings: Sequence[Finding]) -> bool:
-        """Return whether the node has taken the findings."""
+        """Send findings for `raftkv doctor` to the node; return whether that succeeded."""
         try:
             await self._store.tell_findings(source, findings)
         except RequestError:
@@ -105,7 +108,7 @@ class ServiceRunner:
 
 
 def _describe(error: BaseException | None) -> str:
-    """The texts of other libraries' errors may hold secrets, so they go only to the log."""
+    """Describe why the service stopped. Other libraries' error texts may hold secrets, so they go only to the log."""
     if error is None:
         return "ended by itself"
     return f"failed: {error}" if isinstance(error, RaftkvError) else f"failed with {type(error).__name__}"
