@@ -1,4 +1,4 @@
-"""Reads what `ssl` does not tell about a certificate: when it ends, and for which names and uses it was issued."""
+"""Reads certificate details that `ssl` does not expose: expiry, subject alternative names and key usage."""
 
 from __future__ import annotations
 
@@ -28,8 +28,10 @@ def read_certificates(file: str) -> list[x509.Certificate]:
 
 
 def authority_end(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> float | None:
-    """Return when the chain of authorities above `certificate` ends, in seconds since 1970; None if none of them has
-    signed it. Of several chains, as during a change of the authority, the longest-lived one counts."""
+    """Return when the CA chain of `certificate` expires (Unix time); None if none of the CAs signed it.
+
+    With several chains, as during a CA rotation, the longest-lived one counts.
+    """
     ends = []
     for issuer in authorities:
         if _has_signed(issuer, certificate):
@@ -48,7 +50,7 @@ def _has_signed(issuer: x509.Certificate, certificate: x509.Certificate) -> bool
 
 
 def has_name(certificate: x509.Certificate, host: str) -> bool:
-    """Whether a client that connects to `host` accepts the certificate's names. The common name does not count."""
+    """Return whether the certificate's subject alternative names match `host`. The common name does not count."""
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
@@ -62,7 +64,7 @@ def has_name(certificate: x509.Certificate, host: str) -> bool:
 
 
 def is_for_both_ends(certificate: x509.Certificate) -> bool:
-    """Whether its owner may use it as a server and as a client."""
+    """Return whether the certificate allows both server and client authentication."""
     try:
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
     except x509.ExtensionNotFound:
@@ -71,7 +73,7 @@ def is_for_both_ends(certificate: x509.Certificate) -> bool:
 
 
 def is_for_members(der: bytes) -> bool:
-    """Whether a peer's certificate is for both ends; False if it is malformed."""
+    """Return whether a peer's certificate allows both server and client authentication; False if malformed."""
     try:
         return is_for_both_ends(x509.load_der_x509_certificate(der))
     except (ValueError, *_MALFORMED):

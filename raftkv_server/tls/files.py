@@ -1,4 +1,4 @@
-"""Loads a certificate, its key and authorities, with errors that name the setting at fault."""
+"""Loads a certificate, its key and CAs, with errors that name the setting at fault."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["LISTENER_KEYS", "MEMBER_KEYS", "TlsFiles", "load_into"]
 
 
 class TlsFiles(NamedTuple):
-    """The paths of three PEM files, or the settings that name them. `authority` may be empty."""
+    """Paths of the certificate, key and CA files, or the names of their settings. `authority` may be empty."""
 
     certificate: str
     key: str
@@ -26,8 +26,7 @@ MEMBER_KEYS = TlsFiles("tls_certificate_file", "tls_key_file", "tls_authority_fi
 
 
 def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
-    """Give `context` the certificate, and with an authority, make it require one of the other end. Raises
-    ConfigError."""
+    """Load the certificate and key into `context`; with a CA file, require a peer certificate. Raises ConfigError."""
     import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
 
     from raftkv_core.authorities import trust_as_named  # noqa: PLC0415

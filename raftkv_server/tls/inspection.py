@@ -1,4 +1,4 @@
-"""Inspects the TLS files of one table of the configuration: when they end, and what peers will refuse in them."""
+"""Inspects the TLS files of one configuration table for expiry dates and for defects that peers would reject."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ __all__ = ["Inspection", "inspect_files"]
 
 
 class Inspection(NamedTuple):
-    """Times are seconds since 1970."""
+    """The validity period and defects of a set of TLS files. Times are seconds since 1970."""
 
     begins: float
     ends: dict[str, float]
-    """By the key that names the certificate or the authority."""
+    """Expiry times, keyed by the setting that names the certificate or CA file."""
     faults: list[str]
-    """Sentences that begin with a key."""
+    """Descriptions of the defects, each starting with the name of a setting."""
     authorities: Sequence[x509.Certificate] = ()
 
     def trusts_peers_of(self, other: Inspection) -> bool:
-        """Whether one of the other's authorities is among these, or was signed by one of them."""
+        """Return whether these CAs include, or have signed, one of the CAs of `other`."""
         return any(
             each in self.authorities or authority_end(each, self.authorities) is not None
             for each in other.authorities
@@ -33,8 +33,10 @@ class Inspection(NamedTuple):
 
 
 def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Inspection:
-    """The certificate should name one of `hosts`, if there are any. Raises ConfigError for files that no listener
-    could use."""
+    """Check TLS files for expiry and defects.
+
+    The certificate should name one of `hosts`, if there are any. Raises ConfigError for files that cannot be loaded.
+    """
     load_into(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), files, keys)
     try:
         own, *chain = read_certificates(files.certificate)

@@ -1,7 +1,7 @@
 """Watches all TLS files of a node, for `raftkv config check` and for the node's log, status, alarms and metrics.
 
 A certificate is checked only when a connection begins. A cluster therefore runs on after its certificates have
-expired, until a member reconnects, and the end has to be announced.
+expired, until a member reconnects, and so the expiry has to be announced in advance.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ if TYPE_CHECKING:
 __all__ = ["TlsMonitor"]
 
 AUTHORITY_NOTICE_S: Final = 14 * 86_400
-"""The least notice of an authority's end: no tool replaces one as it does a short-lived certificate."""
+"""Minimum warning time before a CA expires, because no tool renews a CA as it does a short-lived certificate."""
 LOG_INTERVAL_S: Final = 3_600.0
 
 
 class TlsMonitor:
-    """Finds TLS files by the keys of `ListenerSettings` and `MemberTlsSettings`, in any plugin's table."""
+    """Monitors all of a node's TLS files for expiry and defects.
+
+    It finds them in any plugin's table by the keys of `ListenerSettings` and `MemberTlsSettings`.
+    """
 
     def __init__(self, config: Config, registry: Registry, now_s: Callable[[], float] = time.time) -> None:
         self._config = config
@@ -40,7 +43,7 @@ class TlsMonitor:
         self._errors: dict[str, str] = {}
         """Why the present files are unusable, by table."""
         self._found: dict[str, Inspection] = {}
-        """What is in use, by table."""
+        """The inspection results of the files in use, by table."""
         self._shares_authority: list[str] = []
         """The transports whose clients have certificates that the members trust too."""
         self._engine = f"consensus.{config.consensus.name}"
@@ -60,7 +63,7 @@ class TlsMonitor:
                 self._clients_have_tls = True
 
     def _follow(self, table: str, settings: Mapping[str, Any], keys: TlsFiles, hosts: list[str]) -> bool:
-        """Follow the files of a table; False if it names none."""
+        """Start monitoring the TLS files of a configuration table; return False if it names none."""
         files = TlsFiles(*(settings.get(key) or "" for key in keys))
         if not (files.certificate and files.key):
             return False
@@ -69,7 +72,7 @@ class TlsMonitor:
         return True
 
     def _look_at(self, table: str) -> bool:
-        """Return whether the table has new files that are usable."""
+        """Reload a configuration table's TLS files; return whether they have changed and are valid."""
         found = self._files[table].current()
         if isinstance(found, str):
             self._errors[table] = found
@@ -83,7 +86,7 @@ class TlsMonitor:
         return found is not before
 
     def poll(self, logger: Any) -> None:
-        """Look at the files. Log new ones, and each alarm and fault once in `LOG_INTERVAL_S`."""
+        """Check the TLS files. Log replaced files, and log each problem at most once per `LOG_INTERVAL_S`."""
         for table in self._files:
             if self._look_at(table):
                 ends = map(_date, self._found[table].ends.values())
@@ -100,7 +103,7 @@ class TlsMonitor:
         return ((f"{table}.{key}", end) for table, found in self._found.items() for key, end in found.ends.items())
 
     def _ending(self) -> Iterator[tuple[str, float]]:
-        """Yield the ends that are near or past."""
+        """Yield (setting, expiry time) for each certificate or CA that has expired or expires soon."""
         notice_s = self._config.security.certificate_notice_s
         for setting, end in self._ends():
             is_authority = setting.endswith((MEMBER_KEYS.authority, LISTENER_KEYS.authority))
@@ -108,7 +111,7 @@ class TlsMonitor:
                 yield setting, end
 
     def expired(self) -> list[str]:
-        """Describe each certificate and authority that has expired."""
+        """Describe each certificate and CA that has expired."""
         return [
             f"TLS: {setting} expired on {_date(end)}, so new connections fail; replace it, no restart is needed"
             for setting, end in self._ends()
@@ -150,7 +153,7 @@ class TlsMonitor:
         return soon + unusable
 
     def _risks(self) -> list[str]:
-        """Describe faults of the certificates, and settings that leave the members' traffic open."""
+        """Describe certificate defects, and settings that leave peer traffic unprotected."""
         found = [f"TLS: {table}.{fault}" for table, each in self._found.items() for fault in each.faults]
         found += [
             f"TLS: the certificate of {table} is not valid before {_date(each.begins)}; check this machine's clock"
@@ -177,14 +180,17 @@ class TlsMonitor:
         return found
 
     def metrics(self) -> dict[str, int | float]:
-        """Return the time until the first end, and how many ends are near or past; nothing without TLS."""
+        """Return the seconds until the first certificate expires, and how many are expiring; {} without TLS."""
         if not (ends := [end for _, end in self._ends()]):
             return {}
         left_s = int(min(ends) - self._now_s())
         return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._ending()])}
 
     def status(self) -> dict[str, Any]:
-        """Return the status' `tls`. `members` is "tls", "both", "clear", or "none" without replication."""
+        """Return the `tls` field of the node's status.
+
+        `members` is "tls", "both", "clear", or "none" without replication.
+        """
         return {
             "members": self._members,
             "certificates": [
@@ -195,7 +201,7 @@ class TlsMonitor:
 
 
 def _inspect(files: TlsFiles, keys: TlsFiles, hosts: list[str]) -> Inspection | str:
-    """Return why the files are unusable, if they are. That must not stop the node, whose listeners go on."""
+    """Inspect TLS files, returning an error message instead of raising: the listeners keep their old files."""
     from raftkv_server.tls.inspection import inspect_files  # noqa: PLC0415 - large, and only needed with TLS
 
     try:
@@ -205,14 +211,16 @@ def _inspect(files: TlsFiles, keys: TlsFiles, hosts: list[str]) -> Inspection | 
 
 
 def _hosts(addresses: Iterable[str]) -> list[str]:
-    """Return the different hosts of those addresses that name one."""
+    """Return the distinct hosts of the addresses, skipping wildcards and Unix sockets."""
     parsed = [Address.parse(address) for address in addresses if address]
     return list(dict.fromkeys(each.host for each in parsed if each.port != -1 and not each.is_wildcard))
 
 
 def _client_hosts(binds: list[str], own: list[str]) -> list[str]:
-    """Return the names by which clients may know a transport that advertises none; `own` is the one that members use.
-    Empty if the configuration does not tell."""
+    """Return the host names that clients may use for a transport without `advertise`.
+
+    `own` is the name that members use. Empty if the configuration does not tell.
+    """
     hosts = [*_hosts(binds), *own]
     remote = [host for host in hosts if not Address(host, 0).is_loopback]
     is_local = all(Address.parse(bind).is_loopback for bind in binds)

@@ -1,4 +1,4 @@
-"""Follows files that are replaced while a node runs, such as a certificate and its key."""
+"""Reloads files that are replaced while a node runs, such as a certificate and its key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class Reloading(Generic[T]):
-    """The result of `load`, which is made again whenever the content of one of the files has changed."""
+    """Caches the result of `load`, and reloads it whenever the content of one of the files changes."""
 
     def __init__(self, files: Iterable[str], load: Callable[[], T]) -> None:
         """`load` raises ConfigError for unusable files, and so does this constructor. Empty names are ignored."""
@@ -25,8 +25,11 @@ class Reloading(Generic[T]):
         self._loaded = load()
 
     def current(self) -> T:
-        """Return the result for the present files. While they are unusable, for example half replaced, return the
-        last usable one. Reads the files, which takes far less time than a TLS handshake."""
+        """Return the loaded value, reloading it if the files have changed.
+
+        While they are unusable, for example half replaced, return the last usable one. Reads the files, which takes
+        far less time than a TLS handshake.
+        """
         contents = self._read()
         if contents != self._contents:
             self._contents = contents  # read before the load, so that a change during it is seen next time

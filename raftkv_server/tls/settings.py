@@ -16,22 +16,24 @@ __all__ = ["MemberContexts", "MemberTlsSettings"]
 
 
 class MemberContexts(NamedTuple):
-    """Mutual TLS 1.3, for connections that a member accepts and for those that it opens."""
+    """The mutual TLS 1.3 contexts for a member's incoming and outgoing peer connections."""
 
     server: SSLContext
     client: SSLContext
 
     @staticmethod
     def is_for_members(certificate: bytes) -> bool:
-        """Whether a caller's verified certificate (DER) is a member's. `server` alone also accepts one that is only
-        for clients, which the same authority may sign."""
+        """Whether a caller's verified certificate (DER) is a member's.
+
+        `server` alone also accepts one that is only for clients, which the same CA may sign.
+        """
         from raftkv_server.tls import certificates  # noqa: PLC0415  (large, and only needed with TLS)
 
         return certificates.is_for_members(certificate)
 
 
 class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Keys of `[consensus.<name>]`. A subclass with a `__post_init__` must call this one."""
+    """The peer TLS options of `[consensus.<name>]`. A subclass with a `__post_init__` must call this one."""
 
     tls_certificate_file: Annotated[
         str,
@@ -53,16 +55,16 @@ class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
 
     @property
     def tls_files(self) -> TlsFiles:
-        """The paths of certificate, key and authority; empty strings without TLS."""
+        """The paths of certificate, key and CA; empty strings without TLS."""
         return TlsFiles(self.tls_certificate_file, self.tls_key_file, self.tls_authority_file)
 
     @property
     def requires_tls(self) -> bool:
-        """Whether every peer must show a certificate."""
+        """Whether every peer must present a certificate."""
         return bool(self.tls_certificate_file) and not self.tls_accept_clear_text
 
     def check_tls_files(self, engine: str) -> None:
-        """Raise ConfigError, which names the engine's table and the key, for unusable files."""
+        """Raise ConfigError, which names the engine's table and the key, if the TLS files are invalid."""
         try:
             if self.tls_certificate_file:
                 self.tls_contexts()
@@ -70,7 +72,10 @@ class MemberTlsSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only
             raise ConfigError(f"[consensus.{engine}] {error}") from error
 
     def tls_contexts(self) -> MemberContexts:
-        """Load the files, which must be set. Raises ConfigError, which names the key."""
+        """Build the server and client TLS contexts from the files, which must be set.
+
+        Raises ConfigError, which names the key.
+        """
         import ssl  # noqa: PLC0415  (slow to import, and rarely needed)
 
         contexts = MemberContexts(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
