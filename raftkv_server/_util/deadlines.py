@@ -13,7 +13,7 @@ from typing import Any, Final
 __all__ = ["Deadlines"]
 
 SWEEP_S: Final = 0.1
-"""Maximum time from one of many new futures to the next check. It bounds how late a timeout fires."""
+"""Interval between deadline checks while many futures are added. It bounds how late a timeout fires."""
 QUIET_FUTURES_MAX: Final = 8
 QUIET_SWEEP_S: Final = 1.0
 """Maximum time between checks with so few futures, or no new ones, as in an idle worker. It bounds how long finished

@@ -1,7 +1,7 @@
-"""Keeps the garbage collector's pauses short in processes that answer requests.
+"""Keeps the garbage collector's pauses short in processes that serve requests.
 
 A full collection visits every object of the process. With all the modules of a worker, that takes tens of
-milliseconds, during which no request is answered. It caused most of the slowest hundredth of requests (p99 of reads
+milliseconds, during which no request is served. It caused most of the slowest hundredth of requests (p99 of reads
 with 64 connections on two cores: 50 ms with it, 20 ms without).
 
     tune_gc()      # once, after all long-lived objects exist

@@ -1,4 +1,4 @@
-"""Ends watches and waits as soon as they lose their right or their leader: silence would look like "no change"."""
+"""Aborts watches and waits when they lose their permission or leader, because silence would look like "no change"."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ __all__ = ["Guard"]
 
 
 class Guard:
-    """Runs `check` on entry, on exit, and at each `review` in between. The `with` block raises the check's error."""
+    """A context manager that interrupts its task when a condition stops holding.
+
+    It runs `check` on entry, on exit, and at each `review` in between. The `with` block raises the check's error.
+    """
 
     __slots__ = ("_check", "_entered", "_error", "_task")
 
@@ -23,7 +26,10 @@ class Guard:
         self._entered = entered
         self._error: RequestError | None = None
         self._task: asyncio.Task[object] | None = None
-        """Only while it is inside: a cancelled task keeps the frames that keep this guard, which would be a cycle."""
+        """The guarded task, set only inside the `with` block.
+
+        A cancelled task keeps the frames that keep this guard, which would be a cycle.
+        """
 
     def __enter__(self) -> None:
         self._check()

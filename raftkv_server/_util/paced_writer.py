@@ -16,14 +16,14 @@ UNSYNCED_BYTES_MAX: Final = 16 << 20
 
 
 class PacedWriter:
-    """Syncs a file after every `UNSYNCED_BYTES_MAX`. The caller still syncs its end."""
+    """Writes to a file, syncing after every `UNSYNCED_BYTES_MAX` bytes. The caller does the final sync."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
         self._unsynced_bytes = 0
 
     def write(self, data: bytes) -> None:
-        """Raises OSError."""
+        """Write `data`, and sync if enough unsynced data has accumulated. Raises OSError."""
         self._file.write(data)
         self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= UNSYNCED_BYTES_MAX:

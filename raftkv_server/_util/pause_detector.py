@@ -1,4 +1,4 @@
-"""Detects that this process was paused: stopped, starved of processor time, or on a suspended machine.
+"""Detects that this process was paused: stopped, starved of CPU time, or on a suspended machine.
 
 Requests that it reads afterwards may be old: the client may have given up and written something newer through another
 node. So the node refuses writes for a moment, and clients that are still waiting send them again.
@@ -24,7 +24,10 @@ CHECK_INTERVAL_S: Final = 1.0
 
 
 class PauseDetector:
-    """Create one in each process that accepts writes from clients."""
+    """Detects long pauses of this process, after which buffered writes may be stale.
+
+    Create one in each process that accepts writes from clients.
+    """
 
     def __init__(self, now: Callable[[], float] = boottime) -> None:
         self._now = now
@@ -33,7 +36,10 @@ class PauseDetector:
         """Requests that arrive before this time may be old."""
 
     def check(self) -> float:
-        """Return the time. Call this before passing on each write, and every `CHECK_INTERVAL_S` without writes."""
+        """Check for a pause since the last call, and return the current time.
+
+        Call this before passing on each write, and every `CHECK_INTERVAL_S` without writes.
+        """
         now = self._now()
         if now - self._checked_at > PAUSE_MIN_S:
             self.distrusted_until = now + DISTRUST_S

@@ -13,7 +13,10 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 
 def renamed_arguments(**renamed: str) -> Callable[[_Function], _Function]:
-    """Take each keyword as the argument that its value names. The signature lists the old names last."""
+    """Return a decorator that accepts old keyword names, given as `old_name="new_name"`.
+
+    The signature lists the old names last.
+    """
 
     def decorate(function: _Function) -> _Function:
         @wraps(function)

@@ -1,4 +1,4 @@
-"""The node's resolved configuration and its plugins, as the processes that its supervisor starts find them."""
+"""Gives the supervisor's child processes access to the node's resolved configuration and plugins."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RESOLVED: Final = "RAFTKV_RESOLVED"
 """Environment variable of a node's processes: the path of the resolved configuration."""
 
 _kept: Final[dict[tuple[frozenset[str], frozenset[str]], Registry]] = {}
-"""By disabled names and plugin files, as the nodes of `raftkv up` may differ."""
+"""Cached registries by disabled plugins and plugin files, because the nodes of `raftkv up` may differ."""
 
 
 def resolved_config(path: Path | str | None = None) -> Config:
@@ -45,7 +45,7 @@ def own_config() -> Config | None:
 
 
 def keep_registry(config: Config) -> Registry:
-    """Find a node's plugins once, for `node_registry` in all forks of this process. Each would spend 3 MiB on it."""
+    """Discover a node's plugins and cache the registry for forked children, which saves each 3 MiB."""
     key = frozenset(config.disabled), frozenset(config.plugin_files)
     if key not in _kept:
         _kept[key] = Registry.discover(config.disabled)
@@ -54,5 +54,5 @@ def keep_registry(config: Config) -> Registry:
 
 
 def node_registry(disabled: Collection[str]) -> Registry:
-    """Return the plugins of this process's node."""
+    """Return the node's plugin registry: the one cached before the fork, or else a newly discovered one."""
     return _kept.get((frozenset(disabled), frozenset(files_in_environment()))) or Registry.discover(disabled)

@@ -1,5 +1,8 @@
-"""A logger for code that serves connections. `logging` lets the exceptions of filters and of most custom handlers
-through, which would leave a request without its answer."""
+"""A logger for code that serves connections.
+
+`logging` lets the exceptions of filters and of most custom handlers through, which would leave a request without a
+response.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class SafeLogger:
         try:
             self._logger.log(level, message, *arguments, stacklevel=2, **options)
         except Exception:  # noqa: BLE001 - a program that embeds the store has handlers of its own
-            with suppress(OSError, ValueError):  # stderr is closed too, so nobody can be told
+            with suppress(OSError, ValueError):  # stderr is closed too, so it cannot be reported
                 traceback.print_exc()
 
     debug = partialmethod(_log, logging.DEBUG)

@@ -1,4 +1,4 @@
-"""Temporary folders for data that is not encrypted. The next run removes those that a killed process has left."""
+"""Temporary directories for data that is not encrypted. The next run removes those that a killed process has left."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ __all__ = ["SCRATCH_PREFIX", "scratch_folder"]
 SCRATCH_PREFIX: Final = ".raftkv-fetch-"
 _LOCK: Final = ".lock"
 _CONTENT: Final = f"{SCRATCH_PREFIX}content"
-"""Has the data. It comes after the lock file and goes before it, so the next run can lock whatever a kill leaves.
-Nothing else has this name, so a link that somebody puts in the folder's place costs no other files."""
+"""The subdirectory with the data.
+
+It is created after the lock file and removed before it, so the next run can lock whatever a killed process leaves.
+Nothing else has this name, so replacing the directory by a symlink cannot make the cleanup delete other files.
+"""
 
 
 @contextmanager
 def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
-    """Make a private folder in `parent`, by default in TMPDIR, and remove it after the block."""
+    """Create a private directory in `parent`, by default in TMPDIR, and remove it after the block."""
     for other in (parent or Path(gettempdir())).glob(SCRATCH_PREFIX + "?" * 8):
         with suppress(OSError):  # it is in use, or another user's
             if not other.is_symlink() and (other / _CONTENT).exists():  # else it may be new
@@ -46,7 +49,10 @@ def scratch_folder(parent: Path | None = None) -> Iterator[Path]:
 
 @contextmanager
 def _lock_file(folder: Path, flags: int = 0) -> Iterator[int]:
-    """Only the folder's own run may create the file. Another could do so just before the folder is removed."""
+    """Open a scratch directory's lock file.
+
+    Only the directory's own process may create the file; another could do so just before the directory is removed.
+    """
     descriptor = system.open_file(folder / _LOCK, os.O_RDWR | flags | getattr(os, "O_NOFOLLOW", 0))
     try:
         yield descriptor

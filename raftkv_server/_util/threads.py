@@ -1,4 +1,4 @@
-"""The threads beside an event loop: how they share the processor with it, and how long they last."""
+"""Helper threads of an event loop: their GIL switch interval and their lifetime."""
 
 from __future__ import annotations
 
@@ -19,18 +19,21 @@ storage commit, a snapshot or another client's list."""
 
 
 def switch_threads_often() -> None:
-    """Keep a busy thread from delaying the event loop, and the event loop from delaying the log's thread."""
+    """Shorten the GIL switch interval, so that the event loop and other threads do not delay each other."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
 
 
 def thread_pool(count: int, name: str) -> ThreadPoolExecutor:
-    """Make a pool that works for as long as the calling thread does."""
+    """Create a thread pool that keeps accepting work for as long as the calling thread runs."""
     return (_DaemonPool if threading.current_thread().daemon else ThreadPoolExecutor)(count, name)
 
 
 class _DaemonPool(ThreadPoolExecutor):
-    """Python's pools refuse work once the main thread has ended, but a program's other threads and its exit handlers
-    still need their store. This is a subclass only because asyncio demands one."""
+    """A pool of daemon threads that works during interpreter shutdown.
+
+    Python's pools refuse work once the main thread has exited, but a program's other threads and its exit handlers
+    still need their store. This is a subclass only because asyncio demands one.
+    """
 
     def __init__(self, count: int, name: str) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
