@@ -20,14 +20,16 @@ V = TypeVar("V")
 
 
 class AsyncView(BaseView[V]):
-    """A read-only mapping that follows the store inside `async with`. Reads are not awaited; callbacks may be async.
+    """A read-only mapping that is kept up to date by a watch inside `async with`.
+
+    Reads are not awaited; callbacks may be async.
 
     If its event loop has ended, or belongs to the parent process, it continues in the next loop that uses it.
     """
 
     def __init__(self, follower: Follower[V]) -> None:
-        self._has_begun = False
-        self._is_beginning = False
+        self._is_started = False
+        self._is_starting = False
         self._task: asyncio.Task[None] | None = None
         self._callback: asyncio.Task[None] | None = None
         self._waiters: set[asyncio.Future[None]] = set()
@@ -35,21 +37,23 @@ class AsyncView(BaseView[V]):
         super().__init__(follower)
 
     async def begin(self) -> AsyncView[V]:
-        """Do what `async with` does on entry: read the keys and start following, also after `close`. Raises
-        RequestError."""
+        """Read the keys and start watching them, as `async with` does.
+
+        Also works after `close`. Raises RequestError.
+        """
         self._notice_fork()
-        if self._is_beginning or (self._is_closed and self._is_following):
+        if self._is_starting or (self._is_closed and self._is_following):
             raise RuntimeError("another task is starting or closing the view")
-        if self._is_closed or not self._has_begun:
-            self._is_closed = self._has_begun = False
+        if self._is_closed or not self._is_started:
+            self._is_closed = self._is_started = False
             pool = AsyncPool()
-            self._is_beginning = True
+            self._is_starting = True
             try:
                 await pool.run(self._follower.begin())
             finally:
-                self._is_beginning = False
+                self._is_starting = False
                 pool.close()
-            self._has_begun = True
+            self._is_started = True
             if self._task is None:  # only a restart has changes to announce
                 self._announced = self._follower.state
         self._resume()
@@ -62,7 +66,7 @@ class AsyncView(BaseView[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Stop following. The view can still be read, and its age grows."""
+        """Stop watching for changes. The view can still be read, and its `age` grows."""
         self._is_closed = True
         self._notice_fork()
         self._wake()
@@ -73,13 +77,13 @@ class AsyncView(BaseView[V]):
         await asyncio.sleep(0)  # the loop closes the connection in its next iteration
 
     def snapshot(self) -> Snapshot[V]:
-        """See `View.snapshot`. Raises RuntimeError before the view has begun, as every read does."""
-        if not self._has_begun:
+        """See `View.snapshot`. Raises RuntimeError before the view has been started, as every read does."""
+        if not self._is_started:
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
         return super().snapshot()
 
     async def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
-        """Wait until the view shows a revision, and its callbacks have run. See `View.wait_for`."""
+        """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
         self.snapshot()
         is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()
@@ -105,22 +109,22 @@ class AsyncView(BaseView[V]):
 
     def _resume(self) -> None:
         self._notice_fork()
-        if not self._is_following and self._has_begun and not self._is_closed:
+        if not self._is_following and self._is_started and not self._is_closed:
             with suppress(RuntimeError):  # this thread has no event loop
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
         pool = AsyncPool()
         try:
-            await self._announce()
+            await self._run_callbacks()
             while not self._is_closed:
                 with background_work():
                     await pool.run(self._follower.advance())
-                await self._announce()
+                await self._run_callbacks()
         finally:
             pool.close()
 
-    async def _announce(self) -> None:
+    async def _run_callbacks(self) -> None:
         state = self._follower.state
         for callback in self._due_callbacks(state):
             # In a task of its own, so that a CancelledError from the callback does not end the view.

@@ -10,10 +10,13 @@ from raftkv_client.health.survey import Finding, Status, Survey, figure, listed,
 __all__ = ["findings"]
 
 SPACE_FACTOR: Final = 2
-"""Times the threshold at which growth is refused. That may be a quarter of a small store, so no more than this."""
+"""Warn when free space is below this multiple of the threshold at which writes are refused.
+
+It is low because that threshold may be a quarter of a small store.
+"""
 SYNC_S_MAX: Final = 0.1
 WAITING_S_MAX: Final = 1.0
-"""Both as in the alert `RaftkvDiskSlow`."""
+"""Both thresholds match the alert `RaftkvDiskSlow`."""
 SYNCS_MIN: Final = 20
 """Fewer syncs say little about a disk."""
 
@@ -24,7 +27,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
         yield from _readiness(node_id, status, survey)
         for check in (_space, _sync_times, _listeners):
             yield from check(node_id, status)
-    yield from _gaps(survey)
+    yield from _skipped_checks(survey)
 
 
 def _readiness(node_id: str, status: Status, survey: Survey) -> Iterator[Finding]:
@@ -62,12 +65,12 @@ def _sync_times(node_id: str, status: Status) -> Iterator[Finding]:
 
 
 def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
-    """Judge the listeners beyond loopback. Release 0.1.2 only names those with neither a credential nor TLS."""
+    """Report non-loopback listeners without authentication or TLS. Release 0.1.2 lists only those lacking both."""
     exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
     no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
         summary = f"{node_id} lets everybody on the network in at {name}"
-        yield Finding("open_listener", "critical", node_id, summary, *_close(name))
+        yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
             remedy = "Set tls_cert_file and tls_key_file for the transport, restart the node, and use https:// URLs"
@@ -80,8 +83,8 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
             yield Finding("clear_text", "warning", node_id, summary, remedy)
 
 
-def _close(listener: str) -> tuple[str, str]:
-    """Return the remedy for an open listener, and its command."""
+def _listener_remedy(listener: str) -> tuple[str, str]:
+    """Return the remedy text and the command for securing an unauthenticated listener."""
     if listener.startswith("raft "):
         return (
             "Make one secret, copy it to every node, and set cluster.secret_file there. Then restart all nodes "
@@ -95,8 +98,8 @@ def _close(listener: str) -> tuple[str, str]:
     )
 
 
-def _gaps(survey: Survey) -> Iterator[Finding]:
-    """Say what could not be checked, so that silence is not taken for health."""
+def _skipped_checks(survey: Survey) -> Iterator[Finding]:
+    """Report the checks that could not run, so that missing data is not mistaken for health."""
     if survey.own.get("digest") == "":
         summary = "digests, listeners and the configuration were not checked"
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")

@@ -19,7 +19,7 @@ from raftkv_ops.init.cluster import template
 from raftkv_server.cli.errors import ExitCode
 from raftkv_server.cli.plugin import COMMANDS
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for
-from raftkv_testing.ports import free_ports
+from tests.support.cluster import ClusterNode
 from tools.docs.check import ROOT
 from tools.docs.generated import built
 
@@ -53,18 +53,13 @@ def part(text: str, title: str) -> str:
     return re.split(r"^##+ ", text.partition(f"# {title}\n")[2], maxsplit=1, flags=re.MULTILINE)[0]
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
-@pytest.mark.etcd
 @pytest.mark.long
 def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
     """The tables list exactly the metrics that nodes show, with their types."""
     shown = {"raftkv_node_behind_s": "gauge"}  # only a node with peers shows it
     shown["raftkv_node_move_revision"] = "gauge"  # only after a move from etcd
     shown |= {"raftkv_node_observer_lag": "gauge", "raftkv_node_observer_reachable": "gauge"}
-    etcd = f'[transport.etcd]\nbind = "127.0.0.1:{free_ports(1)[0]}"\nworkers = 1'
-    both = {"RAFTKV_TRANSPORT__USE": "http,etcd"}
-    with Deployment(tmp_path, storage="lmdb", extra=etcd, environ=both).started() as node:
+    with ClusterNode(tmp_path, etcd=True, options={"transport.http.workers": None}).started() as node:
         node.request("PUT", "/v1/kv/a", b"1")
         quota = ("PUT", "/v1/quotas?prefix=a", b'{"keys_max": 5}', {"Content-Type": "application/json"})
         wait_for(lambda: node.request(*quota).status == 204, "a quota")
@@ -96,8 +91,6 @@ def test_every_metric_of_the_board_exists() -> None:
         assert names <= known, query
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.long
 def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
     """The table lists exactly the files of a data directory in use."""
@@ -149,7 +142,6 @@ def test_every_alert_is_explained() -> None:
     assert set(re.findall(r"`(Raftkv\w+)`", table)) == set(re.findall(r"alert: (\w+)", RULES))
 
 
-@pytest.mark.http
 @pytest.mark.long
 @pytest.mark.parametrize("late", ["port", "secret"])
 def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
@@ -185,8 +177,6 @@ def test_every_command_of_the_core_is_there() -> None:
         assert re.search(rf"^\| .+ \| .*`raftkv {command.name}(?: \w+)?`", COMMAND_LINE, re.MULTILINE), command.name
 
 
-@pytest.mark.lmdb
-@pytest.mark.http
 def test_every_command_is_in_the_built_reference() -> None:
     """With all plugins installed, each command has a section; a group has one per subcommand."""
     reference = built(COMMAND_LINE)

@@ -15,10 +15,8 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage.checksums import CheckedRead
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.integration.killing import killed_at
+from tests.support.cluster import Nodes
 from tests.support.commands import said_here
-from tests.support.nodes import Nodes
-
-pytestmark = [pytest.mark.lmdb, pytest.mark.http]
 
 
 def bloat(node: Deployment) -> None:
@@ -74,7 +72,7 @@ def test_a_kill_at_any_step_leaves_the_whole_store(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 def test_a_member_is_shrunk_while_the_others_serve(tmp_path: Path, engine: str) -> None:
     """Even one that was killed, whose log is ahead of its store. It needs no copy from the leader afterwards."""

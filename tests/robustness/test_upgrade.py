@@ -16,12 +16,13 @@ import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.release import JSON, for_gateway
-from tests.robustness.cluster import PATIENCE_S, Cluster, SoakNode
+from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
+from tests.support.cluster import ClusterNode
 from tests.support.old_code import THEN, released
 
-pytestmark = [pytest.mark.http, pytest.mark.etcd, pytest.mark.lmdb, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 Report = Callable[[Outcome], None]
 
 New = Sequence[tuple[str, str, bytes]]
@@ -83,21 +84,20 @@ def ask_for_what_is_corrected(run: Run) -> None:
             fill_a_quota(node)
 
 
-def fill_a_quota(node: SoakNode) -> None:
+def fill_a_quota(node: ClusterNode) -> None:
     """Members of both releases must refuse the same write, or their data differs."""
     assert node.served("PUT", "/v1/quotas?prefix=full/", b'{"keys_max": 1}', JSON).status < 300
     assert node.served("PUT", "/v1/kv/full/a", b"x").status == 204
     assert node.served("PUT", "/v1/kv/full/b", b"x").json()["code"] == "quota_exceeded"
 
 
-def call(node: SoakNode, method: str, message: Any) -> Answer:
+def call(node: ClusterNode, method: str, message: Any) -> Answer:
     """Call etcd's gateway, again for as long as the node is unavailable."""
     answers: list[Answer] = []
 
     def is_served() -> bool:
         with suppress(ConnectionRefusedError):
-            port = int(node.etcd_address.rpartition(":")[2])
-            answers.append(node.request("POST", f"/v3/{method}", for_gateway(message), port=port))
+            answers.append(node.request("POST", f"/v3/{method}", for_gateway(message), port=node.etcd_port))
         assert not answers or answers[-1].headers.get("raftkv-code") not in ("upgrade_first", "release_unknown")
         return bool(answers) and answers[-1].status not in (503, 504)
 
@@ -105,7 +105,7 @@ def call(node: SoakNode, method: str, message: Any) -> Answer:
     return answers[-1]
 
 
-def revoke_many_keys(node: SoakNode) -> int:
+def revoke_many_keys(node: ClusterNode) -> int:
     """Revoke a new lease with thousands of keys; return the number of revisions that deleted them."""
     lease = node.served("POST", "/v1/leases?ttl_s=3600").json()["lease"]
     prefix = f"revoked/{lease}/"
@@ -202,7 +202,7 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
@@ -222,20 +222,20 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
-        pytest.param("code-9", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-9", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-8", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-8", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-7", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-7", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-6", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-6", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-5", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-5", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-4", "pysyncobj", "lmdb", marks=pytest.mark.pysyncobj),
-        pytest.param("code-4", "sidecar", "lmdb", marks=pytest.mark.sidecar),
-        pytest.param("code-2", "pysyncobj", "memory", marks=pytest.mark.pysyncobj),
-        pytest.param("code-3", "sidecar", "lmdb", marks=pytest.mark.sidecar),
+        ("code-9", "pysyncobj", "lmdb"),
+        ("code-9", "sidecar", "lmdb"),
+        ("code-8", "pysyncobj", "lmdb"),
+        ("code-8", "sidecar", "lmdb"),
+        ("code-7", "pysyncobj", "lmdb"),
+        ("code-7", "sidecar", "lmdb"),
+        ("code-6", "pysyncobj", "lmdb"),
+        ("code-6", "sidecar", "lmdb"),
+        ("code-5", "pysyncobj", "lmdb"),
+        ("code-5", "sidecar", "lmdb"),
+        ("code-4", "pysyncobj", "lmdb"),
+        ("code-4", "sidecar", "lmdb"),
+        ("code-2", "pysyncobj", "memory"),
+        ("code-3", "sidecar", "lmdb"),
     ],
 )
 @pytest.mark.long
@@ -272,7 +272,6 @@ def test_a_cluster_is_upgraded_node_by_node(
     assert outcome.faults == []
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.long
 def test_a_new_cluster_with_a_released_member_gets_times_only_from_its_admin(tmp_path: Path) -> None:
     """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""

@@ -1,4 +1,4 @@
-"""Adapts the doctor's remedies to a cluster from `raftkv init`, whose folder must know of every change."""
+"""Rewrites `raftkv doctor`'s remedies for clusters that are managed through a `raftkv init` directory."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from typing import Any, Final
 
 __all__ = ["use_folder"]
 
-_OF_OPTIONS: Final = re.compile(
+_CONFIGURATION_CHECKS: Final = re.compile(
     r"clear_text|configuration|open_listener|shared_options|sign_ins|unenforced_rules|write_checks|(?!spare)\w+_members"
 )
 """The checks whose remedy is a change of the nodes' options or plugins."""
 
 
 def use_folder(report: dict[str, Any]) -> None:
-    """Rewrite the findings, if the variables of admin.env lead to this cluster's folder."""
+    """Rewrite the remedies in `report` to use `raftkv init` and `deploy`, if the environment variables point to
+    this cluster's deployment directory.
+    """
     folder, choices = Path(os.environ.get("RAFTKV_CA_FILE", "")).parent, ""
     with suppress(OSError):  # there is no such folder
         hosts = {path.name: path.read_text("utf-8", "replace").strip() for path in folder.glob("hosts/node*[0-9]")}
@@ -39,7 +41,7 @@ def use_folder(report: dict[str, Any]) -> None:
             command = command.replace("raftkv members remove", f"raftkv init {name} --remove")
         if command.startswith("raftkv init ") and not is_trial:  # for a trial, `init` prints the next steps
             command += f" && {then}"
-        elif not command and _OF_OPTIONS.fullmatch(finding["check"]):
+        elif not command and _CONFIGURATION_CHECKS.fullmatch(finding["check"]):
             finding["remedy"] += f". Make the change in {folder / 'raftkv.toml'} or in a node's own file, and run"
             command = f"raftkv init {name} --update" if is_trial else deploy
         elif not (command or is_trial) and finding["check"] == "releases":

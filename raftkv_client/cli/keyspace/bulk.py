@@ -78,7 +78,10 @@ def export_keys(
 
 
 def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
-    """Print all of the file or nothing. Returns the number of keys with the prefix."""
+    """Print the complete export, or nothing if a key cannot be represented.
+
+    Returns the number of keys with the prefix.
+    """
     left_out = prefix if chosen.is_relative else b""
     check_prefix(left_out)
     with progress("exporting"):
@@ -152,7 +155,7 @@ def import_keys(
             except OSError as error:
                 raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
         db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
-        parts = _parts(source)
+        parts = _read_chunks(source)
         head = _first_line(parts)
         start = head.decode("utf-8-sig", "replace")
         may_stream = prefix is None and not (dry_run or typed)
@@ -160,7 +163,7 @@ def import_keys(
             may_stream
             and given in (None, Format.ndjson)
             and not continue_revisions
-            and _node_reads(start, "" if given else file)
+            and _is_streamable(start, "" if given else file)
         ):
             if not given and (warning := warn_of_base64(start)):
                 _note(warning)
@@ -233,7 +236,7 @@ def _note(text: str) -> None:
     typer.echo(printable(text), err=True)
 
 
-def _parts(file: BufferedReader) -> Iterator[bytes]:
+def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
     lines = 0
     while True:
         try:
@@ -246,14 +249,14 @@ def _parts(file: BufferedReader) -> Iterator[bytes]:
         lines += part.count(b"\n")
 
 
-def _node_reads(start: str, name: str) -> bool:
-    """Whether a file begins as NDJSON with line breaks that the node knows: a carriage return alone is none."""
+def _is_streamable(start: str, name: str) -> bool:
+    """Return whether the file can be streamed to the node unparsed: it is NDJSON without bare CR line endings."""
     is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
     return is_ndjson and not re.search(r"\}\r+\{", start)
 
 
 def _first_line(parts: Iterator[bytes]) -> bytes:
-    """Take parts until they contain a whole line that is not empty, or the start of etcd's only line."""
+    """Read chunks until they contain a complete non-empty line, or the start of etcdctl's single-line JSON."""
     head = bytearray()
     for part in parts:
         head += part

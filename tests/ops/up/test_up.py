@@ -9,7 +9,6 @@ import shutil
 import signal
 import struct
 import subprocess
-import sys
 import termios
 import time
 import urllib.error
@@ -30,6 +29,7 @@ from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.registry import registry_of
 from tests.server.process.import_counter import COUNTS_IMPORTS
+from tests.support.commands import RAFTKV, raftkv
 from tests.support.screen import Screen
 from tools.testing.needs import PLUGINS
 
@@ -40,7 +40,7 @@ class Up:
     def __init__(self, root: Path, *options: str, stdout: int | None = None) -> None:
         self.root = root
         self.output = root.with_suffix(".out")
-        command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(root), *options]
+        command = [*RAFTKV, "up", "--data-dir", str(root), *options]
         with self.output.open("ab") as output:
             self.process = subprocess.Popen(command, stdout=stdout or output)
 
@@ -180,8 +180,7 @@ def test_a_second_up_is_refused_and_a_kill_leaves_nobody(up: Callable[..., Up]) 
     """A folder has one run at a time. After kill -9 of the run, its node is gone and the next run continues."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")
-    command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(running.root)]
-    second = subprocess.run(command, check=False, capture_output=True, text=True)
+    second = raftkv("up", "--data-dir", str(running.root))
     assert second.returncode == 3
     assert f"in use by process {running.process.pid};" in second.stderr
     [node] = psutil.Process(running.process.pid).children()
@@ -200,7 +199,7 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
     first.said(r"^node1: ready")
     assert first.end() == 0
     file = first.root / "node1" / "raftkv.toml"
-    command = [sys.executable, "-m", "raftkv_server.cli", "serve", str(file)]
+    command = [*RAFTKV, "serve", str(file)]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as serve:
         try:
             assert serve.stderr is not None
@@ -320,7 +319,6 @@ def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.http
 def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
     """The URLs in the `ready` line answer at once, and the example to paste uses them."""
     port = free_http_port(1)
@@ -340,9 +338,8 @@ def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
 
 @pytest.mark.parametrize(
     "engine",
-    [pytest.param("pysyncobj", marks=pytest.mark.pysyncobj), pytest.param("sidecar", marks=pytest.mark.sidecar)],
+    ["pysyncobj", "sidecar"],
 )
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_goes_on_at_other_ports(up: Callable[..., Up], engine: str) -> None:
@@ -370,8 +367,6 @@ def answer(port: int, method: str = "GET") -> tuple[int, bytes]:
         return 0, b""
 
 
-@pytest.mark.pysyncobj
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -> None:
@@ -384,8 +379,7 @@ def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -
         assert answer.status == 204
     backup = tmp_path / "monday.backup"
     config = alone.root / "node1" / "raftkv.toml"
-    command = [sys.executable, "-m", "raftkv_server.cli", "backup", str(backup), "--config", str(config)]
-    subprocess.run(command, check=True, capture_output=True)
+    raftkv("backup", str(backup), "--config", str(config), check=True)
     assert alone.end() == 0
     options = ("--fresh", "--storage", "memory", "--http-port", str(port), "--restore")
     refused = up(*options, str(config))
@@ -408,7 +402,7 @@ class LiveUp:
         self._terminal, inner = os.openpty()
         self.resize(width)
         environ = {name: value for name, value in os.environ.items() if name not in {"COLUMNS", "LINES", "NO_COLOR"}}
-        command = [sys.executable, "-m", "raftkv_server.cli", "up", "--data-dir", str(root), *options]
+        command = [*RAFTKV, "up", "--data-dir", str(root), *options]
         self.process = subprocess.Popen(
             command, stdin=inner, stdout=inner, stderr=inner, env={**environ, "TERM": "xterm"}, start_new_session=True
         )
@@ -466,12 +460,10 @@ def in_step(rows: dict[str, dict[str, str]]) -> bool:
 @pytest.mark.parametrize(
     ("engine", "options"),
     [
-        pytest.param("pysyncobj", (), marks=pytest.mark.pysyncobj),
-        pytest.param("sidecar", ("--consensus", "sidecar"), marks=pytest.mark.sidecar),
+        ("pysyncobj", ()),
+        ("sidecar", ("--consensus", "sidecar")),
     ],
 )
-@pytest.mark.lmdb
-@pytest.mark.http
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options: tuple[str, ...]) -> None:

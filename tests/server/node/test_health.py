@@ -31,8 +31,7 @@ from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.incidents import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
-
-pytestmark = [pytest.mark.http, pytest.mark.lmdb]
+from tests.support.waiting import until
 
 Findings = dict[tuple[str, str], str]
 """The summaries by check and severity, without notes."""
@@ -65,7 +64,7 @@ def in_other_words(status: Any) -> Any:
 
 
 @pytest.fixture
-def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
+def examine(tmp_path: Path, logger: Any, run: Any) -> Examine:
     """`examine(toml, stage)` starts a node, awaits `stage(parts)`, and returns the findings. They must not depend
     on the node's words, and must be the same for an older release."""
 
@@ -75,11 +74,11 @@ def examine(tmp_path: Path, logger: Any, run: Any, eventually: Any) -> Examine:
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             await node.start()
             try:
-                await eventually(lambda: not node.parts.status.reasons())
+                await until(lambda: not node.parts.status.reasons())
                 if stage is not None:
                     await stage(node.parts)
                 # A sync that is under way would be a finding on a slow machine.
-                await eventually(lambda: not node.parts.engine.status().figures["waiting_s"])
+                await until(lambda: not node.parts.engine.status().figures["waiting_s"])
                 statuses, members = await node.parts.store.statuses(), await node.parts.store.members()
                 found = judged(statuses, members)
                 assert judged({"node1": as_released(statuses["node1"])}, members) == found
@@ -138,7 +137,6 @@ def test_an_insecure_listener(examine: Examine) -> None:
     assert list(found) == [("open_listener", "critical"), ("clear_text", "warning")]
 
 
-@pytest.mark.pysyncobj
 @pytest.mark.parametrize("has_tls", [False, True])
 def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     """Without a secret and TLS it is open and unencrypted; certificates cure both."""
@@ -150,7 +148,6 @@ def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
 
 
-@pytest.mark.pysyncobj
 def test_members_that_accept_clear_text(tmp_path: Path) -> None:
     """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
     lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'
