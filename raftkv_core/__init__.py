@@ -102,7 +102,7 @@ __all__ = [
     "hookimpl",
 ]
 
-_HOMES = (
+_EXPORTING_MODULES = (
     "hookspecs",
     "errors",
     "limits",
@@ -123,5 +123,5 @@ if not TYPE_CHECKING:  # type checkers must still report a misspelt name
         """Import the public names on first use."""
         if name not in __all__:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        homes = (import_module(f"{__name__}.{home}") for home in _HOMES)
+        homes = (import_module(f"{__name__}.{home}") for home in _EXPORTING_MODULES)
         return next(getattr(home, name) for home in homes if hasattr(home, name))

@@ -34,7 +34,7 @@ async def follow(
     If the checkpoint has been compacted, changes may be missing. That raises Compacted, unless `on_gap` is given:
     that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
-    position = _Position(store, POSITIONS + name)
+    position = _Checkpoint(store, POSITIONS + name)
     stem = prefix.rstrip(b"\xff")
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
     await position.load()
@@ -58,7 +58,7 @@ async def follow(
             await position.save(now.revision)
 
 
-class _Position:
+class _Checkpoint:
     """The checkpoint of `follow`: the last handled revision, saved in a key.
 
     Two nodes may save concurrently. Either value is correct, because its writer has handled all changes up to it.

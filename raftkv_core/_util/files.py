@@ -77,7 +77,7 @@ def saving(path: Path, *, replace: bool = True, mode: int = 0o600) -> Iterator[B
     finally:
         with suppress(OSError):  # the file was renamed, or never created
             unfinished.unlink()
-    _sync_name(path)
+    _sync_parent_directory(path)
 
 
 def make_folder(path: Path) -> None:
@@ -85,10 +85,10 @@ def make_folder(path: Path) -> None:
     missing = [each for each in (path, *path.parents) if not each.exists()]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for each in missing:
-        _sync_name(each)
+        _sync_parent_directory(each)
 
 
-def _sync_name(path: Path) -> None:
+def _sync_parent_directory(path: Path) -> None:
     try:
         sync(path.parent)
     except OSError as error:

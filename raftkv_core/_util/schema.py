@@ -60,7 +60,7 @@ class Field:
 
     @cached_property
     def type(self) -> inspect.Type:
-        return _plain(inspect.type_info(self.annotation))
+        return _unwrap_type(inspect.type_info(self.annotation))
 
     @property
     def is_size(self) -> bool:
@@ -78,7 +78,7 @@ def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
     for info in msgspec.structs.fields(schema):
         kind = inspect.type_info(info.type)
         described = (kind.extra_json_schema or {}) if isinstance(kind, inspect.Metadata) else {}
-        plain = _plain(kind)
+        plain = _unwrap_type(kind)
         default = info.default
         if info.default_factory is not msgspec.NODEFAULT:
             default = info.default_factory()
@@ -180,7 +180,7 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
         return inspect.CustomType(Path) if by_name and field.is_path else field.type
 
     def visit(kind: inspect.Type, value: Any) -> Any:
-        kind = _plain(kind)
+        kind = _unwrap_type(kind)
         if not value:
             return value
         if _is_path_type(kind):
@@ -199,7 +199,7 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
 
 def expected(field: Field) -> str:
     """Describe the valid values in words: `an integer from 1 to 64`."""
-    return _words(field.type, size=field.is_size)
+    return _describe_type(field.type, size=field.is_size)
 
 
 def hint(field: Field) -> str:
@@ -238,12 +238,12 @@ def _split(kind: inspect.Type, value: str) -> Any:
     return value.strip() if not isinstance(kind, inspect.StrType) else value
 
 
-def _plain(kind: inspect.Type) -> inspect.Type:
+def _unwrap_type(kind: inspect.Type) -> inspect.Type:
     """Strip the description and an optional None from a type."""
     while isinstance(kind, inspect.Metadata):
         kind = kind.type
     if isinstance(kind, inspect.UnionType):
-        others = [_plain(option) for option in kind.types if not isinstance(option, inspect.NoneType)]
+        others = [_unwrap_type(option) for option in kind.types if not isinstance(option, inspect.NoneType)]
         if len(others) == 1:
             return others[0]
     return kind
@@ -251,11 +251,11 @@ def _plain(kind: inspect.Type) -> inspect.Type:
 
 def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
     options = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
-    return any(isinstance(_plain(option), cls) for option in options)
+    return any(isinstance(_unwrap_type(option), cls) for option in options)
 
 
-def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
-    kind = _plain(kind)
+def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
+    kind = _unwrap_type(kind)
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"
         return what + _range(kind, size)
@@ -268,11 +268,11 @@ def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  
     if isinstance(kind, inspect.EnumType):
         return "one of " + ", ".join(str(value.value) for value in kind.cls)
     if isinstance(kind, inspect.ListType | inspect.VarTupleType | inspect.SetType):
-        return f"a list, each {_words(kind.item_type)}"
+        return f"a list, each {_describe_type(kind.item_type)}"
     if isinstance(kind, inspect.DictType):
-        return f"a table, each value {_words(kind.value_type)}"
+        return f"a table, each value {_describe_type(kind.value_type)}"
     if isinstance(kind, inspect.UnionType):
-        return " or ".join(_words(option) for option in kind.types)
+        return " or ".join(_describe_type(option) for option in kind.types)
     if isinstance(kind, inspect.CustomType):
         return "a path" if kind.cls is Path else f"a {kind.cls.__name__}, which no option can be; correct the plugin"
     return "a table" if isinstance(kind, inspect.StructType) else "a value"

@@ -17,7 +17,7 @@ from raftkv_core.errors import ConfigError
 
 __all__ = ["read_text", "read_tokens"]
 
-_MARKS: Final = (  # UTF-32 first, because its mark begins with that of UTF-16
+_BYTE_ORDER_MARKS: Final = (  # UTF-32 first, because its mark begins with that of UTF-16
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
     (codecs.BOM_UTF16_LE, "UTF-16"),
@@ -31,7 +31,7 @@ def read_text(path: Path) -> str:
         data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-    for mark, encoding in _MARKS:
+    for mark, encoding in _BYTE_ORDER_MARKS:
         if data.startswith(mark):
             raise ConfigError(f"{path} is {encoding}, not UTF-8 text; save it as UTF-8")
     if b"\0" in data:

@@ -194,13 +194,13 @@ def _put(  # noqa: PLR0917 - in the order of the encoding
 ) -> KeyWrite:
     """Return a `PutLeased` if the put has a lease or TTL, else a `Put`, which members of every release can read."""
     if lease == 0 and ttl_ms == 0:
-        return Put(key, value, lease, _plain(attributes), want_previous)
+        return Put(key, value, lease, _attributes_dict(attributes), want_previous)
     if lease == 0:
         lease = LeaseIdGenerator(idempotency_key)()
-    return PutLeased(key, value, lease, ttl_ms, _plain(attributes), want_previous)
+    return PutLeased(key, value, lease, ttl_ms, _attributes_dict(attributes), want_previous)
 
 
-def _plain(attributes: Mapping[str, str] | None) -> Any:
+def _attributes_dict(attributes: Mapping[str, str] | None) -> Any:
     """Convert attributes for encoding: to a dictionary, or None if there are none. Invalid types are left for the
     checks to refuse."""
     if isinstance(attributes, Mapping):
@@ -322,11 +322,11 @@ def op_put_keeping(key: bytes, value: bytes | None, *, lease: int | None, want_p
 
 def op_txn(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()) -> Operation:
     """Build a nested transaction. Its compares see the keys as they were before the outermost transaction."""
-    _check_made(compares, then, otherwise)
+    _check_txn_parts(compares, then, otherwise)
     return Operation((int(Op.TXN_WIDE), tuple(compares), tuple(then), tuple(otherwise)))
 
 
-def _check_made(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
+def _check_txn_parts(compares: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation]) -> None:
     check_lists((compares, then, otherwise))
     for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
         if not {kind}.issuperset(map(type, part)):
@@ -348,7 +348,7 @@ def txn(
     each deletion in its range, and for the compacted revision, up to which deletions are unknown. That raises the
     store to format 5.
     """
-    _check_made(compares, then, otherwise)
+    _check_txn_parts(compares, then, otherwise)
     used = {operation[0] for operation in (*then, *otherwise)}
     if not is_strict and used <= LeasedTxn.allowed and max(map(len, compares), default=4) == 4:
         op = Op.TXN if used <= Txn.allowed else Op.TXN_LEASED

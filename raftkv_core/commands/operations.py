@@ -120,11 +120,11 @@ NO_BASE: Final = Base()
 """The base of an empty store."""
 
 
-class _NoSuchName(InvalidRequest, AttributeError):
+class _UnknownEnumMember(InvalidRequest, AttributeError):
     """A misspelt member of `Target` or `Operator`."""
 
 
-class _Listed(EnumMeta):
+class _StrictEnumMeta(EnumMeta):
     """Enum metaclass that raises InvalidRequest, listing the valid names, for a misspelt member.
 
     A bare AttributeError in a transport would be reported to the client as an unknown outcome, although nothing was
@@ -133,7 +133,9 @@ class _Listed(EnumMeta):
 
     def refusal(cls, given: str) -> InvalidRequest:
         names = ", ".join(f"{cls.__name__}.{name}" for name in cls.__members__)
-        return _NoSuchName(f"there is no compare {cls.__name__.lower()} {given}; use {names}", code="bad_compare")
+        return _UnknownEnumMember(
+            f"there is no compare {cls.__name__.lower()} {given}; use {names}", code="bad_compare"
+        )
 
     if not TYPE_CHECKING:  # type checkers must still report the misspelling
 
@@ -145,7 +147,7 @@ class _Listed(EnumMeta):
             raise cls.refusal(name)
 
 
-class Target(IntEnum, metaclass=_Listed):
+class Target(IntEnum, metaclass=_StrictEnumMeta):
     CREATE = 1
     MOD = 2
     VERSION = 3
@@ -153,7 +155,7 @@ class Target(IntEnum, metaclass=_Listed):
     LEASE = 5
 
 
-class Operator(IntEnum, metaclass=_Listed):
+class Operator(IntEnum, metaclass=_StrictEnumMeta):
     EQUAL = 1
     NOT_EQUAL = 2
     LESS = 3

@@ -37,11 +37,11 @@ _TXN_HEAD: Final = bytes((0x95, Op.TXN, 0xC0, 0x91))
 """A transaction with one compare, and without an idempotency key."""
 _CONDITIONAL_PUT: Final = (Target.MOD, Operator.EQUAL, Op.PUT, False)
 
-_Name = Annotated[bytes, Meta(max_length=limits.IDEMPOTENCY_KEY_BYTES_MAX)]
+_IdempotencyKey = Annotated[bytes, Meta(max_length=limits.IDEMPOTENCY_KEY_BYTES_MAX)]
 _Key = Annotated[bytes, Meta(min_length=1, max_length=_KEY_BYTES_MAX)]
 _Value = Annotated[bytes, Meta(max_length=_VALUE_BYTES_MAX)]
 _plain_put: Final = Decoder(tuple[int, None, _Key, _Value, Literal[0], None, bool]).decode
-_sequenced_put: Final = Decoder(tuple[int, tuple[int, _Name, _Key, _Value, Literal[0], None, bool]]).decode
+_sequenced_put: Final = Decoder(tuple[int, tuple[int, _IdempotencyKey, _Key, _Value, Literal[0], None, bool]]).decode
 _Compares = tuple[tuple[_Key, int, int, Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]]]
 _Puts = tuple[tuple[int, _Key, _Value, Literal[0], None, bool]]
 _Gets = Annotated[list[tuple[int, _Key, None, Literal[0]]], Meta(max_length=1)]

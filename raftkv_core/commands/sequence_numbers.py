@@ -26,7 +26,7 @@ _END: Final = 1 << 63
 
 def split_sequence_number(idempotency_key: bytes) -> tuple[bytes, int]:
     """Split a `NAME;turn=N` idempotency key into client name and sequence number (from 1); else (b"", 0)."""
-    name, _, said = idempotency_key.rpartition(SEQUENCE_MARK)
-    if name and said.isdigit() and (number := int(said)) < _END:
+    name, _, digits = idempotency_key.rpartition(SEQUENCE_MARK)
+    if name and digits.isdigit() and (number := int(digits)) < _END:
         return name, number
     return b"", 0

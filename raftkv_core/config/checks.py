@@ -85,7 +85,7 @@ def insecure_listeners(config: Config, registry: Registry) -> list[str]:
         for transport, listener in listeners(config, registry)
         if not listener.protected and not Address.parse(listener.bind).is_loopback
     ]
-    return found + ([f"raft ({config.node.raft_bind})"] if _lets_any_peer_in(config, registry) else [])
+    return found + ([f"raft ({config.node.raft_bind})"] if _accepts_unauthenticated_peers(config, registry) else [])
 
 
 def load_selected(config: Config, registry: Registry) -> None:
@@ -126,13 +126,13 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
 
 def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
     """Validate the whole configuration: raise ConfigError for the first error, or return the warnings."""
-    for fault in _faults(config, registry, where):
+    for fault in _run_checks(config, registry, where):
         if fault:
             raise ConfigError(fault)
     return list(config_warnings(config, registry))
 
 
-def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
+def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     """Yield each check's error message, or "". Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
     yield _addresses(config, where)
@@ -148,7 +148,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     yield _bypasses_write_checks(config, registry)
 
 
-def _lets_any_peer_in(config: Config, registry: Registry) -> bool:
+def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
     """Return whether hosts other than this one can connect to raft_bind without any credential."""
     plugin = registry.consensus(config.consensus.name)
     return (
@@ -188,7 +188,7 @@ def _auto_join(config: Config, where: Where) -> str:
         "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
         "needs cluster.secret_file, with which a node proves that it may take a member's place; `raftkv config "
         "secret` creates one": not config.cluster.secret_file,
-        "needs node.raft_advertise: an address at which the others reach this node": _is_nowhere(config),
+        "needs node.raft_advertise: an address at which the others reach this node": _advertises_wildcard(config),
     }
     fault = next((text for text, applies in faults.items() if applies), "")
     return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
@@ -241,16 +241,16 @@ def _addresses(config: Config, where: Where) -> str:
         "node.join_addr": config.node.join_addresses,
     }
     for key, texts in named.items():
-        for fault in filter(None, map(_fault_of_address, texts)):
+        for fault in filter(None, map(_address_error, texts)):
             return f"{key}{where(key)}: {fault}"
     for member, text in config.cluster.members.items():
-        fault = _fault_of_address(text)
+        fault = _address_error(text)
         if fault:
             return f"cluster.members.{member}{where('cluster.members')}: {fault}"
     return ""
 
 
-def _fault_of_address(text: str) -> str:
+def _address_error(text: str) -> str:
     try:
         address = Address.parse(text)
     except ValueError as error:
@@ -279,7 +279,8 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
         bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
     for (first, one), (second, other) in combinations(bound, 2):
         if one.overlaps(other):
-            return f"{first} and {second} both bind {_shown(one)} ({_shown(other)}); change one of the ports"
+            addresses = f"{_format_address(one)} ({_format_address(other)})"
+            return f"{first} and {second} both bind {addresses}; change one of the ports"
     return ""
 
 
@@ -333,7 +334,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
         return variable(tuple(key.split("."))) if where(bind_key).startswith(" (environment ") else key
 
     faults = []
-    if not config.node.raft_insecure and _lets_any_peer_in(config, registry):
+    if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
         secret, insecure = (spelt(key, "node.raft_bind") for key in ("cluster.secret_file", "node.raft_insecure"))
         faults.append(
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
@@ -365,7 +366,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
         bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
         faults.append(
             f"A new node waits until a member adds it; to begin a cluster, set {bootstrap} to true"
-            + (f", and {advertise} to an address that other nodes can reach" if _is_nowhere(config) else "")
+            + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
         )
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
 
@@ -378,7 +379,7 @@ _REMEDIES: Final = {
 """Hints for securing a listener, keyed by the setting they mention. A transport may lack some of these settings."""
 
 
-def _is_nowhere(config: Config) -> bool:
+def _advertises_wildcard(config: Config) -> bool:
     """Return whether this node would advertise a wildcard address, such as 0.0.0.0, to its peers."""
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
@@ -417,7 +418,7 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
     node, members = config.node, config.cluster.members
     if "replicated" in capabilities(config, registry):
-        if (node.join_addr or node.id not in members) and _is_nowhere(config):
+        if (node.join_addr or node.id not in members) and _advertises_wildcard(config):
             at = node.raft_advertise or node.raft_bind
             yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
         for member, at in members.items():
@@ -433,5 +434,5 @@ def config_finding(warning: str) -> Finding:
     return Finding("configuration", "warning", warning, remedy, "raftkv config check FILE", listed_in="warnings")
 
 
-def _shown(address: Address) -> str:
+def _format_address(address: Address) -> str:
     return address.host if address.port == -1 else f"{address.host or '*'}:{address.port}"

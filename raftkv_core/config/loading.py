@@ -80,7 +80,7 @@ class Loader:
             if section != "plugins":
                 self._collect(section, tree_of(schema))
                 if section == "security":
-                    self._place_audit_file(Path(tables["node"]["data_dir"]))
+                    self._resolve_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
         if (node := tables["node"])["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
@@ -98,7 +98,7 @@ class Loader:
         self._warnings += check_config(config, self._registry, self._where)
         return Resolution(config, self._origins, self._warnings)
 
-    def _place_audit_file(self, data_dir: Path) -> None:
+    def _resolve_audit_file(self, data_dir: Path) -> None:
         """Resolve a relative `audit_file` against the data directory if it would land on a read-only file system.
 
         That is the case under systemd.

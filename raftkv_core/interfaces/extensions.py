@@ -27,12 +27,12 @@ class Service(Protocol):
     async def __call__(self, store: Store, settings: Any, /) -> None: ...
 
 
-class _NameAndEnd(NamedTuple):
+class _UserAndExpiry(NamedTuple):
     name: str
     expires_s: float
 
 
-class SignedIn(_NameAndEnd):
+class SignedIn(_UserAndExpiry):
     """A successful authentication: the user's name, valid until `expires_s` (Unix time).
 
     The user's stored permissions apply.

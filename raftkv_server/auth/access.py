@@ -162,7 +162,7 @@ class Authenticator:
         self._file = file
         self.is_open = file is None and not names
         """Whether authentication is off: every client is an admin, and credentials are ignored."""
-        self._everybody = limit(partial(Caller, Validity(inf))) if self.is_open else None
+        self._anonymous_store = limit(partial(Caller, Validity(inf))) if self.is_open else None
         self._callers: dict[bytes | str, LimitedStore] = {}
 
     def enter(self, token: bytes = b"", subject: str = "", address: str = "") -> LimitedStore:
@@ -174,8 +174,8 @@ class Authenticator:
         Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in queries its
         issuer, or this process looks for a newly exchanged token, it raises SignInPending.
         """
-        if self._everybody is not None:
-            return self._everybody.at(address)
+        if self._anonymous_store is not None:
+            return self._anonymous_store.at(address)
         credential = token or subject
         store = self._callers.get(credential)
         if store is not None and boottime() <= store.trust.until:

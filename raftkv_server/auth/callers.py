@@ -120,7 +120,7 @@ class Caller:
         self._rules = {"read": sorted({*known.read, *write}), "write": sorted(write)}
         self._roles = {role: roles[role] for role in known.roles}
         rules = [*self._rules["read"], *self._rules_of_roles("read")] if shown_rules else []
-        shown = [folder + each for folder in shown_rules for rule in rules for each in _governing(rule)]
+        shown = [folder + each for folder in shown_rules for rule in rules for each in _rule_and_parents(rule)]
         self.readable = Rules([*self._rules["read"], *shown], self._permissions("read"))
         self.writable = Rules(write, self._permissions("write"))
         self.head = principal_head(encode_principal(sender, known.rights_version), person) if sender else b""
@@ -197,7 +197,7 @@ class Caller:
         return self.lacks(right, f"{message}{keys}{place}; it may {right} {allowed or 'no key'}", rule)
 
 
-def _governing(rule: str) -> Iterator[str]:
+def _rule_and_parents(rule: str) -> Iterator[str]:
     """Yield a key pattern and each of its parent prefixes: `a/b/*` gives `a/b/*`, "", `a/` and `a/b/`."""
     yield rule
     yield from (rule[:end] for end in range(len(rule)) if not end or rule[end - 1] == "/")

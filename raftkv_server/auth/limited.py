@@ -148,7 +148,7 @@ class LimitedStore:
         store.common, self._by_address[address] = self, store
         return store
 
-    def _current(self) -> Caller:
+    def _current_caller(self) -> Caller:
         if boottime() > self.trust.until:
             self.refresh_caller()
         return self._caller
@@ -166,20 +166,20 @@ class LimitedStore:
         The result has `name`, the permissions `admin`, `metrics` and `backup`, the `read` and `write` key patterns,
         and when the token `expires` (Unix time, or None).
         """
-        return self._current().describe()
+        return self._current_caller().describe()
 
     async def roles(self) -> VisibleRoles:
         """Return who has which role, and what each role allows, including every change acknowledged before this call.
 
         A non-admin sees only itself and its own roles.
         """
-        self._current()
+        self._current_caller()
         await self._metered.read_keys(b"", STATUS_READS, self._users.catch_up)
-        return self._users.roles_visible_to(self._current())
+        return self._users.roles_visible_to(self._current_caller())
 
     def require(self, right: Right, key: bytes = b"") -> None:
         """Raise Forbidden unless the caller has the permission; for `read` and `write`, on this key."""
-        caller = self._current()
+        caller = self._current_caller()
         if caller.is_admin:
             return
         if right in ("read", "write"):
@@ -190,14 +190,14 @@ class LimitedStore:
 
     def require_range(self, right: Right, start: bytes, end: bytes | None) -> None:
         """Raise Forbidden unless the caller may read, or write, all keys with start <= key < end."""
-        caller = self._current()
+        caller = self._current_caller()
         if not (caller.readable if right == "read" else caller.writable).cover(start, end):
             raise self._refusal(caller.lacks_keys(right, start, end))
 
     def _guard(self, right: Right, start: bytes, end: bytes | None) -> Guard:
         return Guard(partial(self.require_range, right, start, end), self._users.guards)
 
-    async def _update_rights(self) -> None:
+    async def _refresh_permissions(self) -> None:
         """Fetch any permission changes that the node has applied. Call this between a read and its final check.
 
         A member that catches up applies a revocation and later writes at once, and the data of those writes arrives
@@ -213,7 +213,7 @@ class LimitedStore:
         """
         if kind not in self._claims:
             self._claims[kind] = Claims(self._store, kind)
-        return self._claims[kind].of_caller(self, self._guard, self._update_rights)
+        return self._claims[kind].of_caller(self, self._guard, self._refresh_permissions)
 
     # ---------------------------------------------------------------- limits
 
@@ -231,15 +231,15 @@ class LimitedStore:
 
         A stream calls this before each step.
         """
-        self._current()
-        await self._metered.wait_for_rate(what, self._current)
+        self._current_caller()
+        await self._metered.wait_for_rate(what, self._current_caller)
 
     async def open_watch(self) -> OpenWatch:
         """Count a watch served by `follow` against the caller's limit, or raise Overloaded.
 
         Wait inside the result's `guard`, and call the result when the watch has ended.
         """
-        self._current()
+        self._current_caller()
         return await self._metered.open_watch()
 
     def count_watches(self) -> int:
@@ -248,9 +248,9 @@ class LimitedStore:
 
     async def top(self) -> dict[str, Any]:
         """Return each caller's resource usage on all members, as in `/v1/top`. Only an admin sees other callers."""
-        self._current()
+        self._current_caller()
         statuses = await self._meter.statuses()
-        caller = self._current()
+        caller = self._current_caller()
         return top_of(statuses, None if caller.is_admin else Use(caller.name, "", limits=caller.limits))
 
     # ---------------------------------------------------------------- reads
@@ -260,7 +260,7 @@ class LimitedStore:
         found = await self._metered.get(key, **options)
         if found[0] is not None and (reads := len(found[0].value) // BYTES_PER_READ):
             self._metered.charge(key, reads=reads)
-        await self._update_rights()
+        await self._refresh_permissions()
         self.require("read", key)
         return found
 
@@ -270,7 +270,7 @@ class LimitedStore:
         found = await self._metered.get_many(keys, **options)
         if reads := reads_of_values(found[0]):
             self._metered.charge(keys[0], reads=reads)
-        await self._update_rights()
+        await self._refresh_permissions()
         for key in keys:
             self.require("read", key)
         return found
@@ -278,18 +278,18 @@ class LimitedStore:
     async def range(self, start: bytes, end: bytes | None, **options: Any) -> Range:
         with self._guard("read", start, end):
             found = await self._metered.range(start, end, **options)
-            await self._update_rights()
+            await self._refresh_permissions()
             return found
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        caller, decoded = self._current(), Command(command)
+        caller, decoded = self._current_caller(), Command(command)
         self._check_query(caller, decoded)
         try:
             outcome = await self._metered.query(decoded, timeout_s)
-            await self._update_rights()
+            await self._refresh_permissions()
             return outcome
         finally:  # errors may reveal data too
-            if (now := self._current()).head != caller.head:
+            if (now := self._current_caller()).head != caller.head:
                 self._check_query(now, decoded)
 
     def _check_query(self, caller: Caller, command: Command) -> None:
@@ -306,22 +306,22 @@ class LimitedStore:
     ) -> ChangesPage:
         with self._guard("read", start, end):
             page = await self._metered.changes(after, start=start, end=end, **options)
-            await self._update_rights()
+            await self._refresh_permissions()
             return page
 
     async def history(self, key: bytes, **options: Any) -> History:
         with self._guard("read", key, key + b"\x00"):
             found = await self._metered.history(key, **options)
-            await self._update_rights()
+            await self._refresh_permissions()
             return found
 
     async def quotas(self, **options: Any) -> list[Quota]:
         """Return the quotas. Without the `metrics` permission, only those whose whole prefix the caller may read."""
-        self._current()
+        self._current_caller()
         read = partial(self._store.quotas, **options)
         found = await self._metered.scan(b"", read, lambda found: len(found) // SKIPPED_PER_READ)
-        await self._update_rights()
-        caller = self._current()
+        await self._refresh_permissions()
+        caller = self._current_caller()
         if caller.is_admin or caller.sees_metrics:
             return found
         return [each for each in found if caller.readable.cover(each.prefix, above_prefix(each.prefix))]
@@ -330,12 +330,12 @@ class LimitedStore:
         with self._guard("read", prefix, above_prefix(prefix)):
             read = partial(self._store.usage, prefix, **options)
             used = await self._metered.scan(prefix, read, lambda page: sum(keys for _folder, keys, _size in page[0]))
-            await self._update_rights()
+            await self._refresh_permissions()
             return used
 
     async def revision_at(self, time_ms: int, **options: Any) -> int:
         """Return the store's revision at a given time. Needs no permission, like the revision in the status."""
-        self._current()
+        self._current_caller()
         return await self._metered.scan(b"", partial(self._store.revision_at, time_ms, **options), lambda _found: 1)
 
     async def history_room(self, revision: int, **options: Any) -> tuple[int, int]:
@@ -343,7 +343,7 @@ class LimitedStore:
 
         Needs no permission, like the used space in the status.
         """
-        self._current()
+        self._current_caller()
         return await self._store.history_room(revision, **options)
 
     def watch(
@@ -364,15 +364,15 @@ class LimitedStore:
             while True:
                 with guard:
                     ready = [await anext(pages)]
-                    await self._update_rights()
+                    await self._refresh_permissions()
                 yield ready.pop()  # the caller can then free the page while its slow client still reads
 
     async def progress(self) -> int:
-        self._current()
+        self._current_caller()
         return await self._store.progress()
 
     async def raise_floor(self, revision: int) -> int:
-        self._current()
+        self._current_caller()
         return await self._store.raise_floor(revision)
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
@@ -382,9 +382,9 @@ class LimitedStore:
 
     async def lease(self, lease: int, **options: Any) -> tuple[Lease | None, ReadInfo]:
         """Return one of the caller's leases, with those of its keys that the caller may read."""
-        found, info = await self._metered.lease(lease, **self._own(options))
-        await self._update_rights()
-        caller = self._current()
+        found, info = await self._metered.lease(lease, **self._with_owner(options))
+        await self._refresh_permissions()
+        caller = self._current_caller()
         if found is not None:
             return found._replace(keys=[key for key in found.keys if key in caller.readable]), info
         if not caller.is_admin and (await self._store.lease(lease, **options))[0] is not None:
@@ -392,13 +392,13 @@ class LimitedStore:
         return None, info
 
     async def leases(self, first: int = 1, **options: Any) -> tuple[list[Lease], ReadInfo]:
-        found = await self._metered.leases(first, **self._own(options))
-        await self._update_rights()
-        self._current()
+        found = await self._metered.leases(first, **self._with_owner(options))
+        await self._refresh_permissions()
+        self._current_caller()
         return found
 
-    def _own(self, options: dict[str, Any]) -> dict[str, Any]:
-        caller = self._current()
+    def _with_owner(self, options: dict[str, Any]) -> dict[str, Any]:
+        caller = self._current_caller()
         return options if caller.is_admin else {**options, "owner": caller.name}
 
     # ---------------------------------------------------------------- writes
@@ -422,7 +422,7 @@ class LimitedStore:
                         tally.sample_puts(cost_of(Command(command)).key)
                     outcome = await self._store.propose(caller.head + command, timeout_s=timeout_s)
                 else:
-                    outcome = await self._pass_chain(caller, Command(command, caller.head), timeout_s)
+                    outcome = await self._check_and_propose(caller, Command(command, caller.head), timeout_s)
             except Forbidden as error:
                 raise self._refusal(error) from None
             except RequestError as error:
@@ -435,13 +435,15 @@ class LimitedStore:
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:
                 self._count_if_refused(outcome.status)
                 return outcome
-            await await_new_rights(caller, self._current)  # nothing was applied: recheck with the new permissions
+            await await_new_rights(
+                caller, self._current_caller
+            )  # nothing was applied: recheck with the new permissions
 
     def _count_if_refused(self, why: str | int) -> None:
         if why in ("check_refused", "check_failed", Status.QUOTA_EXCEEDED):
             self._metered.tally.count_refusal()
 
-    async def _pass_chain(self, caller: Caller, command: Command, timeout_s: float | None) -> Outcome:
+    async def _check_and_propose(self, caller: Caller, command: Command, timeout_s: float | None) -> Outcome:
         """Enforce permissions, rate limits and write checks, in this order, and then propose the command."""
         if not caller.is_admin:
             check_command(caller, command)
@@ -457,7 +459,7 @@ class LimitedStore:
 
         Needs only permission to read the command's keys. Returns the names of the selected checks.
         """
-        decoded = Command(command, self._current().head)
+        decoded = Command(command, self._current_caller().head)
         decoded.check()
         for start, end in decoded.operation.ranges():
             self.require_range("read", start, end)
@@ -493,7 +495,7 @@ class LimitedStore:
     # ---------------------------------------------------------------- the node and the cluster
 
     async def status(self) -> dict[str, Any]:
-        if self._current().sees_metrics:  # a refusal would make monitoring take the node for dead
+        if self._current_caller().sees_metrics:  # a refusal would make monitoring take the node for dead
             return self._visible(await self._store.status())
         return self._visible(await self._metered.read_keys(b"", STATUS_READS, self._store.status))
 
@@ -509,7 +511,7 @@ class LimitedStore:
         await self._store.scrub()
 
     def _visible(self, status: dict[str, Any]) -> dict[str, Any]:
-        caller = self._current()
+        caller = self._current_caller()
         audience = (
             Audience.ADMINS if caller.is_admin else Audience.MONITORS if caller.sees_metrics else Audience.USERS
         )
@@ -522,7 +524,7 @@ class LimitedStore:
         return self._store.leader_monitor()
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
-        self._current()
+        self._current_caller()
         return await self._store.client_urls(transport)
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
@@ -534,7 +536,7 @@ class LimitedStore:
         return _CheckedSnapshot(snapshot, partial(self.require, "backup"))
 
     async def members(self) -> Sequence[MemberStatus]:
-        self._current()
+        self._current_caller()
         return await self._store.members()
 
     async def add_member(self, member: Member, *, timeout_s: float | None = None) -> None:

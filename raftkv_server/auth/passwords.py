@@ -25,16 +25,16 @@ WRONG_PASSWORDS_MAX: Final = 4_096
 """How many wrong passwords a process caches. A repeat does not count as a guess, and fails at once."""
 _HASHED_BYTES: Final = 72
 """bcrypt ignores the rest of a password."""
-_LINES_MAX: Final = 4_096
+_THROTTLES_MAX: Final = 4_096
 BCRYPT_COST: Final = 10
 """The bcrypt cost factor, the same as etcd's default."""
 
 
 @dataclass
-class _Line:
+class _LoginThrottle:
     """Serializes and throttles the login attempts for one user from one address."""
 
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     not_before: float = 0.0
 
 
@@ -47,8 +47,8 @@ class Passwords:
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
         """Separate from the login thread, so that neither kind of work waits for the other."""
-        self._lines: dict[tuple[str, str], _Line] = {}
-        self._right: dict[str, tuple[bytes, bytes]] = {}
+        self._throttles: dict[tuple[str, str], _LoginThrottle] = {}
+        self._verified: dict[str, tuple[bytes, bytes]] = {}
         """Per user: an HMAC of the last correct password and its stored hash, and the secret derived from it."""
         self._wrong: dict[bytes, None] = {}
         """The HMACs of wrong passwords, oldest first. Only `_thread` changes this and the previous attribute."""
@@ -96,46 +96,46 @@ class Passwords:
     async def _check(self, caller: Caller, password: bytes, address: str) -> bytes | None:
         """Verify a password with throttling; return the secret derived from it, or None if it is wrong."""
         loop, stored = asyncio.get_running_loop(), caller.password_hash.encode()
-        mark = hmac.digest(self._key, stored + password, "sha256")
+        fingerprint = hmac.digest(self._key, stored + password, "sha256")
 
         def recall() -> bytes | None:
-            right_mark, secret = self._right.get(caller.name, (b"", b""))
-            return secret if hmac.compare_digest(right_mark, mark) else None
+            verified_fingerprint, secret = self._verified.get(caller.name, (b"", b""))
+            return secret if hmac.compare_digest(verified_fingerprint, fingerprint) else None
 
         def compute() -> bytes | None:
             """Run bcrypt and cache the result for a retry, because in a long queue most clients time out."""
-            if mark in self._wrong:
+            if fingerprint in self._wrong:
                 return None
             secret = recall() or _derive_secret(password[:_HASHED_BYTES], stored)
             if secret is None:
-                self._remember_wrong(mark)
+                self._remember_wrong(fingerprint)
             else:
-                self._right[caller.name] = mark, secret
+                self._verified[caller.name] = fingerprint, secret
             return secret
 
-        if mark in self._wrong:
+        if fingerprint in self._wrong:
             return None
-        line = self._find_line(caller.name, address)
-        async with line.turn:
-            if mark in self._wrong:  # an earlier queued attempt had the same password
+        throttle = self._find_throttle(caller.name, address)
+        async with throttle.lock:
+            if fingerprint in self._wrong:  # an earlier queued attempt had the same password
                 return None
-            await asyncio.sleep(line.not_before - loop.time())
-            line.not_before = loop.time() + GUESS_INTERVAL_S  # set first, because the client may disconnect early
+            await asyncio.sleep(throttle.not_before - loop.time())
+            throttle.not_before = loop.time() + GUESS_INTERVAL_S  # set first, because the client may disconnect early
             secret = recall() or await loop.run_in_executor(self._thread, compute)
             if secret is not None:
-                line.not_before = 0.0
+                throttle.not_before = 0.0
         return secret
 
-    def _find_line(self, name: str, address: str) -> _Line:
-        if len(self._lines) >= _LINES_MAX:
+    def _find_throttle(self, name: str, address: str) -> _LoginThrottle:
+        if len(self._throttles) >= _THROTTLES_MAX:
             now = asyncio.get_running_loop().time()
-            self._lines = {
-                key: each for key, each in self._lines.items() if each.turn.locked() or each.not_before > now
+            self._throttles = {
+                key: each for key, each in self._throttles.items() if each.lock.locked() or each.not_before > now
             }
-        return self._lines.setdefault((name, address), _Line())
+        return self._throttles.setdefault((name, address), _LoginThrottle())
 
-    def _remember_wrong(self, mark: bytes) -> None:
-        self._wrong[mark] = None
+    def _remember_wrong(self, fingerprint: bytes) -> None:
+        self._wrong[fingerprint] = None
         if len(self._wrong) > WRONG_PASSWORDS_MAX:
             del self._wrong[next(iter(self._wrong))]
 

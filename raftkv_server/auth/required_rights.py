@@ -15,7 +15,7 @@ from raftkv_server.fsm.parts import Command
 
 __all__ = ["check_command", "key_of_put"]
 
-_Need = tuple[Right, bytes, bytes | None, str]
+_Requirement = tuple[Right, bytes, bytes | None, str]
 """A permission, the range of keys it must cover, and the part of the command that needs it."""
 
 _PUT_HEAD: Final = bytes((0x97, Op.PUT))
@@ -46,27 +46,27 @@ def check_command(caller: Caller, command: Command) -> None:
     if command.operation.sender is Sender.WRITER and not caller.writable.bounds:
         raise caller.lacks("write", f"{caller.name} may not write any key, so it cannot have leases")
     try:
-        for right, start, end, place in _needs(command.operation, ""):
+        for right, start, end, path in _requirements(command.operation, ""):
             if right == "admin":
                 raise caller.lacks(right)
             rules = caller.readable if right == "read" else caller.writable
             if not rules.cover(start, end) or not (right == "read" or rules.bounds):  # even for an empty range
-                raise caller.lacks_keys(right, start, end, place and f" ({place.lstrip('.')} of the transaction)")
+                raise caller.lacks_keys(right, start, end, path and f" ({path.lstrip('.')} of the transaction)")
     except MALFORMED as error:
         raise BadCommand(WRONG_TYPE) from error
 
 
-def _needs(operation: TypedOperation, place: str) -> Iterator[_Need]:
+def _requirements(operation: TypedOperation, path: str) -> Iterator[_Requirement]:
     if operation.sender in _NOT_FOR_USERS:
-        yield "admin", b"", None, place
+        yield "admin", b"", None, path
     elif isinstance(operation, Transaction):
         for number, compare in enumerate(operation.compares):
-            yield "read", *compare.bounds(), f"{place}.compare[{number}]"
+            yield "read", *compare.bounds(), f"{path}.compare[{number}]"
         for branch, parts in (("then", operation.then), ("else", operation.otherwise)):
             for number, part in enumerate(parts):
-                yield from _needs(part, f"{place}.{branch}[{number}]")
+                yield from _requirements(part, f"{path}.{branch}[{number}]")
     else:
         for compare in operation.all_compares():
-            yield "read", *compare.bounds(), place
+            yield "read", *compare.bounds(), path
         for each in operation.key_operations():
-            yield "write" if each.writes else "read", *each.bounds(), place
+            yield "write" if each.writes else "read", *each.bounds(), path

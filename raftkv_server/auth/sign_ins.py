@@ -146,14 +146,14 @@ class SignIns:
                 recovery.cancel()
             remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
             summary = f"the sign-in {name} failed: {why}"
-            await self._tell(name, [Finding("sign_in_failed", "warning", summary, remedy)])
+            await self._report_findings(name, [Finding("sign_in_failed", "warning", summary, remedy)])
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, RETRY_MAX_S)
 
     async def _recover(self, name: str) -> None:
         await asyncio.sleep(RECOVERED_S)
-        await self._tell(name, [])
+        await self._report_findings(name, [])
 
-    async def _tell(self, name: str, findings: Sequence[Finding]) -> None:
+    async def _report_findings(self, name: str, findings: Sequence[Finding]) -> None:
         with suppress(RequestError):  # the node is down, and forgets its findings anyway
             await self._store.tell_findings(f"sign_in.{name}", findings)

@@ -241,15 +241,15 @@ class UserCache:
 
     async def _follow(self) -> None:
         known = -1
-        told: Set[str] | None = None
+        reported_issuers: Set[str] | None = None
         while True:
             try:
                 news = await self._store.names(known, follower=self._id)
                 self._update(news)
-                if self._on_issuers and self.number and told != self._issuers:
-                    await self._on_issuers(told := self._issuers)
+                if self._on_issuers and self.number and reported_issuers != self._issuers:
+                    await self._on_issuers(reported_issuers := self._issuers)
             except RequestError:  # the node is down; its last response expires by itself
-                known, told = -1, None
+                known, reported_issuers = -1, None
                 self.has_asked.set()
                 await asyncio.sleep(RETRY_INTERVAL_S)
             else:

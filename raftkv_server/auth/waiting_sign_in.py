@@ -29,7 +29,7 @@ KEEP_S: Final = 30.0
 FAILURE_KEEP_S: Final = 1.0
 
 
-class _Answer(NamedTuple):
+class _CachedResult(NamedTuple):
     ask_at: float = -inf
     until: float = -inf
     identity: SignedIn | None = None
@@ -44,52 +44,52 @@ class WaitingSignIn:
         self._name = name
         self._identify = identify
         self._log_fault = log_fault
-        self._accepted: dict[bytes, _Answer] = {}
-        self._others: dict[bytes, _Answer] = {}
+        self._accepted: dict[bytes, _CachedResult] = {}
+        self._others: dict[bytes, _CachedResult] = {}
         self.asking: dict[bytes, asyncio.Task[None]] = {}
 
     def identify(self, credential: bytes) -> SignedIn | None:
         """Return the cached result, refreshing it in the background. Raises SignInPending until there is one."""
         digest, now = digest_of(credential), boottime()
-        answer = self._accepted.get(digest) or self._others.get(digest) or _Answer()
-        has_room = len(self.asking) < ASKING_MAX * (2 if answer.identity else 1)
-        if now >= answer.ask_at and digest not in self.asking and has_room:
-            self.asking[digest] = asyncio.ensure_future(self._ask(credential, digest))
-        if now < answer.until:
-            if answer.error is not None:
-                raise answer.error[0](answer.error[1])
-            return answer.identity
+        result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
+        has_capacity = len(self.asking) < ASKING_MAX * (2 if result.identity else 1)
+        if now >= result.ask_at and digest not in self.asking and has_capacity:
+            self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
+        if now < result.until:
+            if result.error is not None:
+                raise result.error[0](result.error[1])
+            return result.identity
         if digest not in self.asking:
             raise Unavailable(f"the sign-in {self._name} is checking too many tokens; retry")
         pending = SignInPending(f"the sign-in {self._name} is checking the token; retry")
         pending.answered = self.asking[digest]
         raise pending
 
-    async def _ask(self, credential: bytes, digest: bytes) -> None:
+    async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
         began = boottime()
-        answer = _Answer(began + ASK_AGAIN_S, began + KEEP_S)
+        result = _CachedResult(began + ASK_AGAIN_S, began + KEEP_S)
         try:
-            answer = answer._replace(identity=await asyncio.wait_for(self._identify(credential), TIMEOUT_S))
+            result = result._replace(identity=await asyncio.wait_for(self._identify(credential), TIMEOUT_S))
         except InvalidRequest as error:
-            answer = answer._replace(error=(InvalidRequest, str(error)))
+            result = result._replace(error=(InvalidRequest, str(error)))
         except asyncio.TimeoutError:
-            answer = self._failure(digest, f"the sign-in {self._name} did not answer within {TIMEOUT_S:g} s; retry")
+            result = self._failure(digest, f"the sign-in {self._name} did not answer within {TIMEOUT_S:g} s; retry")
         except Exception as error:  # noqa: BLE001 - the issuer may be down; the credential may be valid
             why = str(error) if isinstance(error, Unavailable) else self._log_fault(self._name)
-            answer = self._failure(digest, why)
+            result = self._failure(digest, why)
         finally:
             del self.asking[digest]
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
-        kept = self._accepted if answer.identity else self._others
+        kept = self._accepted if result.identity else self._others
         if len(kept) >= ANSWERS_MAX:
             del kept[next(iter(kept))]
-        kept[digest] = answer
+        kept[digest] = result
 
-    def _failure(self, digest: bytes, why: str) -> _Answer:
+    def _failure(self, digest: bytes, why: str) -> _CachedResult:
         """Return the cache entry after a failed check: the earlier result while it is valid, else a brief error."""
         retry_at = boottime() + FAILURE_KEEP_S
-        earlier = self._accepted.get(digest) or self._others.get(digest) or _Answer()
+        earlier = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
         if earlier.until > retry_at:
             return earlier._replace(ask_at=retry_at)
-        return _Answer(retry_at, retry_at, error=(Unavailable, why))
+        return _CachedResult(retry_at, retry_at, error=(Unavailable, why))

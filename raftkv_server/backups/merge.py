@@ -51,7 +51,7 @@ from raftkv_server.fsm.storage.recount import Recount
 
 __all__ = ["merge_backup"]
 
-_NOTHING: Final = bytes((FORMAT, 0))
+_EMPTY_ROW: Final = bytes((FORMAT, 0))
 _AFTER_ALL: Final = (KEYS_END, b"")
 
 
@@ -173,7 +173,7 @@ class _Merge:
     def _noting_leases(self, records: Iterable[Row]) -> Iterator[Row]:
         for key, record in records:
             if (lease := record[LEASE_OF_RECORD]) != NO_LEASE:
-                self._scratch.keep([("lease_keys", lease + user_key(key), _NOTHING)])
+                self._scratch.keep([("lease_keys", lease + user_key(key), _EMPTY_ROW)])
             yield key, record
 
     def _leases(self, old: Iterable[Row]) -> Iterator[Row]:

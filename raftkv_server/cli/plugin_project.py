@@ -53,7 +53,7 @@ def write_project(kind: str, name: str, parent: Path) -> Path:
     example, files = EXAMPLES[kind], example_files(kind)
     old = example.rpartition("-")[2]
     folder = parent / _rename(example, old, name)
-    if fault := _fault_of(kind, name, folder.name) or _clash_in(files, old, name):
+    if fault := _name_error(kind, name, folder.name) or _clash_in(files, old, name):
         raise ConfigError(f"cannot name the plugin {name!r}: {fault}; choose another name")
     renamed = {_rename(path, old, name): _rename(text, old, name) for path, text in files.items()}
     _require_this_raftkv(renamed)
@@ -88,7 +88,7 @@ def example_files(kind: str) -> dict[str, str]:
     return files
 
 
-def _fault_of(kind: str, name: str, distribution: str) -> str:
+def _name_error(kind: str, name: str, distribution: str) -> str:
     """Return why a new plugin cannot have this name, or ""."""
     if fault := fault_of_name(name):
         return fault

@@ -60,13 +60,13 @@ def _describe(config: Config, sealed: Sealed, members: Sequence[MemberStatus]) -
         (
             f"cluster {config.cluster.name} is sealed at index {sealed.index:,}, term {sealed.term}: "
             f"revision {sealed.revision:,}, digest {sealed.digest}",
-            *(f"  {member.node_id}: {_has(member, sealed)}" for member in members),
+            *(f"  {member.node_id}: {_seal_progress(member, sealed)}" for member in members),
             "Stop all nodes when every member has the seal, then on each: raftkv migrate --config CONFIG --to ENGINE",
         )
     )
 
 
-def _has(member: MemberStatus, sealed: Sealed) -> str:
+def _seal_progress(member: MemberStatus, sealed: Sealed) -> str:
     if member.match_index is None:
         return "unknown; run this again"
     if member.match_index >= sealed.index:

@@ -68,7 +68,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         try:
             uvloop.run(serve(number))
         except RaftkvError as error:
-            _end(error)
+            _exit_with_error(error)
 
     def close() -> None:
         for each in sockets:
@@ -83,7 +83,7 @@ def preload(*classes: str) -> None:
         resolve_name(name)
 
 
-def _end(error: RaftkvError) -> None:
+def _exit_with_error(error: RaftkvError) -> None:
     logging.getLogger("raftkv.transport").error(str(error))
     sys.exit(error.exit_code)
 
@@ -93,4 +93,4 @@ if __name__ == "__main__":
         _ = node_registry(resolved_config().disabled).rows  # imports plugins that are files
         sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
     except RaftkvError as error:
-        _end(error)
+        _exit_with_error(error)

@@ -117,12 +117,12 @@ class Acceptor:
             finally:
                 self._loop.remove_reader(listener)
             is_readable.clear()
-            if not self._room():
+            if not self._free_slots():
                 await asyncio.sleep(DISCONNECT_DELAY_S)
             free = self.connections_max - len(self._connections) - len(self.opening)
             batch = min(ACCEPT_BATCH_MAX, max(free, FULL_BATCH_MAX))
             try:
-                for _ in range(min(self._room(), batch) or batch):
+                for _ in range(min(self._free_slots(), batch) or batch):
                     self._admit(listener.accept()[0])
             except (BlockingIOError, ConnectionError):  # the backlog is empty, or a client has given up
                 continue
@@ -130,14 +130,14 @@ class Acceptor:
                 _logger.warning("cannot accept a connection: %s", error, extra={"check": "open_files"})
                 await asyncio.sleep(RETRY_INTERVAL_S)
 
-    def _room(self) -> int:
+    def _free_slots(self) -> int:
         return max(0, self._open_max - len(self._connections) - len(self.opening))
 
     def _admit(self, client: socket.socket) -> None:
         opening = len(self.opening)
         while len(self._connections) + opening >= self.connections_max and self._make_room(opening):
             self._count_refused()
-        if not self._room():
+        if not self._free_slots():
             self._count_refused()
             client.close()
             return

@@ -51,7 +51,7 @@ class CheckRules:
         """The prefixes of each check's own keys."""
         self.broken: set[str] = set()
         """The checks that failed to load their rules."""
-        self._next_look: asyncio.TimerHandle | None = None
+        self._poll_timer: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
         self._read_at = -inf if any(check.rules_prefix for check in checks.values()) else inf
         self.renew_at = self._read_at
@@ -74,7 +74,7 @@ class CheckRules:
         await asyncio.sleep(TRUST_S * DRIFT)
 
     def close(self) -> None:
-        for work in (self._reading, self._next_look):
+        for work in (self._reading, self._poll_timer):
             if work is not None:
                 work.cancel()
 
@@ -87,12 +87,12 @@ class CheckRules:
 
     def _after_reading(self, task: asyncio.Task[None]) -> None:
         """Schedule another refresh while a check's rules are invalid, so that a fix clears the alert."""
-        if self._next_look is not None:
-            self._next_look.cancel()
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
         if not task.cancelled():
             task.exception()  # a later put gets the error
             if self.broken:
-                self._next_look = task.get_loop().call_later(TRUST_S, self._begin_reading)
+                self._poll_timer = task.get_loop().call_later(TRUST_S, self._begin_reading)
 
     async def _read(self) -> None:
         began = boottime()
@@ -103,7 +103,7 @@ class CheckRules:
             rows = await self._rows(prefix, keys_only=False)
             self._use(name, check, {key[len(prefix) :]: record.value for key, record in rows})
             self._known[name], self.prefixes = _versions(rows), self._shortest_prefixes()
-            await self._tell(name, prefix.decode(errors="backslashreplace"))
+            await self._report_findings(name, prefix.decode(errors="backslashreplace"))
         self._read_at, self.renew_at = began, began + TRUST_S * RENEW_AFTER
 
     def _use(self, name: str, check: WriteCheck, rules: Mapping[bytes, bytes]) -> None:
@@ -121,7 +121,7 @@ class CheckRules:
                     guarded.update(_prefixes_of(name, check))
             self.keys[name] = tuple(guarded)
 
-    async def _tell(self, name: str, folder: str) -> None:
+    async def _report_findings(self, name: str, folder: str) -> None:
         summary = f"the write check {name} cannot use its rules, so it refuses all writes of its keys"
         remedy = f"Correct or delete the wrong rule under {folder!r}; the node's log has the cause"
         findings = [Finding("check_rules", "critical", summary, remedy)] * (name in self.broken)

@@ -180,12 +180,12 @@ async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> 
     while revision < newest:
         changes, revision = await store.changes(revision, start=part.start, end=end, limit=_PAGE_ROWS)
         for change in changes:
-            if not await _is_left_alone(store, change, part.to):
+            if not await _is_skipped_for_lease(store, change, part.to):
                 return part.revision, change.key
     return revision, None
 
 
-async def _is_left_alone(store: DataStore, change: Change, to: int) -> bool:
+async def _is_skipped_for_lease(store: DataStore, change: Change, to: int) -> bool:
     """Return whether the revert skips this key because of a lease, both before and after the change."""
     records = [record for record in (change.previous, change.record) if record is not None]
     if not all(record.lease for record in records):

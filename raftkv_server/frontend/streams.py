@@ -236,7 +236,7 @@ class StreamTransport(InProcessTransport):
                 except asyncio.IncompleteReadError:
                     break
                 except Exception as error:  # noqa: BLE001 - a protocol may raise anything for malformed data
-                    await client.send(self.failure(self._no_request(error)))
+                    await client.send(self.failure(self._malformed_request_error(error)))
                     break
                 if request is None:
                     break
@@ -253,7 +253,7 @@ class StreamTransport(InProcessTransport):
         self._clients.discard(client)
         self._shares.release(client)
 
-    def _no_request(self, error: Exception) -> RequestError:
+    def _malformed_request_error(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
             return to_request_error(error)
         return InvalidRequest(f"malformed request, or more than {self.request_bytes_max} bytes", code="malformed")

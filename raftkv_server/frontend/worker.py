@@ -156,7 +156,7 @@ class SharedReader:
 
     def __init__(self, open_reader: Callable[[], StorageReader]) -> None:
         self._open_reader = open_reader
-        self._open: _Counted | None = None
+        self._open: _RefCountedReader | None = None
 
     def read(self) -> ReadTransaction:
         return (self._open or self._current()).reader.read()
@@ -184,16 +184,16 @@ class SharedReader:
         if retired is not None and not retired.users:
             retired.reader.close()
 
-    def _current(self) -> _Counted:
+    def _current(self) -> _RefCountedReader:
         if self._open is None:
             try:
-                self._open = _Counted(self._open_reader())
+                self._open = _RefCountedReader(self._open_reader())
             except StorageError as error:
                 raise Unavailable(f"the store cannot be read yet: {error}", code="storage_away") from error
         return self._open
 
 
-class _Counted:
+class _RefCountedReader:
     """An open reader, with the number of threads that use it."""
 
     __slots__ = ("reader", "users")
@@ -222,13 +222,15 @@ class WorkerStore:
         )
         self._timeout_s = config.limits.request_timeout_s
         self.propose: Propose = self._client.propose
-        self._beating: asyncio.Task[None] | None = None
+        self._heartbeat_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
 
     def start_beating(self) -> None:
-        self._beating = asyncio.create_task(keep_beating(self._client.set_node_silent, self._client.set_node_stuck))
+        self._heartbeat_task = asyncio.create_task(
+            keep_beating(self._client.set_node_silent, self._client.set_node_stuck)
+        )
 
     async def recall(self, command: bytes) -> Outcome | None:
         return await self._call(calls.RecallCall(command))
@@ -318,9 +320,9 @@ class WorkerStore:
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
         await self._client.close()
-        if self._beating is not None:
-            self._beating.cancel()
-            await asyncio.wait([self._beating])
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
+            await asyncio.wait([self._heartbeat_task])
 
     async def _call(self, call: calls.MethodCall[ResultT], timeout_s: float | None = None) -> ResultT:
         return await self._client.call(call, self._timeout_s if timeout_s is None else timeout_s)
@@ -374,7 +376,7 @@ class SocketStore(WorkerStore):
         self._client.feed.changes = self.changes
         self.progress = self._client.feed.progress
         self.quiet_until = self._client.feed.quiet_until
-        self._gets = _Gets(self._get_rows, config.limits.queue_commands)
+        self._gets = _GetBatcher(self._get_rows, config.limits.queue_commands)
         self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
@@ -400,8 +402,8 @@ class SocketStore(WorkerStore):
     ) -> tuple[Record | None, ReadInfo]:
         check_key(key)
         if revision is None and min_revision is None and max_lag_s is None:
-            patience = self._timeout_s if timeout_s is None else timeout_s
-            return await self._gets.get(key, level, patience)
+            wait_s = self._timeout_s if timeout_s is None else timeout_s
+            return await self._gets.get(key, level, wait_s)
         return await self._call(calls.GetCall(key, level, revision, min_revision, max_lag_s), timeout_s)
 
     async def range(
@@ -484,10 +486,10 @@ class SocketStore(WorkerStore):
         return self._client.feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
 
-_Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
+_PendingGet = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
 
 
-class _Gets:
+class _GetBatcher:
     """Batches reads of single keys.
 
     Reads of the same level in one event loop iteration share one request, which costs the node a tenth of separate
@@ -503,7 +505,7 @@ class _Gets:
         self._waiting_max = waiting_max
         self._loop = asyncio.get_running_loop()
         self._get_rows = get_rows
-        self._gathered: dict[tuple[Level, float], list[_Asked]] = {}
+        self._gathered: dict[tuple[Level, float], list[_PendingGet]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def get(self, key: bytes, level: Level, timeout_s: float) -> asyncio.Future[tuple[Record | None, ReadInfo]]:
@@ -521,23 +523,23 @@ class _Gets:
         return future
 
     def _send(self, kind: tuple[Level, float]) -> None:
-        task = self._loop.create_task(self._ask(*kind, self._gathered.pop(kind)))
+        task = self._loop.create_task(self._fetch(*kind, self._gathered.pop(kind)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _ask(self, level: Level, timeout_s: float, asked: list[_Asked]) -> None:
+    async def _fetch(self, level: Level, timeout_s: float, pending: list[_PendingGet]) -> None:
         deadline = self._loop.time() + timeout_s
-        count = len(asked)
+        count = len(pending)
         try:
-            while asked:
-                keys = [key for key, _future in asked]
+            while pending:
+                keys = [key for key, _future in pending]
                 info, rows = await self._get_rows(keys, level, max(0.001, deadline - self._loop.time()))
-                for (_key, future), row in zip(asked, rows, strict=False):
+                for (_key, future), row in zip(pending, rows, strict=False):
                     if not future.done():
                         future.set_result((None if row is None else decode_record(row), info))
-                asked = asked[len(rows) :]  # request the rows that did not fit into this response
+                pending = pending[len(rows) :]  # request the rows that did not fit into this response
         except Exception as error:  # noqa: BLE001 - every waiting reader gets the error
-            for _key, future in asked:
+            for _key, future in pending:
                 if not future.done():
                     future.set_exception(copy_error(error))
         finally:

@@ -81,7 +81,7 @@ class WriteChecks:
         self._timeout_s = timeout_s
         self._rules = CheckRules(store, checks)
         self._rule_prefixes = {name: check.rules_prefix for name, check in checks.items() if check.rules_prefix}
-        self._seeing_deletes = [
+        self._delete_checks = [
             name for name, each in checks.items() if type(each).check_delete is not WriteCheck.check_delete
         ]
         self.shown_rules = [each.rules_prefix.decode() for each in checks.values() if each.shows_rules]
@@ -137,7 +137,7 @@ class WriteChecks:
         for name, prefix in self._rule_prefixes.items():
             if found := [each for each in writes if _writes_below(prefix, each)]:
                 rule_writes[name] = found
-        if not self._seeing_deletes:
+        if not self._delete_checks:
             writes = [each for each in writes if isinstance(each, KeyWrite)]
         return writes, rule_writes
 
@@ -225,22 +225,22 @@ class WriteChecks:
         except asyncio.TimeoutError:
             raise Unavailable("the rules of the write checks could not be read in time; retry") from None
         prefixes, deadline = self._rules.prefixes, began + timeout_s
-        judgements = [
-            partial(self._judge_put, user, each, deadline)
+        validations = [
+            partial(self._check_put, user, each, deadline)
             if isinstance(each, KeyWrite)
-            else partial(self._judge_delete, user, each, deadline)
+            else partial(self._check_delete, user, each, deadline)
             for each in writes
             if each.is_range() or each.key.startswith(prefixes[bisect_right(prefixes, each.key) - 1])
         ]
-        if len(judgements) == 1:
-            return await judgements[0]()
-        for at in range(0, len(judgements), CONCURRENT_PUTS_MAX):
-            some = [judge() for judge in judgements[at : at + CONCURRENT_PUTS_MAX]]
+        if len(validations) == 1:
+            return await validations[0]()
+        for at in range(0, len(validations), CONCURRENT_PUTS_MAX):
+            some = [validate() for validate in validations[at : at + CONCURRENT_PUTS_MAX]]
             if refusal := next(filter(None, await asyncio.gather(*some)), None):
                 return refusal
         return None
 
-    async def _judge_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
+    async def _check_put(self, user: str, put: KeyWrite, deadline: float) -> RequestError | None:
         key, value, lease = put.key, put.new_value(), put.named_lease()
         if value is not None and is_bare_claim(key, value, lease):
             record, _info = await self._store.get(key, timeout_s=max(0.001, deadline - boottime()))
@@ -254,14 +254,14 @@ class WriteChecks:
                 return _refusal(name, key, put.unchecked_reason)
             if name in self._rules.broken and self._holds_only_rules(key, key + b"\0"):
                 continue
-            if refusal := await self._ask(name, key, partial(check.check, user, key, value), deadline):
+            if refusal := await self._run_check(name, key, partial(check.check, user, key, value), deadline):
                 return refusal
         return None
 
-    async def _judge_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
+    async def _check_delete(self, user: str, delete: KeyOperation, deadline: float) -> RequestError | None:
         start, end = delete.bounds()
         keys = self._rules.keys
-        names = [name for name in self._seeing_deletes if any(_writes_below(each, delete) for each in keys[name])]
+        names = [name for name in self._delete_checks if any(_writes_below(each, delete) for each in keys[name])]
         if not names or self._holds_only_rules(start, end):
             return None
         if not delete.is_range() and _ENDS_WITH_LEASE.search(start):  # it may be the release of a lock
@@ -269,16 +269,16 @@ class WriteChecks:
             if record is not None and is_bare_claim(start, record.value, record.lease):
                 return None
         for name in names:
-            judge = partial(self._checks[name].check_delete, user, start, end)
-            if refusal := await self._ask(name, start, judge, deadline):
+            validate = partial(self._checks[name].check_delete, user, start, end)
+            if refusal := await self._run_check(name, start, validate, deadline):
                 return refusal
         return None
 
     def _holds_only_rules(self, start: bytes, end: bytes | None) -> bool:
         return end is not None and any(each <= start and end <= end_of(each) for each in self._rule_prefixes.values())
 
-    async def _ask(
-        self, name: str, key: bytes, judge: Callable[[], Awaitable[str]], deadline: float
+    async def _run_check(
+        self, name: str, key: bytes, validate: Callable[[], Awaitable[str]], deadline: float
     ) -> RequestError | None:
         if name in self._rules.broken:
             return Refused(
@@ -287,7 +287,7 @@ class WriteChecks:
                 code="check_failed",
             )
         try:
-            reason = await asyncio.wait_for(judge(), deadline - boottime())
+            reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
                 raise TypeError(f'a check must return a reason or "", not {reason!r}')
         except asyncio.TimeoutError:  # perhaps because of other callers' values

@@ -47,7 +47,7 @@ from raftkv_server.fsm.users import Principal, Users
 __all__ = ["ANYONE", "LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
 _ROW: Final = Struct(">BBQQB")
-_NOTHING: Final = bytes((FORMAT, 0))
+_EMPTY_ROW: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
 LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
 _TAKEOVER_FORM: Final = format_of(Op.FORMAT_10)
@@ -167,14 +167,14 @@ class Leases:
         lost = set()
         for lease in dict.fromkeys(leases):
             if not self._may_take_over(row := self._row(lease), lease):
-                if self._has_lost(lease, row):
+                if self._has_lost_permission(lease, row):
                     lost.add(lease)
             elif len(leases) > 1 and self._is_at_limit(self.principal):
                 lost.add(lease)
             else:
                 self._take_over(lease)
         if lost and len(leases) == 1:
-            self._check_rights(*leases)
+            self._check_permissions(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
@@ -184,15 +184,19 @@ class Leases:
         user, owner = self.principal, row.principal_id
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
-        self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
+        self._set_expiry(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
         """Raise CommandRefused if the current user may not revoke the lease."""
         if self._may_take_over(self._row(lease), lease):
             return
-        self._check_rights(lease)
-        if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
+        self._check_permissions(lease)
+        if (
+            self.principal
+            and self._state.form >= LEASE_RULES_FORM
+            and self._has_unwritable_key(lease, self.principal)
+        ):
             raise CommandRefused(
                 Status.FORBIDDEN,
                 f"lease {lease:x} has a key that {self.principal.name} may not write; let it expire, or ask an "
@@ -210,7 +214,7 @@ class Leases:
         if principal is not None and not principal.is_admin:
             if user_of(row.principal_id) != principal.name:
                 return False
-            if self._has_foreign_key(lease, principal):
+            if self._has_unwritable_key(lease, principal):
                 return row.principal_id == principal.encoded
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
@@ -227,7 +231,7 @@ class Leases:
             return False
         if self._state.form < _TAKEOVER_FORM or user_of(row.principal_id) in self._users.by_name:
             return False
-        return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_foreign_key(lease, user)
+        return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_unwritable_key(lease, user)
 
     def _is_at_limit(self, user: Principal) -> bool:
         return user.leases_max is not None and self.counts[user.name] >= user.leases_max
@@ -238,15 +242,15 @@ class Leases:
         assert row is not None
         self._count(row.principal_id, -1)
         self._count(user.encoded, 1)
-        self._move(lease, row._replace(principal_id=encode_principal(user.name, 0)), row.expiry_ms)
+        self._set_expiry(lease, row._replace(principal_id=encode_principal(user.name, 0)), row.expiry_ms)
 
-    def _check_rights(self, lease: int) -> None:
-        if self.principal is not None and self._has_lost(lease, self._row(lease)):
+    def _check_permissions(self, lease: int) -> None:
+        if self.principal is not None and self._has_lost_permission(lease, self._row(lease)):
             raise CommandRefused(
                 Status.FORBIDDEN, f"{self.principal.name} may no longer write all keys of lease {lease:x}"
             )
 
-    def _has_lost(self, lease: int, row: LeaseRow | None) -> bool:
+    def _has_lost_permission(self, lease: int, row: LeaseRow | None) -> bool:
         """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
         another user's."""
         principal = self.principal
@@ -254,9 +258,9 @@ class Leases:
             return False
         if row.principal_id != _ANYONE:
             self._check_owner(lease, row)
-        return self._has_foreign_key(lease, principal)
+        return self._has_unwritable_key(lease, principal)
 
-    def _has_foreign_key(self, lease: int, principal: Principal) -> bool:
+    def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
         at = None if principal.is_admin else b""
         while at is not None and (key := next(self.keys(lease, at), None)) is not None:
             if key not in principal.writable:
@@ -278,7 +282,7 @@ class Leases:
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
         if row.principal_id == _ANYONE:
-            self._check_rights(lease)
+            self._check_permissions(lease)
         elif self._may_take_over(row, lease):
             self._take_over(lease)
         else:
@@ -287,12 +291,12 @@ class Leases:
             raise CommandRefused(
                 Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both"
             )
-        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
+        self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 
     def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
         """Create a lease dedicated to one key, for a put with a TTL."""
         self.grant(lease, ttl_ms, tick_ms, own=True)
-        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
+        self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 
     def detach(self, lease: int, key: bytes) -> None:
         """Remove the key from the lease, after it was deleted or put without this lease."""
@@ -354,7 +358,7 @@ class Leases:
         """Mark the lease as expired. Later commands remove its remaining keys."""
         row = self._row(lease)
         if row is not None:
-            self._move(lease, row, 0)
+            self._set_expiry(lease, row, 0)
 
     def is_over(self, lease: int, seen_expiry_ms: int, tick_ms: int) -> bool:
         """Return whether the lease has expired, and was not renewed since the leader saw `seen_expiry_ms`.
@@ -368,7 +372,7 @@ class Leases:
             return True
         due = row.due_ms(self._state, tick_ms)
         if due != row.expiry_ms:
-            self._move(lease, row, due)
+            self._set_expiry(lease, row, due)
         return due <= self._state.clock_ms
 
     def exists(self, lease: int) -> bool:
@@ -402,6 +406,6 @@ class Leases:
         self._aux.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.principal_id)
         self._expiries.add(row.expiry_ms, key)
 
-    def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:
+    def _set_expiry(self, lease: int, row: LeaseRow, expiry: int) -> None:
         self._expiries.remove(row.expiry_ms, lease_key(lease))
         self._set(lease, LeaseRow(row.ttl_ms, expiry, row.own, row.principal_id))

@@ -42,7 +42,7 @@ WARNING_PERCENT: Final = 80
 _HEAD: Final = bytes((FORMAT, 0))
 _RECORD_HEAD_BYTES: Final = RECORD_HEAD.size
 _SLASH: Final = ord("/")
-_ENDLESS: Final = (1 << 63) - 1
+_UNLIMITED: Final = (1 << 63) - 1
 _UNITS: Final = ("keys", "bytes")
 
 
@@ -69,8 +69,8 @@ class Quotas:
         self.prefixes = sorted(self._definitions)
         self.uncounted: dict[int, bytes] = {}
         """The first key that each new quota has yet to count, by its first slot."""
-        self._most = array("q", (_ENDLESS,)) * len(self._used)
-        self._warning = self._most[:]
+        self._limits = array("q", (_UNLIMITED,)) * len(self._used)
+        self._warning = self._limits[:]
         self._bounds: list[bytes] = []
         self._places: list[tuple[int, ...]] = [()]
         """The first slots of the quotas between two bounds, outermost first."""
@@ -101,9 +101,9 @@ class Quotas:
             self.uncounted[first] = definition.uncounted
             return
         self.uncounted.pop(first, None)
-        for place, limit in enumerate(definition[:2], first):
-            self._most[place] = most = _ENDLESS if limit == NO_LIMIT else limit
-            self._warning[place] = max(1, -(-most * WARNING_PERCENT // 100))
+        for slot, limit in enumerate(definition[:2], first):
+            self._limits[slot] = most = _UNLIMITED if limit == NO_LIMIT else limit
+            self._warning[slot] = max(1, -(-most * WARNING_PERCENT // 100))
 
     # ---------------------------------------------------------------- changes of keys
 
@@ -119,21 +119,21 @@ class Quotas:
             keys, size = 0, value_bytes - len(old) + (value_start(old) if old[1] else _RECORD_HEAD_BYTES)
             if not size:
                 return True
-        places: Sequence[int] | None
+        slots: Sequence[int] | None
         if self.uncounted:
-            places = self._counting(key)
-        elif (places := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
-            places = self._places[bisect_right(self._bounds, key)]
+            slots = self._counting(key)
+        elif (slots := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
+            slots = self._places[bisect_right(self._bounds, key)]
         used = self._used
         if size > 0:  # as with every new key
-            most = self._most
-            for place in places:
-                if used[place + 1] + size > most[place + 1] or (keys and used[place] >= most[place]):
+            most = self._limits
+            for slot in slots:
+                if used[slot + 1] + size > most[slot + 1] or (keys and used[slot] >= most[slot]):
                     return False
-        for place in places:
-            used[place + 1] += size
+        for slot in slots:
+            used[slot + 1] += size
             if keys:
-                used[place] += 1
+                used[slot] += 1
         return True
 
     def note(self, key: bytes, old: bytes | None, value: bytes | None) -> None:
@@ -141,31 +141,29 @@ class Quotas:
         keys = (value is not None) - (old is not None)
         size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
         changes = self._changes
-        for place in self._counting(key) if keys or size else ():
-            changes[place] = changes.get(place, 0) + keys
-            changes[place + 1] = changes.get(place + 1, 0) + size
+        for slot in self._counting(key) if keys or size else ():
+            changes[slot] = changes.get(slot, 0) + keys
+            changes[slot + 1] = changes.get(slot + 1, 0) + size
 
     def _counting(self, key: bytes) -> Sequence[int]:
         """Return the first counter slot of each quota that covers `key` and whose initial count has passed it."""
-        places, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
-        return (
-            [place for place in places if place not in uncounted or key < uncounted[place]] if uncounted else places
-        )
+        slots, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
+        return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
 
     def settle(self) -> None:
         """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""
         if not self._changes:
             return
-        for place, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
-            if added > 0 and self._used[place] + added > self._most[place]:
+        for slot, added in reversed(self._changes.items()):  # the message names the inner one of nested quotas
+            if added > 0 and self._used[slot] + added > self._limits[slot]:
                 raise CommandRefused(
                     Status.QUOTA_EXCEEDED,
-                    f"the quota on {describe_prefix(self.prefixes[place // 2])} is full: {self._used[place]} of "
-                    f"{self._most[place]} {_UNITS[place % 2]} are used, and this write adds {added}. Delete keys "
+                    f"the quota on {describe_prefix(self.prefixes[slot // 2])} is full: {self._used[slot]} of "
+                    f"{self._limits[slot]} {_UNITS[slot % 2]} are used, and this write adds {added}. Delete keys "
                     "there, or ask an admin to raise it (raftkv quota set)",
                 )
-        for place, added in self._changes.items():
-            self._used[place] += added
+        for slot, added in self._changes.items():
+            self._used[slot] += added
         self.forget()
 
     def forget(self) -> None:
@@ -194,7 +192,7 @@ class Quotas:
         if old is None:
             if len(self.prefixes) >= QUOTAS_MAX:
                 raise CommandRefused(Status.TOO_LARGE, f"a store has at most {QUOTAS_MAX} quotas; remove some")
-            old, first = _Definition(uncounted=prefix), self._first_place(prefix)
+            old, first = _Definition(uncounted=prefix), self._first_slot(prefix)
             self._used[first:first] = array("q", (0, 0))
         keys = old.keys_max if keys_max is None else keys_max
         self._define(prefix, _Definition(keys, old.bytes_max if bytes_max is None else bytes_max, old.uncounted))
@@ -208,7 +206,7 @@ class Quotas:
                 Status.NO_SUCH_QUOTA,
                 f"there is no quota on {describe_prefix(prefix)}; `raftkv quota list` shows the quotas",
             )
-        first = self._first_place(prefix)
+        first = self._first_slot(prefix)
         del self._used[first : first + 2]
         self._aux.put("meta", QUOTAS_START + prefix, None)
         self._index()
@@ -229,14 +227,14 @@ class Quotas:
                 break
             keys += 1
             size += len(tkey) - len(KEY_PREFIX) + len(row) - value_start(row)
-        first = self._first_place(prefix)
+        first = self._first_slot(prefix)
         self._used[first] += keys
         self._used[first + 1] += size
         self._define(prefix, definition._replace(uncounted=uncounted))
         self._enforce(first, self._definitions[prefix])
         return keys + STEP_KEYS * size // STEP_BYTES
 
-    def _first_place(self, prefix: bytes) -> int:
+    def _first_slot(self, prefix: bytes) -> int:
         return 2 * bisect_left(self.prefixes, prefix)
 
     def _define(self, prefix: bytes, definition: _Definition) -> None:
@@ -250,8 +248,8 @@ class Quotas:
 
     def nearly_full(self) -> list[bytes]:
         """Return the prefixes that use `WARNING_PERCENT` of a limit, or more."""
-        places = compress(count(), map(ge, self._used, self._warning))
-        return sorted({self.prefixes[place // 2] for place in places})
+        slots = compress(count(), map(ge, self._used, self._warning))
+        return sorted({self.prefixes[slot // 2] for slot in slots})
 
 
 def read_quotas(txn: ReadTransaction) -> list[Quota]:

@@ -127,14 +127,14 @@ class StateMachine(Applier):
         self._engine_state = meta.engine_state
         self.steps: Steps[AppliedEntry] | None = None
         """The generator that finishes a partly applied entry, for `resume`; otherwise None."""
-        self._whole: State = self.state
+        self._completed_state: State = self.state
         """The state after the last complete entry."""
         self.visible_compacted = meta.state.compacted
         self.visible: Position = meta.state.position
         self.visible_revision = meta.state.revision
         self.applied: Position = meta.state.position
         """A copy of the state's position, because it is read very often."""
-        self._taken = self.visible  # where the newest layer whose commit has begun ends
+        self._commit_position = self.visible  # where the newest layer whose commit has begun ends
         self._commits.clear()
         self._digests.clear()
         self.digest_index = 0
@@ -144,11 +144,11 @@ class StateMachine(Applier):
 
     @property
     def revision(self) -> int:
-        return self._whole.revision
+        return self._completed_state.revision
 
     @property
     def compacted(self) -> int:
-        return self._whole.compacted
+        return self._completed_state.compacted
 
     @property
     def is_between_entries(self) -> bool:
@@ -181,7 +181,7 @@ class StateMachine(Applier):
     @property
     def commit_pending(self) -> bool:
         """Whether there are applied entries whose storage commit has not begun."""
-        return self._taken != self.applied
+        return self._commit_position != self.applied
 
     @property
     def digest(self) -> int:
@@ -270,7 +270,7 @@ class StateMachine(Applier):
 
     def _meta(self) -> Meta:
         self.idempotency.write_sequences()
-        return Meta(self._whole, self.identity, self.settings, self._engine_state, self.next_history_id)
+        return Meta(self._completed_state, self.identity, self.settings, self._engine_state, self.next_history_id)
 
     # ---------------------------------------------------------------- apply
 
@@ -305,7 +305,7 @@ class StateMachine(Applier):
                     self._check_epoch(history_id, commands)
                 is_reported = form > self.state.form or (self.on_executed is not None and self.is_reported(commands))
                 if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
-                    self.steps = self._in_steps(decoded, at, is_reported)
+                    self.steps = self._apply_in_steps(decoded, at, is_reported)
                     while (applied := self.resume()) is None:
                         if may_pause:
                             return results
@@ -319,7 +319,7 @@ class StateMachine(Applier):
                     self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
                 raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
-            self._move(at)
+            self._set_applied(at)
             results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
         return results
@@ -338,29 +338,29 @@ class StateMachine(Applier):
             return applied
         return None
 
-    def _in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
+    def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
         form, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
-        self._whole = self.state.copy()
+        self._completed_state = self.state.copy()
         outcomes: list[Outcome] = []
         try:
             while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
                 outcome = yield from steps
                 outcomes.append(outcome)
-            if self.state.form > self._whole.form:
-                self._report_raises(at, proposal)
+            if self.state.form > self._completed_state.form:
+                self._report_format_upgrades(at, proposal)
                 is_reported = True
             if is_reported and self.on_executed is not None:
-                yield from self.on_executed(at.index, entry, outcomes, self._whole.revision)
+                yield from self.on_executed(at.index, entry, outcomes, self._completed_state.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
         if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
             yield
-        self._whole = self.state
-        self._move(at)
+        self._completed_state = self.state
+        self._set_applied(at)
         return AppliedEntry(proposal, outcomes)
 
-    def _report_raises(self, at: Position, proposal: ProposalId) -> None:
+    def _report_format_upgrades(self, at: Position, proposal: ProposalId) -> None:
         for raised in self.format_raises:
             if raised.at == at:
                 self.on_format_raised(raised, proposal.node_id)
@@ -393,9 +393,9 @@ class StateMachine(Applier):
     def advance(self, index: int, term: int) -> None:
         """Advance the applied position past no-op entries. Does nothing if `index` is already applied."""
         if index > self.applied.index:
-            self._move(Position(index, term))
+            self._set_applied(Position(index, term))
 
-    def _move(self, at: Position) -> None:
+    def _set_applied(self, at: Position) -> None:
         state = self.state
         index = at.index
         crossed = index // DIGEST_EVERY_INDEXES > state.index // DIGEST_EVERY_INDEXES
@@ -436,8 +436,8 @@ class StateMachine(Applier):
         self.idempotency.write_sequences()
         self.quotas.write_usage()
         layer = self.buffer.begin_commit(self.state.copy())
-        self._taken = self.applied
-        self._commits.append(self._taken)
+        self._commit_position = self.applied
+        self._commits.append(self._commit_position)
         return layer
 
     def write_commit(self, layer: Layer, *, sync: bool, trim_rows_max: int | None = None) -> None:

@@ -70,7 +70,7 @@ def _check_rule_count(name: str, user: User, roles: Mapping[str, Role]) -> None:
         raise CommandRefused(Status.TOO_LARGE, message)
 
 
-def _has_room_for_logins(users: Mapping[str, User], free_bytes: int) -> bool:
+def _has_space_for_logins(users: Mapping[str, User], free_bytes: int) -> bool:
     """Return whether `free_bytes` fits one session token for each password user who has none yet."""
     if free_bytes >= LOGIN_BYTES * len(users):  # spares most stores the count
         return True
@@ -237,11 +237,11 @@ class Users:
                 holders[name] = known._replace(rights_version=version, roles=kept)
         return holders
 
-    def _has_room(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
+    def _has_space(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
         free_bytes = USERS_BYTES_MAX - len(row)
         if is_login or self._state.form < _RESERVE_FORMAT:
             return free_bytes >= 0
-        return _has_room_for_logins(users, free_bytes)
+        return _has_space_for_logins(users, free_bytes)
 
     def save(
         self,
@@ -265,7 +265,7 @@ class Users:
             if new is not None:
                 _check_rule_count(name, new, roles)
         row = encode_users(self.number + 1, users, roles)
-        if grows and not self._has_room(row, users, is_login=is_login):
+        if grows and not self._has_space(row, users, is_login=is_login):
             raise CommandRefused(
                 Status.TOO_LARGE, f"names, rules and tokens would take over {USERS_BYTES_MAX} bytes; remove some"
             )

@@ -322,7 +322,7 @@ class NodeClient:
         stream = self._streams[request_id] = IncomingSnapshot(request_id, self.send, self._forget_stream)
         self.send(Call(request_id, max(1, int(timeout_s * 1_000)), "backup", pack(())))
         try:
-            index, term, stream.length_bytes = _BEGUN.decode(await future)
+            index, term, stream.length_bytes = _BACKUP_HEADER.decode(await future)
         except BaseException:
             await stream.close()
             raise
@@ -384,13 +384,13 @@ class NodeClient:
         self._next_id += 1
         self._requests[request_id] = future, changes
         deadline = self._loop.time() + timeout_s + GRACE_S
-        self._deadlines.watch((deadline, future, _no_answer if changes else _no_reading))
+        self._deadlines.watch((deadline, future, _write_timeout_error if changes else _read_timeout_error))
         return request_id, future
 
     def _fail_timed_out(self, future: asyncio.Future[Outcome]) -> RequestError:
         if any(waiting is future for *_request, waiting in self._gathered):
             return Unavailable("the node was too busy to take the command in time; retry")
-        return _no_answer(future)
+        return _write_timeout_error(future)
 
     def _watched(self, watched: bool) -> None:
         self.send(Subscribe(watched))
@@ -424,9 +424,9 @@ class NodeClient:
                 if request is not None and not request[0].done():
                     request[0].set_result(message.index if isinstance(message, Reached) else message.value)
             else:
-                self._other(message)
+                self._handle_other_message(message)
 
-    def _other(self, message: NodeMessage) -> None:
+    def _handle_other_message(self, message: NodeMessage) -> None:
         if isinstance(message, Applied):
             self.feed.applied(message.wanted, message.after, message.page)
         elif isinstance(message, Changed):
@@ -500,7 +500,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
 
 
 _decoder: Final[msgspec.msgpack.Decoder[NodeFrame]] = msgspec.msgpack.Decoder(NodeFrame)
-_BEGUN: Final[msgspec.msgpack.Decoder[tuple[int, int, int]]] = msgspec.msgpack.Decoder(tuple[int, int, int])
+_BACKUP_HEADER: Final[msgspec.msgpack.Decoder[tuple[int, int, int]]] = msgspec.msgpack.Decoder(tuple[int, int, int])
 
 
 def _fail(future: asyncio.Future[Any], error: RequestError) -> None:
@@ -513,9 +513,9 @@ def _disconnected() -> OutcomeUnknown:
     return OutcomeUnknown(f"the connection to the node was lost after the command was sent; {UNKNOWN_REMEDY}")
 
 
-def _no_answer(_future: asyncio.Future[Any]) -> OutcomeUnknown:
+def _write_timeout_error(_future: asyncio.Future[Any]) -> OutcomeUnknown:
     return OutcomeUnknown(f"the node did not answer in time; {UNKNOWN_REMEDY}")
 
 
-def _no_reading(_future: asyncio.Future[Any]) -> Unavailable:
+def _read_timeout_error(_future: asyncio.Future[Any]) -> Unavailable:
     return Unavailable("the node did not answer in time; retry")

@@ -63,9 +63,9 @@ class Claims:
     """
 
     def __init__(self, store: Store, kind: bytes) -> None:
-        self._store = self._whole_store = store
+        self._store = self._unrestricted_store = store
         self._guard: Guarding = lambda _right, _start, _end: contextlib.nullcontext()
-        self._update_rights: Callable[[], Awaitable[None]] | None = None
+        self._refresh_permissions: Callable[[], Awaitable[None]] | None = None
         self._kind = kind
         self._changes = ClaimWatcher(store, kind + b"/", kind + b"0")
         self._tasks: set[asyncio.Task[None]] = set()
@@ -79,7 +79,7 @@ class Claims:
         `update_rights` runs after a shared read, so that `guard` checks permissions that are as recent as the data.
         """
         limited = copy.copy(self)
-        limited._store, limited._guard, limited._update_rights = store, guard, update_rights
+        limited._store, limited._guard, limited._refresh_permissions = store, guard, update_rights
         return limited
 
     async def standing(self, name: str) -> list[Claim]:
@@ -127,13 +127,15 @@ class Claims:
         put = asyncio.ensure_future(self._store.propose(command))
         try:
             with self._changes.of(prefix) as waiter:
-                claim, claims, revision = await self._find_place(prefix, key, lease, mine, await asyncio.shield(put))
+                claim, claims, revision = await self._find_claim(prefix, key, lease, mine, await asyncio.shield(put))
                 waiter.token = claim.token
                 with guard:
-                    if _ahead(claims, claim):
-                        await self._wait_for_turn(name, claim, claims, revision, waiter, until=until, ttl_ms=ttl_ms)
+                    if _count_blockers(claims, claim):
+                        await self._wait_until_granted(
+                            name, claim, claims, revision, waiter, until=until, ttl_ms=ttl_ms
+                        )
                         claim = await self._record_holder(claim, claim.who)
-                    await self._whole_store.raise_floor(claim.token)
+                    await self._unrestricted_store.raise_floor(claim.token)
                 return claim
         except BaseException as error:
             if not comes_back(error):
@@ -160,8 +162,8 @@ class Claims:
                 if since <= revision and not await self._wait_until(until, waiter.changes(revision)):
                     break
                 claims, revision = await self._read_shared(prefix, max(since, revision))
-            if self._update_rights is not None:
-                await self._update_rights()
+            if self._refresh_permissions is not None:
+                await self._refresh_permissions()
             return claims
 
     # ---------------------------------------------------------------- steps
@@ -171,21 +173,21 @@ class Claims:
         try:
             claims, _revision = await self._read(prefix, store=self._store)
         except Overloaded:
-            if lease is None or (await self._whole_store.get(prefix + b"%x" % lease))[0] is None:
+            if lease is None or (await self._unrestricted_store.get(prefix + b"%x" % lease))[0] is None:
                 raise
             return
-        _check_places(who, claims)
+        _check_holder_count(who, claims)
         if _blocking_claims(who, claims) and lease not in [claim.lease for claim in claims]:
-            raise _held(name, holding(claims))
+            raise _held_error(name, holding(claims))
 
-    async def _find_place(
+    async def _find_claim(
         self, prefix: bytes, key: bytes, lease: int, who: HolderInfo, outcome: Outcome
     ) -> tuple[Claim, list[Claim], int]:
         """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
         if outcome.status == Status.LEASE_EXISTS:
             # The lease was not kept alive since the last request was interrupted.
             if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
-                raise _lost()
+                raise _claim_lost_error()
             claims, revision = await self._read(prefix)
             return await self._record_holder(claims[_place(claims, key)], who), claims, revision
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
@@ -193,7 +195,7 @@ class Claims:
             return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
         return claim, _claims_of(prefix, rows), claim.token
 
-    async def _wait_for_turn(
+    async def _wait_until_granted(
         self,
         name: str,
         claim: Claim,
@@ -205,22 +207,22 @@ class Claims:
         ttl_ms: int,
     ) -> None:
         """Wait until `claim` holds the lock, renewing its lease meanwhile. `claims` is the queue at `revision`."""
-        keeping = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
+        keepalive = asyncio.ensure_future(self._keep_alive(claim.lease, ttl_ms))
         try:
-            while not keeping.done():
+            while not keepalive.done():
                 if (since := self._changes.watch_from(revision)) > revision:
                     claims, revision = await self._read(
                         prefix_of(self._kind, name), level="stale", min_revision=since
                     )
                     continue
                 claims = waiter.remaining(claims)
-                if not (ahead := _ahead(claims, claim)):
+                if not (ahead := _count_blockers(claims, claim)):
                     return
-                if not await self._wait_until(until, waiter.changes(revision, ahead), keeping):
-                    raise _held(name, holding(waiter.remaining(claims) or claims))
-            raise _lost()
+                if not await self._wait_until(until, waiter.changes(revision, ahead), keepalive):
+                    raise _held_error(name, holding(waiter.remaining(claims) or claims))
+            raise _claim_lost_error()
         finally:
-            keeping.cancel()
+            keepalive.cancel()
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
         """Wait until `until` for any of the futures.
@@ -243,12 +245,12 @@ class Claims:
         replace = msgspec.structs.replace
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
         for recorded in (replace(who, since=round(time.time(), 3)), replace(claim.who, request=who.request)):
-            said = commands.op_put(claim.key, msgspec.json.encode(recorded), lease=claim.lease)
-            outcome = await self._store.propose(commands.txn([is_there], [said]))
+            holder_put = commands.op_put(claim.key, msgspec.json.encode(recorded), lease=claim.lease)
+            outcome = await self._store.propose(commands.txn([is_there], [holder_put]))
             if outcome.status != Status.QUOTA_EXCEEDED:
                 break
         if not raise_for_status(outcome).payload[0]:
-            raise _lost()
+            raise _claim_lost_error()
         return claim._replace(who=recorded)
 
     async def _read(
@@ -265,7 +267,7 @@ class Claims:
         through the caller's own `store`, which counts it against the rate limit.
         """
         bytes_max = CLAIMS_MAX * (len(prefix) + LEASE_DIGITS_MAX + CLAIM_BYTES_MAX)
-        found = await (store or self._whole_store).range(
+        found = await (store or self._unrestricted_store).range(
             prefix, end_of(prefix), level=level, min_revision=min_revision, limit=CLAIMS_MAX, bytes_max=bytes_max
         )
         return claims_in(prefix, found), found.info.revision
@@ -316,10 +318,12 @@ class Claims:
         until = clock() + ttl_ms / 1_000
         while clock() < until:
             with contextlib.suppress(RaftkvError):
-                record, _info = await self._whole_store.get(key)
+                record, _info = await self._unrestricted_store.get(key)
                 if record is not None and request.encode() in record.value:
                     is_same = commands.compare(key, Target.MOD, Operator.EQUAL, record.mod_revision)
-                    outcome = await self._whole_store.propose(commands.txn([is_same], [commands.op_delete(key)]))
+                    outcome = await self._unrestricted_store.propose(
+                        commands.txn([is_same], [commands.op_delete(key)])
+                    )
                     if raise_for_status(outcome).payload[0]:
                         return
                 elif is_known:
@@ -356,17 +360,17 @@ def _first_token(claims: list[Claim]) -> int:
 
 
 def _place(claims: list[Claim], key: bytes) -> int:
-    for place, claim in enumerate(claims):
+    for position, claim in enumerate(claims):
         if claim.key == key:
-            return place
-    raise _lost()
+            return position
+    raise _claim_lost_error()
 
 
-def _ahead(claims: list[Claim], claim: Claim) -> int:
+def _count_blockers(claims: list[Claim], claim: Claim) -> int:
     """Return how many earlier entries must leave the lock's queue before `claim` is granted."""
-    place = _place(claims, claim.key)
-    _check_places(claim.who, claims)
-    return _blocking_claims(claim.who, claims[:place])
+    position = _place(claims, claim.key)
+    _check_holder_count(claim.who, claims)
+    return _blocking_claims(claim.who, claims[:position])
 
 
 def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
@@ -379,7 +383,7 @@ def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
     return max(0, len(older) - who.holders + 1)
 
 
-def _check_places(who: HolderInfo, claims: list[Claim]) -> None:
+def _check_holder_count(who: HolderInfo, claims: list[Claim]) -> None:
     """Raise Held if `who` specifies another semaphore size than the queue, which could admit too many holders."""
     if claims and claims[0].who.holders != who.holders:
         raise Held(
@@ -389,11 +393,11 @@ def _check_places(who: HolderInfo, claims: list[Claim]) -> None:
         )
 
 
-def _held(name: str, by: list[Claim]) -> Held:
+def _held_error(name: str, by: list[Claim]) -> Held:
     who = by[0].who
     at = f" at {who.address}" if who.address else ""
     return Held(f"{name!r} is held by {who.holder or 'another client'}{at}; retry, or wait for it", by)
 
 
-def _lost() -> Unavailable:
+def _claim_lost_error() -> Unavailable:
     return Unavailable("the claim was removed or expired while waiting; retry", code="claim_lost")

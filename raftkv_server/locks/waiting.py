@@ -28,24 +28,24 @@ class Waiter:
 
     def __init__(self, token: int) -> None:
         self.token = token
-        self._noted: dict[bytes, int] = {}
+        self._changed_keys: dict[bytes, int] = {}
         """The revision of each key's newest change."""
         self._awaited = 0
-        self._enough: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
 
     def remaining(self, claims: list[Claim]) -> list[Claim]:
         """Return `claims` without the lock keys that were deleted since the last call."""
-        ended, self._noted = self._noted, {}
+        ended, self._changed_keys = self._changed_keys, {}
         return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
 
     def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:
         """Return a future that is done after `count` changes since revision `after`, which the caller has read. It
         may be done earlier."""
-        self._noted = {key: revision for key, revision in self._noted.items() if revision > after}
+        self._changed_keys = {key: revision for key, revision in self._changed_keys.items() if revision > after}
         self._awaited = count
-        self._enough = asyncio.get_running_loop().create_future()
+        self._wakeup = asyncio.get_running_loop().create_future()
         self._check()
-        return self._enough
+        return self._wakeup
 
     def notify(self, change: Change) -> None:
         if change.record is not None:
@@ -53,7 +53,7 @@ class Waiter:
         else:
             counts = change.previous is None or change.previous.create_revision <= self.token
         if counts:
-            self._noted[change.key] = change.revision
+            self._changed_keys[change.key] = change.revision
             self._check()
 
     def wake(self) -> None:
@@ -61,8 +61,8 @@ class Waiter:
         self._check()
 
     def _check(self) -> None:
-        if self._enough is not None and not self._enough.done() and len(self._noted) >= self._awaited:
-            self._enough.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done() and len(self._changed_keys) >= self._awaited:
+            self._wakeup.set_result(None)
 
 
 class ClaimWatcher:
@@ -115,12 +115,12 @@ class ClaimWatcher:
                         for waiter in self._waiting.get(change.key.rpartition(b"/")[0] + b"/", ()):
                             waiter.notify(change)
             except RaftkvError:  # the watch fell behind, the node is unreachable, or storage dropped the snapshot
-                after = self._since = await self._present()
+                after = self._since = await self._current_revision()
                 for waiters in self._waiting.values():
                     for waiter in waiters:
                         waiter.wake()
 
-    async def _present(self) -> int:
+    async def _current_revision(self) -> int:
         """Retry a read until it succeeds, and return its revision. Later reads see at least that revision."""
         while True:
             await asyncio.sleep(RETRY_INTERVAL_S)

@@ -83,7 +83,7 @@ class HeartbeatTable:
         self.is_stuck = False
         """Whether this process reports a hung thread with its next heartbeat."""
         self._now = now
-        self._looked_at = now()
+        self._polled_at = now()
         self._seen: list[tuple[int, int, bytes]] = []
         self._own: tuple[int, Kind, bytes] | None = None
         self._beats = 0
@@ -135,7 +135,7 @@ class HeartbeatTable:
         self._beats += 1
         self._write_row()
         now = self._now()
-        step_s, self._looked_at = min(now - self._looked_at, STEP_S_MAX), now
+        step_s, self._polled_at = min(now - self._polled_at, STEP_S_MAX), now
         count = min(len(self._seen) + NEW_ROWS_MAX, ROWS_MAX)
         rows = _ROW.iter_unpack(os.pread(self.descriptor, count * _ROW.size, 0))
         before, self._seen = self._seen, [*takewhile(itemgetter(1), rows)]  # a row that was never used has no kind

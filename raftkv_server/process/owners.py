@@ -29,13 +29,13 @@ class Owner(NamedTuple):
         The user may change the directory meanwhile, so this follows no link, and changes only what it has opened.
         """
         if not self.top.is_dir():
-            self._give(str(self.top))
+            self._chown(str(self.top))
             return
         for _path, _folders, names, folder in os.fwalk(self.top):
             for name in (".", *names):
-                self._give(name, folder)
+                self._chown(name, folder)
 
-    def _give(self, name: str, folder: int | None = None) -> None:
+    def _chown(self, name: str, folder: int | None = None) -> None:
         with suppress(FileNotFoundError):
             descriptor = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=folder)
             try:

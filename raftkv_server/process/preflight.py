@@ -110,15 +110,21 @@ def audit_rules(settings: SecuritySettings) -> list[str]:
 
 def fingerprint(config: Config, file: str) -> str:
     """Return a text that changes with the configuration's file, the files that it names, and the installation."""
-    paths = [file, sys.executable, raftkv_core.__file__, *config.plugin_files, *_named(msgspec.to_builtins(config))]
+    paths = [
+        file,
+        sys.executable,
+        raftkv_core.__file__,
+        *config.plugin_files,
+        *_referenced_files(msgspec.to_builtins(config)),
+    ]
     return " ".join(_stamp(path) for path in sorted({*paths, *site.getsitepackages()}) if path)
 
 
-def _named(value: Any) -> Iterator[str]:
+def _referenced_files(value: Any) -> Iterator[str]:
     """Yield the values of all keys that end in `_file`, except the audit log, which the node itself writes."""
     for key, each in value.items() if isinstance(value, Mapping) else enumerate(value):
         if isinstance(each, Mapping | list):
-            yield from _named(each)
+            yield from _referenced_files(each)
         elif isinstance(each, str) and str(key).endswith("_file") and key != "audit_file":
             yield each
 

@@ -238,19 +238,19 @@ class NodeSupervisor:
         self._close_ready_pipe()
         if self.state in (Phase.DRAINING, Phase.STOPPING):
             if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
-                self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_ending(code))
+                self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_describe_exit(code))
         elif code in REFUSALS:
-            self._fail_with(code, "node ended, and would again", ended=_ending(code))
+            self._fail_with(code, "node ended, and would again", ended=_describe_exit(code))
         elif self.state is Phase.STARTING and code in CRASHES and self._start_crashes < START_CRASHES_MAX:
             self._start_crashes += 1
-            self.log("error", "node crashed while it started, starting it again", ended=_ending(code))
+            self.log("error", "node crashed while it started, starting it again", ended=_describe_exit(code))
             self._start_node()
         elif self.state is Phase.STARTING and has_hung:
             self._start_node()
         elif self.state is Phase.STARTING or not (self.restart or has_hung):
-            self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_ending(code))
+            self._fail_with(code if code > 0 else EXIT_FAILED, "node ended", ended=_describe_exit(code))
         else:
-            self._plan_restart(HUNG if has_hung else _ending(code))
+            self._plan_restart(HUNG if has_hung else _describe_exit(code))
 
     def _plan_restart(self, ended: str) -> None:
         self._restart_delay = self.timeouts.next_delay(self._restart_delay)
@@ -314,7 +314,7 @@ class NodeSupervisor:
                 [*transport.command, *transport.unreported], self.launch.environ, self.launch.fds
             )
         except OSError as error:
-            self._lose_transport(transport, EXIT_FAILED, str(error))
+            self._on_transport_exit(transport, EXIT_FAILED, str(error))
         else:
             self.log("info", f"{transport.kind} started", **transport.fields, pid=transport.child.pid)
 
@@ -328,11 +328,11 @@ class NodeSupervisor:
                 if self._serves and self.clock() >= transport.start_at:
                     self._start_transport(transport)
             elif (code := transport.child.poll()) is not None:
-                ended = HUNG if self._has_hung(transport.child) else _ending(code)
+                ended = HUNG if self._has_hung(transport.child) else _describe_exit(code)
                 transport.child = None
                 if self._serves:
                     transport.has_served = transport.has_served or code < 0 or self._lived_long(transport)
-                    self._lose_transport(transport, code, ended)
+                    self._on_transport_exit(transport, code, ended)
                 else:
                     self._transports.remove(transport)
 
@@ -344,7 +344,7 @@ class NodeSupervisor:
     def _lived_long(self, transport: _Transport) -> bool:
         return self.clock() - transport.start_at >= self.timeouts.restart_max
 
-    def _lose_transport(self, transport: _Transport, code: int, ended: str) -> None:
+    def _on_transport_exit(self, transport: _Transport, code: int, ended: str) -> None:
         if transport.kind == "service":
             transport.unreported = () if code in (0, SERVICE_FAILED) else (ended,)
         elif ended != HUNG and not (self.restart and transport.has_served):
@@ -437,7 +437,7 @@ class NodeSupervisor:
             self._wake_at = self.clock() + self.timeouts.still_starting
 
 
-def _ending(code: int) -> str:
+def _describe_exit(code: int) -> str:
     """Describe a process's exit status or terminating signal."""
     if code >= 0:
         return f"exit status {code}"

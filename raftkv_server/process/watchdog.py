@@ -39,7 +39,7 @@ class _Suspect:
     hung_s: float = 0.0
     computed_s: float = 0.0
     """CPU time since the last heartbeat; counted only for a worker."""
-    was_asked: bool = False
+    stack_requested: bool = False
     was_killed: bool = False
 
 
@@ -92,7 +92,7 @@ class Watchdog:
         suspect = self._suspects.setdefault(process.pid, new)
         if suspect.was_killed:  # it waits for a disk, or for its parent
             return False
-        if suspect.was_asked:
+        if suspect.stack_requested:
             self._kill(process, suspect, now)
             return True
         computed_s, suspect.last = activity.processor_s - suspect.last.processor_s, activity
@@ -109,13 +109,13 @@ class Watchdog:
             suspect.computed_s += min(computed_s, INTERVAL_S)
             suspect.hung_s = max(suspect.hung_s, suspect.computed_s)
         if suspect.hung_s >= self._table.timeout_s * suspect.factor / (2 if process.kind == Kind.WORKER else 1):
-            self._ask_for_stack(process, suspect)
+            self._request_stack(process, suspect)
         return False
 
-    def _ask_for_stack(self, process: Silence, suspect: _Suspect) -> None:
-        if not any(each.was_asked and not each.was_killed for each in self._suspects.values()):
+    def _request_stack(self, process: Silence, suspect: _Suspect) -> None:
+        if not any(each.stack_requested and not each.was_killed for each in self._suspects.values()):
             self._table.drop_stacks()
-        suspect.was_asked = True
+        suspect.stack_requested = True
         if process.row is not None:
             os.kill(process.pid, STACK_SIGNAL)
 

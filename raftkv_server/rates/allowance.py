@@ -58,13 +58,13 @@ class Allowance:
         self.limits = limits
         self._scans = asyncio.Semaphore(SCANS_MAX)
         self._only_scan = asyncio.Lock()
-        self._turn = asyncio.Lock()
+        self._pacing_lock = asyncio.Lock()
         self._rates = {kind: limits[kind] for kind in COUNTS if kind in limits}
         if "reads" in limits:  # a credit of their own, so that their debt delays no get and no lock
             self._rates["scans"] = limits["reads"]
         self._credit = dict.fromkeys(self._rates, 0)
         self._closed_until = dict.fromkeys(self._credit, 0.0)
-        self._drawing: dict[str, asyncio.Task[None]] = {}
+        self._refills: dict[str, asyncio.Task[None]] = {}
         self._over_until = -inf
         self._quick_until = -inf
         """The time until which the budget of undelayed rejections is spent."""
@@ -87,7 +87,7 @@ class Allowance:
                 if kind in ("reads", "scans"):
                     self._over_until = self._closed_until[kind] + OVER_S
                 return error
-            await asyncio.shield(self._draw(kind))
+            await asyncio.shield(self._start_refill(kind))
         return None
 
     @asynccontextmanager
@@ -112,7 +112,7 @@ class Allowance:
             if count and kind in credit:
                 credit[kind] -= count
                 if credit[kind] < 0:
-                    self._draw(kind)
+                    self._start_refill(kind)
 
     async def hold_refusal(self) -> None:
         if hold_s := self.choose_hold_s():
@@ -141,13 +141,13 @@ class Allowance:
         """Let this user's waiting requests proceed one at a time, yielding to the event loop in between."""
         now = asyncio.get_running_loop().time
         late_at = now() + TURN_WAIT_S_MAX
-        async with self._turn:
+        async with self._pacing_lock:
             await asyncio.sleep(FLOODING_TURN_S if self.is_flooding and now() < late_at else 0)
 
-    def _draw(self, kind: str) -> asyncio.Task[None]:
-        if kind not in self._drawing:
-            self._drawing[kind] = asyncio.ensure_future(self._refill(kind))
-        return self._drawing[kind]
+    def _start_refill(self, kind: str) -> asyncio.Task[None]:
+        if kind not in self._refills:
+            self._refills[kind] = asyncio.ensure_future(self._refill(kind))
+        return self._refills[kind]
 
     async def _refill(self, kind: str) -> None:
         credit, now = self._credit, asyncio.get_running_loop().time
@@ -164,4 +164,4 @@ class Allowance:
         except RequestError:
             self._closed_until[kind] = now() + RETRY_INTERVAL_S
         finally:
-            del self._drawing[kind]
+            del self._refills[kind]

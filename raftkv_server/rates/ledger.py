@@ -51,15 +51,15 @@ class Ledger:
         return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:
-        now = self._forget()
+        now = self._prune()
         own = self._watches.pop(worker, (now, {}))[1]
-        others = sum(its.get((name, ""), 0) for _heard, its in self._watches.values())
+        others = sum(its.get((name, ""), 0) for _reported_at, its in self._watches.values())
         own[name, ""] = watches
         self._watches[worker] = now, own
         return others
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
-        now, limits = self._forget(), self._machine.users.limits
+        now, limits = self._prune(), self._machine.users.limits
         self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}
         for use in uses:
             use.watches = 0
@@ -70,7 +70,7 @@ class Ledger:
         self._totals = {name: totals for name, totals in self._totals.items() if name in limits}
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
 
-    def _forget(self) -> float:
+    def _prune(self) -> float:
         """Drop expired usage reports and dead workers. Returns the current time."""
         now = self._now()
         while self._reports and self._reports[0][0] <= now - WINDOW_S:
@@ -79,15 +79,17 @@ class Ledger:
         return now
 
     def _watching(self) -> list[Use]:
-        self._forget()
+        self._prune()
         return [
-            Use(*caller, watches=count) for _heard, its in self._watches.values() for caller, count in its.items()
+            Use(*caller, watches=count)
+            for _reported_at, its in self._watches.values()
+            for caller, count in its.items()
         ]
 
     def usage(self, *, with_prefixes: bool = True) -> Any:
         """Return this node's recent per-caller usage for `raftkv top`, ready for JSON."""
         limits, leases = self._machine.users.limits, self._machine.leases.counts
-        rows = self._watching() + [use for _told, uses in self._reports for use in uses]
+        rows = self._watching() + [use for _reported_at, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
         rows += [
             Use(name, "", scan_debt_s=round(max(0.0, spent_until - self._now()), 1))

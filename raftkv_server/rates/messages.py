@@ -34,7 +34,7 @@ class Use(Struct, array_like=True):
 
     @property
     def totals(self) -> list[int]:
-        return [sum(counts[place] for counts in self.prefixes.values()) for place in range(len(COUNTS))]
+        return [sum(counts[index] for counts in self.prefixes.values()) for index in range(len(COUNTS))]
 
     def add(self, other: Use) -> None:
         """Merge in the usage from another report.
@@ -52,8 +52,8 @@ class Use(Struct, array_like=True):
 
 def add_counts(prefixes: dict[str, list[int]], prefix: str, counts: Iterable[int]) -> None:
     known = prefixes.setdefault(prefix, [0, 0, 0])
-    for place, count in enumerate(counts):
-        known[place] += count
+    for index, count in enumerate(counts):
+        known[index] += count
 
 
 def summed(uses: Iterable[Use]) -> list[Use]:

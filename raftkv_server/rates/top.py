@@ -33,12 +33,12 @@ def _busiest(prefixes: Mapping[str, list[int]]) -> list[tuple[str, list[int]]]:
 def shortened(uses: Sequence[Use]) -> list[Use]:
     """Keep the busiest callers in order, and the busiest prefixes of each. The others are summed, not lost."""
     kept, others = [], Use("", "")
-    room = {True: NAMES_MAX, False: ADDRESSES_MAX}
+    free_rows = {True: NAMES_MAX, False: ADDRESSES_MAX}
     for use in sorted(
         uses, key=lambda use: (-_weight(use.totals) - use.refusals, -use.watches, use.name, use.address)
     ):
-        if (use.name or use.address) and room[bool(use.name)]:
-            room[bool(use.name)] -= 1
+        if (use.name or use.address) and free_rows[bool(use.name)]:
+            free_rows[bool(use.name)] -= 1
             kept.append(use)
         else:
             leases = others.leases + use.leases

@@ -54,17 +54,17 @@ class WatchCount:
         self._worker = worker
         self._open: dict[OpenWatch, None] = {}
         """The open watches, oldest first."""
-        self._most: int | None = None
+        self._limit: int | None = None
         self.ending: asyncio.Task[None] | None = None
 
     def set_limit(self, most: int | None) -> None:
-        self._most = most
+        self._limit = most
         if most is not None and self._open and (self.ending is None or self.ending.done()):
-            self.ending = asyncio.ensure_future(self._end_surplus())
+            self.ending = asyncio.ensure_future(self._cancel_excess())
 
     async def open(self, allowance: Allowance | None) -> OpenWatch | None:
         """Register a new watch; return None if the caller has reached its watch limit."""
-        if allowance is None or (most := self._most) is None:
+        if allowance is None or (most := self._limit) is None:
             return self._add()
         for pause_s in (0.0, CLOSING_S):
             if len(self._open) >= most:
@@ -73,10 +73,12 @@ class WatchCount:
                 await asyncio.sleep(pause_s)
             watch, is_open = self._add(), False
             try:
-                has_room = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
-                if has_room and allowance.is_flooding:  # not before: workers would refuse for each other's queues
+                is_within_limit = len(self._open) + await self._count_elsewhere(len(self._open)) <= most
+                if (
+                    is_within_limit and allowance.is_flooding
+                ):  # not before: workers would refuse for each other's queues
                     await allowance.take_turn()
-                is_open = has_room
+                is_open = is_within_limit
             finally:
                 if not is_open:
                     watch()
@@ -86,7 +88,7 @@ class WatchCount:
 
     def refusal(self) -> Overloaded:
         return Overloaded(
-            f"{self._tally.name} may have {self._most or 0:,} watches at this node; end some, or ask an admin to "
+            f"{self._tally.name} may have {self._limit or 0:,} watches at this node; end some, or ask an admin to "
             "raise the limit",
             code="too_many_watches",
         )
@@ -100,7 +102,7 @@ class WatchCount:
     def _close(self, watch: OpenWatch) -> None:
         if watch in self._open:
             del self._open[watch]
-            self._tally.count_watches(-1, is_urgent=self._most is not None)
+            self._tally.count_watches(-1, is_urgent=self._limit is not None)
 
     async def _count_elsewhere(self, own: int) -> int:
         """Report this worker's watch count for the user, and return the total at all other workers."""
@@ -111,7 +113,7 @@ class WatchCount:
                 raise
             return 0
 
-    async def _end_surplus(self) -> None:
+    async def _cancel_excess(self) -> None:
         """Cancel the newest watches until the user is within its limit.
 
         All workers do so concurrently, so each takes its proportional share of the limit, plus what the others leave
@@ -120,7 +122,7 @@ class WatchCount:
         while self._open:
             with suppress(RequestError):  # the node is busy
                 total = await self._count_elsewhere(len(self._open)) + len(self._open)
-                if (most := self._most) is None or total <= most:
+                if (most := self._limit) is None or total <= most:
                     return
                 part = most * len(self._open) // total
                 kept = max(part, most - await self._count_elsewhere(part))

@@ -42,12 +42,15 @@ class ServiceRunner:
     async def run(self, stop: asyncio.Event, ending: Callable[[], object]) -> bool:
         """Run until the service ends, `stop` is set, or the node loses the leadership that the service needs. Calls
         `ending` before it cancels the service. Returns False if the service failed."""
-        await self._tell(self._plugin.name, [])
+        await self._report_findings(self._plugin.name, [])
         with suppress(RequestError):
             await self._store.tell_figures(self._plugin.name, {})
         recovery, stopping = asyncio.ensure_future(self._recover()), asyncio.ensure_future(stop.wait())
         started = asyncio.Event()
-        work, leading = asyncio.ensure_future(self._work(started)), asyncio.ensure_future(self._lead(started))
+        work, leading = (
+            asyncio.ensure_future(self._work(started)),
+            asyncio.ensure_future(self._wait_for_leadership_loss(started)),
+        )
         await asyncio.wait([work, leading, stopping], return_when=asyncio.FIRST_COMPLETED)
         ending()
         has_failed = work.done() and not stop.is_set()
@@ -65,24 +68,26 @@ class ServiceRunner:
         """Report to `raftkv doctor` that the service has stopped; `how` describes the cause."""
         name = self._plugin.name
         remedy = f"It is started again by itself. The node's log has the cause, in the lines with process={name}"
-        await self._tell(self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)])
+        await self._report_findings(
+            self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)]
+        )
 
     async def _work(self, started: asyncio.Event) -> None:
-        while not await self._qualifies(to_start=True):  # noqa: ASYNC110 - polls another process
+        while not await self._may_run(to_start=True):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         service = self._load()
         _logger.info("the service runs")
         started.set()
         await service(self._store, self._settings)
 
-    async def _lead(self, started: asyncio.Event) -> None:
+    async def _wait_for_leadership_loss(self, started: asyncio.Event) -> None:
         """Return when a running service has lost the leadership that it needs."""
         await (started if self._plugin.leader_only else asyncio.Event()).wait()
-        while await self._qualifies(to_start=False):  # noqa: ASYNC110 - polls another process
+        while await self._may_run(to_start=False):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         _logger.info("the node is no longer the leader, so the service stops")
 
-    async def _qualifies(self, *, to_start: bool) -> bool:
+    async def _may_run(self, *, to_start: bool) -> bool:
         """Return whether the service may start or keep running, given the node's readiness and role.
 
         A service starts only on a ready node, or its first request would fail after each start of a cluster.
@@ -95,10 +100,10 @@ class ServiceRunner:
 
     async def _recover(self) -> None:
         await asyncio.sleep(RECOVERED_S)
-        while not await self._tell(self._source, []):  # noqa: ASYNC110 - polls another process
+        while not await self._report_findings(self._source, []):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _tell(self, source: str, findings: Sequence[Finding]) -> bool:
+    async def _report_findings(self, source: str, findings: Sequence[Finding]) -> bool:
         """Send findings for `raftkv doctor` to the node; return whether that succeeded."""
         try:
             await self._store.tell_findings(source, findings)

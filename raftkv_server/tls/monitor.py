@@ -68,10 +68,10 @@ class TlsMonitor:
         if not (files.certificate and files.key):
             return False
         self._files[table] = Reloading(files, partial(_inspect, files, keys, hosts))
-        self._look_at(table)
+        self._reload(table)
         return True
 
-    def _look_at(self, table: str) -> bool:
+    def _reload(self, table: str) -> bool:
         """Reload a configuration table's TLS files; return whether they have changed and are valid."""
         found = self._files[table].current()
         if isinstance(found, str):
@@ -88,7 +88,7 @@ class TlsMonitor:
     def poll(self, logger: Any) -> None:
         """Check the TLS files. Log replaced files, and log each problem at most once per `LOG_INTERVAL_S`."""
         for table in self._files:
-            if self._look_at(table):
+            if self._reload(table):
                 ends = map(_date, self._found[table].ends.values())
                 logger.info("new TLS files are in use", table=table, expires=min(ends, default=""))
         now = self._now_s()
@@ -99,13 +99,13 @@ class TlsMonitor:
                 self._logged_at[text] = now
                 logger.warning(text)
 
-    def _ends(self) -> Iterator[tuple[str, float]]:
+    def _expiries(self) -> Iterator[tuple[str, float]]:
         return ((f"{table}.{key}", end) for table, found in self._found.items() for key, end in found.ends.items())
 
-    def _ending(self) -> Iterator[tuple[str, float]]:
+    def _expiring(self) -> Iterator[tuple[str, float]]:
         """Yield (setting, expiry time) for each certificate or CA that has expired or expires soon."""
         notice_s = self._config.security.certificate_notice_s
-        for setting, end in self._ends():
+        for setting, end in self._expiries():
             is_authority = setting.endswith((MEMBER_KEYS.authority, LISTENER_KEYS.authority))
             if end - self._now_s() < (max(notice_s, AUTHORITY_NOTICE_S) if is_authority else notice_s):
                 yield setting, end
@@ -114,7 +114,7 @@ class TlsMonitor:
         """Describe each certificate and CA that has expired."""
         return [
             f"TLS: {setting} expired on {_date(end)}, so new connections fail; replace it, no restart is needed"
-            for setting, end in self._ends()
+            for setting, end in self._expiries()
             if end <= self._now_s()
         ]
 
@@ -142,7 +142,7 @@ class TlsMonitor:
     def _due_for_replacement(self) -> list[str]:
         soon = [
             f"TLS: {setting} expires on {_date(end)}; replace it, no restart is needed"
-            for setting, end in self._ending()
+            for setting, end in self._expiring()
             if end > self._now_s()
         ]
         unusable = [
@@ -181,10 +181,10 @@ class TlsMonitor:
 
     def metrics(self) -> dict[str, int | float]:
         """Return the seconds until the first certificate expires, and how many are expiring; {} without TLS."""
-        if not (ends := [end for _, end in self._ends()]):
+        if not (ends := [end for _, end in self._expiries()]):
             return {}
         left_s = int(min(ends) - self._now_s())
-        return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._ending()])}
+        return {"certificate_left_seconds": left_s, "certificates_ending": len([*self._expiring()])}
 
     def status(self) -> dict[str, Any]:
         """Return the `tls` field of the node's status.
@@ -195,7 +195,7 @@ class TlsMonitor:
             "members": self._members,
             "certificates": [
                 {"setting": setting, "expires": int(end), "left_s": int(end - self._now_s())}
-                for setting, end in self._ends()
+                for setting, end in self._expiries()
             ],
         }
 

@@ -41,7 +41,7 @@ _NODE: Final = struct.Struct("=IHH")
 _CHILD: Final = struct.Struct("=I")
 """The page number in a node of a branch, in a file below 16 TiB."""
 _PAGE_NUMBER: Final = struct.Struct("=Q")
-_IN_OWN_PAGES: Final = 1
+_OVERFLOW_FLAG: Final = 1
 _DEPTH_MAX: Final = 32
 """Maximum tree depth, as in LMDB's cursors."""
 
@@ -107,7 +107,7 @@ class Heads:
                     size, flags, key_bytes = _NODE.unpack_from(page, node)
                     key_at = node + _NODE.size
                     at = key_at + key_bytes
-                    if flags & _IN_OWN_PAGES:
+                    if flags & _OVERFLOW_FLAG:
                         (number,) = _PAGE_NUMBER.unpack_from(page, at)
                         first = self._page(number, _PAGE.size + min(size, self._head_bytes))
                         head = Head(first[_PAGE.size :])
@@ -134,8 +134,8 @@ class Heads:
     ) -> Iterator[int]:
         """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
         page, nodes = self._nodes(number, depth)
-        first = 0 if start is None else _place(page, nodes, start, depth) - (depth > 1)
-        nodes = nodes[first : None if end is None else _place(page, nodes, end, depth)]
+        first = 0 if start is None else _bisect_nodes(page, nodes, start, depth) - (depth > 1)
+        nodes = nodes[first : None if end is None else _bisect_nodes(page, nodes, end, depth)]
         if depth == 1:
             yield len(nodes)
             return
@@ -158,7 +158,7 @@ class Heads:
         """Yield the leaves below a page, each with the offsets of its nodes that lie past `bound`, in order."""
         page, nodes = self._nodes(number, depth)
         if bound is not None:
-            at = _place(page, nodes, bound, depth)
+            at = _bisect_nodes(page, nodes, bound, depth)
             nodes = nodes[:at] if reverse else nodes[at - (depth > 1) :]
         if reverse:
             nodes = nodes[::-1]
@@ -189,7 +189,7 @@ class Heads:
         return page
 
 
-def _place(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
+def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int) -> int:
     """Binary-search a page: count the leaf nodes before `bound`, or the branch nodes at or before it."""
 
     def key_of(node: int) -> bytes:

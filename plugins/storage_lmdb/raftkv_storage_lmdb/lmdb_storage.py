@@ -87,7 +87,7 @@ class LmdbStorage(Storage):
 
     def write(self) -> WriteTransaction:
         self._close_retired()
-        return self._database.write(self._room)
+        return self._database.write(self._write_budget)
 
     def sync(self) -> None:
         """Make all commits durable. The first call commits once more: pages that an earlier process failed to sync
@@ -141,7 +141,7 @@ class LmdbStorage(Storage):
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
-    def _room(self, pages: Pages) -> Room:
+    def _write_budget(self, pages: Pages) -> Room:
         free = pages.free_bytes + self._growth_bytes(pages)
         keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
         put_bytes = free - self._reserve.size_bytes if keeps_reserve else None
@@ -190,14 +190,14 @@ class _LmdbRestore(Restore):
         self._database: Database | None = Database(folder, storage._settings, create=True)
 
     def write(self) -> WriteTransaction:
-        return self._filling().write(self._storage._room)
+        return self._require_database().write(self._storage._write_budget)
 
     def read(self) -> ReadTransaction:
-        return self._filling().read()
+        return self._require_database().read()
 
     def activate(self) -> None:
         storage = self._storage
-        self._filling().close()
+        self._require_database().close()
         live = Database(storage._generations.finish(), storage._settings)
         storage._generations.switch()
         storage._retired.append(storage._database)
@@ -211,7 +211,7 @@ class _LmdbRestore(Restore):
             self._database = self._storage._restore = None
             self._storage._generations.discard()
 
-    def _filling(self) -> Database:
+    def _require_database(self) -> Database:
         if self._database is None:
             raise StorageError("lmdb: this restore was activated or discarded; begin a new one")
         return self._database

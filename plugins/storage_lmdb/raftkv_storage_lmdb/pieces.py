@@ -18,8 +18,8 @@ __all__ = ["NOTE_BYTES", "cut", "has_pieces", "is_note", "pieces", "whole"]
 
 _MARK: Final = bytes.fromhex("3153f754d7d40a36d5ebb05191f20717")
 """Magic prefix of a chunk pointer. A value that happens to look like a pointer is chunked too, to avoid ambiguity."""
-_PLACE_BYTES: Final = 13
-NOTE_BYTES: Final = len(_MARK) + _PLACE_BYTES
+_CHUNK_PREFIX_BYTES: Final = 13
+NOTE_BYTES: Final = len(_MARK) + _CHUNK_PREFIX_BYTES
 
 
 def is_note(value: bytes) -> bool:

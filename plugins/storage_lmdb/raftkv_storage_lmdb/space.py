@@ -101,7 +101,7 @@ class Reserve:
     def __init__(self, path: Path, size_bytes: int) -> None:
         self._path = path
         self.size_bytes = size_bytes
-        self.held = self._is_whole()
+        self.held = self._is_fully_allocated()
 
     def hold(self) -> None:
         """Allocate the reserve file, unless that would take more than half of the free disk space."""
@@ -123,7 +123,7 @@ class Reserve:
         self._path.unlink(missing_ok=True)
         self.held = False
 
-    def _is_whole(self) -> bool:
+    def _is_fully_allocated(self) -> bool:
         """Return whether the reserve file is fully allocated.
 
         A file of another size is from other settings or an interrupted allocation, and is removed.

@@ -66,7 +66,7 @@ class Owner(Protocol):
     def commit_failure(self, error: lmdb.Error) -> StorageError: ...
 
 
-class _Scanned(ReadTransaction):
+class _BaseTransaction(ReadTransaction):
     """Base class of the read and write transactions: implements `scan` on top of their `_scan`."""
 
     __slots__ = ()
@@ -88,7 +88,7 @@ class _Scanned(ReadTransaction):
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows: ...
 
 
-class LmdbRead(_Scanned):
+class LmdbRead(_BaseTransaction):
     """A read transaction on a consistent snapshot.
 
     When the map grows, the store may replace its LMDB transaction by a new one of the same commit. A call that fails
@@ -228,7 +228,7 @@ class LmdbRead(_Scanned):
             raise to_storage_error(error, "reading") from error
 
 
-class LmdbWrite(_Scanned, WriteTransaction):
+class LmdbWrite(_BaseTransaction, WriteTransaction):
     """The only write transaction. Like LMDB's writer lock, it belongs to the thread that began it.
 
     The map cannot grow during a write transaction. If the map is full, the LMDB transaction is therefore aborted, and
@@ -242,9 +242,9 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._room = room
         self._broken: StorageError | None = None
         self._written: list[Callable[[], Any]] = []
-        self._notes = 0
+        self._chunked_rows = 0
         """The number of values that this transaction has split into chunks."""
-        self._has_notes = has_pieces(txn)
+        self._has_chunks = has_pieces(txn)
 
     def _live(self) -> Transaction[bytes]:
         """Return the underlying LMDB transaction. Raises StorageError after commit or close."""
@@ -283,18 +283,18 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 rows = [row for row in rows if len(row[0]) < BRANCH_BYTES]
             self._put_values(db, rows, sizes)
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"writing to table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"writing to table {table}")) from error
 
     def delete(self, table: str, key: bytes) -> bool:
         db = self._tables[table]
         try:
             if len(key) >= BRANCH_BYTES:
                 return self._delete_long(table, key)
-            if self._has_notes:
-                self._delete_pieces(db, [key])
+            if self._has_chunks:
+                self._delete_chunks(db, [key])
             return bool(self._write(lambda: self._live().delete(key, b"", db)))
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         db = self._tables[table]
@@ -305,11 +305,11 @@ class LmdbWrite(_Scanned, WriteTransaction):
                     if len(key) >= BRANCH_BYTES:
                         self._delete_long(table, key)
                 keys = [key for key in keys if len(key) < BRANCH_BYTES]
-            if self._has_notes:
-                self._delete_pieces(db, keys)
+            if self._has_chunks:
+                self._delete_chunks(db, keys)
             self._delete(db, keys)
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def commit(self) -> None:
         self._live()
@@ -384,8 +384,8 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     def _delete_long(self, table: str, key: bytes) -> bool:
         branches, leaf = split(table, key)
-        if self._has_notes:
-            self._delete_pieces(None, [leaf])
+        if self._has_chunks:
+            self._delete_chunks(None, [leaf])
         if not self._write(lambda: self._live().delete(leaf)):
             return False
         self._write(lambda: prune(self._live(), self._tables[table], branches))
@@ -395,8 +395,8 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     def _put_values(self, db: _Database | None, rows: list[tuple[bytes, bytes]], sizes: list[int]) -> None:
         """Write rows, deleting the chunks of any values they replace. `sizes` has the size of each value."""
-        if self._has_notes:
-            self._delete_pieces(db, [key for key, _value in rows])
+        if self._has_chunks:
+            self._delete_chunks(db, [key for key, _value in rows])
         if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
             rows = self._split_long_rows(rows)
         self._put(db, rows)
@@ -409,17 +409,17 @@ class LmdbWrite(_Scanned, WriteTransaction):
             if not fits:
                 self._room.growth_bytes -= len(value) + self._room.piece_bytes
                 fits = self._room.growth_bytes >= 0
-            fitting.append((key, value if fits and not is_note(value) else self._cut(value)))
+            fitting.append((key, value if fits and not is_note(value) else self._put_chunks(value)))
         return fitting
 
-    def _cut(self, value: bytes) -> bytes:
-        note, rows = cut(value, self._live().id(), self._notes, self._room.piece_bytes)
-        self._notes += 1
-        self._has_notes = True
+    def _put_chunks(self, value: bytes) -> bytes:
+        note, rows = cut(value, self._live().id(), self._chunked_rows, self._room.piece_bytes)
+        self._chunked_rows += 1
+        self._has_chunks = True
         self._put(None, rows)
         return note
 
-    def _delete_pieces(self, db: _Database | None, keys: list[bytes]) -> None:
+    def _delete_chunks(self, db: _Database | None, keys: list[bytes]) -> None:
         for key in keys:
             value = self._live().get(key, None, db)
             if value is not None and is_note(value):
@@ -434,19 +434,19 @@ class LmdbWrite(_Scanned, WriteTransaction):
             return 0, []
         key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]
         if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
-            raise self._break(
+            raise self._mark_failed(
                 StorageError(
                     f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
                 )
             )
         if max(value_sizes) > LARGE_ROW_BYTES_MAX:
-            raise self._break(
+            raise self._mark_failed(
                 StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
             )
         if self._room.put_bytes is not None:
             self._room.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
             if self._room.put_bytes < 0:
-                raise self._break(
+                raise self._mark_failed(
                     StorageFull(
                         "lmdb: only the reserve is left; delete rows, free space on the file system, or raise"
                         " [storage.lmdb] size_max if it is set"
@@ -454,6 +454,6 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 )
         return longest_key, value_sizes
 
-    def _break(self, error: StorageError) -> StorageError:
+    def _mark_failed(self, error: StorageError) -> StorageError:
         self._broken = error
         return error

@@ -46,7 +46,7 @@ class RoleDelete(_RoleChange, frozen=True):
     audit_name = "role_delete"
 
 
-class _HolderChange(_RoleChange, frozen=True):
+class _RoleAssignment(_RoleChange, frozen=True):
     name: str
 
     def check(self) -> None:
@@ -58,14 +58,14 @@ class _HolderChange(_RoleChange, frozen=True):
 
 
 @describes(Op.ROLE_GRANT)
-class RoleGrant(_HolderChange, frozen=True):
+class RoleGrant(_RoleAssignment, frozen=True):
     """Grants a role to a user."""
 
     audit_name = "role_grant"
 
 
 @describes(Op.ROLE_REVOKE)
-class RoleRevoke(_HolderChange, frozen=True):
+class RoleRevoke(_RoleAssignment, frozen=True):
     """Revokes a role from a user."""
 
     audit_name = "role_revoke"

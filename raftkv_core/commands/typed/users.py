@@ -43,7 +43,7 @@ class UserChange(AdminOperation, frozen=True):
     """Base of operations that change users or roles. Applying one re-encodes the whole user list."""
 
 
-class _RightsChange(UserChange, frozen=True):
+class _UserPermissionsChange(UserChange, frozen=True):
     name: str
     read: Sequence[str]
     write: Sequence[str]
@@ -52,7 +52,7 @@ class _RightsChange(UserChange, frozen=True):
     backup: ClassVar[bool] = False
     """Whether the change includes the `backup` permission, which older formats lack."""
 
-    def _check_rights(self, *flags: bool) -> None:
+    def _check_permissions(self, *flags: bool) -> None:
         _check_name(self.name)
         check_rules(self.read)
         check_rules(self.write)
@@ -60,14 +60,14 @@ class _RightsChange(UserChange, frozen=True):
             if type(flag) is not bool:
                 raise InvalidRequest(f"expected true or false, not {safe_repr(flag)}", code="bad_type")
 
-    def _facts(self, subject: str | bool, token: bytes, **more: Any) -> Mapping[str, Any]:
+    def _audit_fields(self, subject: str | bool, token: bytes, **more: Any) -> Mapping[str, Any]:
         rights = {"read": self.read, "write": self.write, "admin": self.admin, "metrics": self.metrics}
         facts = {"target": self.name, **rights, "subject": subject, "token_id": token[:TOKEN_ID_BYTES].hex(), **more}
         return {**facts, "backup": True} if self.backup else facts
 
 
 @describes(Op.NAME_ADD)
-class NameAdd(_RightsChange, frozen=True):
+class NameAdd(_UserPermissionsChange, frozen=True):
     """Creates a user, or adds permissions or credentials to an existing user."""
 
     subject: str
@@ -77,7 +77,7 @@ class NameAdd(_RightsChange, frozen=True):
     audit_name = "name_add"
 
     def check(self) -> None:
-        self._check_rights()
+        self._check_permissions()
         if type(self.subject) is not str or not _SUBJECT.fullmatch(self.subject):
             raise InvalidRequest(
                 f"a subject is a certificate's common name, of at most 128 characters; got {safe_repr(self.subject)}",
@@ -93,7 +93,7 @@ class NameAdd(_RightsChange, frozen=True):
         return self.digest, self.created_s
 
     def audit_facts(self) -> Mapping[str, Any]:
-        return self._facts(self.subject, self.digest)
+        return self._audit_fields(self.subject, self.digest)
 
 
 @describes(Op.NAME_ADD_UNTIL)
@@ -109,7 +109,7 @@ class NameAddUntil(NameAdd, frozen=True):
         return self.digest, self.created_s, self.expires_s
 
     def audit_facts(self) -> Mapping[str, Any]:
-        return self._facts(self.subject, self.digest, created=self.created_s, expires=self.expires_s)
+        return self._audit_fields(self.subject, self.digest, created=self.created_s, expires=self.expires_s)
 
 
 @describes(Op.NAME_ADD_BACKUP)
@@ -138,7 +138,7 @@ class NameAddExchanged(NameAddUntil, frozen=True):
 
 
 @describes(Op.NAME_REMOVE)
-class NameRemove(_RightsChange, frozen=True):
+class NameRemove(_UserPermissionsChange, frozen=True):
     """Removes permissions or credentials from a user, or deletes the user if none are given."""
 
     subject: bool
@@ -146,13 +146,13 @@ class NameRemove(_RightsChange, frozen=True):
     audit_name = "name_remove"
 
     def check(self) -> None:
-        self._check_rights(self.subject)
+        self._check_permissions(self.subject)
         if type(self.token_id) is not bytes or len(self.token_id) not in (0, TOKEN_ID_BYTES):
             message = f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(self.token_id)}"
             raise InvalidRequest(message, code="bad_token")
 
     def audit_facts(self) -> Mapping[str, Any]:
-        return self._facts(self.subject, self.token_id)
+        return self._audit_fields(self.subject, self.token_id)
 
 
 @describes(Op.NAME_REMOVE_BACKUP)

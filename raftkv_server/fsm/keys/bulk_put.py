@@ -38,7 +38,7 @@ from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
 __all__ = ["bulk_put"]
 
-_PLACES: Final = [place.to_bytes(4, "big") for place in range(COMMAND_KEYS_MAX)]
+_SUB_REVISIONS: Final = [sub_revision.to_bytes(4, "big") for sub_revision in range(COMMAND_KEYS_MAX)]
 """Pre-encoded sub-revisions: the last four bytes of record headers and change keys."""
 
 
@@ -69,13 +69,13 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
             quotas.note(key, old, value)
         quotas.settle()  # now, because the rows below cannot be undone
     layer = buffer.layer_for(tkeys)
-    revision, places = state.revision + 1, _PLACES[:count]
+    revision, sub_revisions = state.revision + 1, _SUB_REVISIONS[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]
     mark = HAS_ATTRIBUTES if tag else 0
     if tag:
         values = [tag + value for value in values]
     head = RECORD_HEAD.pack(FORMAT, mark, revision, revision, 1, 0, 0)[:-4]
-    heads = [head + place for place in places]
+    heads = [head + sub_revision for sub_revision in sub_revisions]
     flags, changed = [0] * count, [*keys]
     mods, subs = ([each] * count for each in NO_CHANGE)
     if replaced or not buffer.is_empty("tombstones"):
@@ -102,7 +102,9 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     totals = [*accumulate([fixed + len(each) for each in changed], initial=state.history_total)]
     change_heads = map(CHANGE_HEAD.pack, repeat(FORMAT), flags, repeat(CHANGE_PUT), lengths, mods, subs, totals)
     layer.tables["kv"].update(zip(tkeys, rows, strict=True))
-    layer.tables["changes"].update(zip(map(add, repeat(at), places), map(add, change_heads, changed), strict=True))
+    layer.tables["changes"].update(
+        zip(map(add, repeat(at), sub_revisions), map(add, change_heads, changed), strict=True)
+    )
     tkeys_bytes, rows_bytes = sum(map(len, tkeys)), sum(map(len, rows))
     layer.pending_bytes += (
         tkeys_bytes + rows_bytes + totals[-1] - totals[0] + (2 * ROW_COST_BYTES - ROW_OVERHEAD) * count

@@ -103,8 +103,8 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
     A put counts as executed once the caller requests the next. The revision of each compare-and-swap is then appended
     to `conditional`.
     """
-    for place in range(start, len(commands)):
-        data = commands[place]
+    for index in range(start, len(commands)):
+        data = commands[index]
         scope = tag = b""
         if data[:3] == PRINCIPAL_HEAD and len(data) > PRINCIPAL_OFFSET:
             inner = PRINCIPAL_OFFSET + data[3]
@@ -122,14 +122,14 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             idempotency.sequences[client_id] = last_write
         elif (put := decode_put(data)) is not None:
             yield put[0], put[1], tag
-        elif (swap := decode_conditional_put(data)) is not None and _changed_at(buffer, swap[0]) == swap[2]:
+        elif (swap := decode_conditional_put(data)) is not None and _mod_revision_of(buffer, swap[0]) == swap[2]:
             yield swap[0], swap[1], tag
             conditional.append(state.revision)
         else:
             return
 
 
-def _changed_at(buffer: WriteBuffer, key: bytes) -> int:
+def _mod_revision_of(buffer: WriteBuffer, key: bytes) -> int:
     """Return the key's `mod_revision`; 0 if it does not exist."""
     row = buffer.get("kv", KEY_PREFIX + key)
     return 0 if row is None else _unpack_record(row)[3]

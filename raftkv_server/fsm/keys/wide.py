@@ -112,14 +112,14 @@ class WideExecutor:
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = isinstance(txn, StrictTxn)
         plan = yield from self._decide(txn)
-        return (yield from self._follow(keys, plan, execute_write))
+        return (yield from self._execute_plan(keys, plan, execute_write))
 
     def roll_back(self) -> Steps[None]:
         """Undo the current command's buffered writes, yielding between batches."""
         while self._buffer.roll_back(4 * STEP_ROWS):
             yield
 
-    def _is_due(self, size: int = 0) -> bool:
+    def _should_yield(self, size: int = 0) -> bool:
         """Account for processing a row of `size` bytes, and return whether it is time to yield."""
         self.work += 1 + size // ROW_BYTES
         if self.work < STEP_ROWS:
@@ -177,17 +177,17 @@ class WideExecutor:
             if not all(fits(max(compacted, decode_pointer(row)[0]), operand) for _tkey, row in rows):
                 return False
             at = rows[-1][0] + b"\0"
-            if self._is_due(len(rows) * ROW_BYTES):
+            if self._should_yield(len(rows) * ROW_BYTES):
                 yield
         return True
 
     # ---------------------------------------------------------------- operations
 
-    def _follow(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
+    def _execute_plan(self, keys: Keys, plan: _Plan, execute_write: ExecuteWrite) -> Steps[Any]:
         payloads = []
         for step in plan.steps:
             if isinstance(step, _Plan):
-                payload = yield from self._follow(keys, step, execute_write)
+                payload = yield from self._execute_plan(keys, step, execute_write)
             elif isinstance(step, KeyDelete):
                 payload = yield from self._delete(keys, step)
             elif isinstance(step, GetRange):
@@ -198,7 +198,7 @@ class WideExecutor:
             else:
                 payload = execute_write(step)
             payloads.append(payload)
-            if self._is_due():
+            if self._should_yield():
                 yield
         return [plan.succeeded, payloads]
 
@@ -216,7 +216,7 @@ class WideExecutor:
             keys.remove(tkey, row)
             if delete.want_previous:
                 previous.append([user_key(tkey), row])
-            if self._is_due(len(row)):
+            if self._should_yield(len(row)):
                 yield
         if len(rows) > 1:
             self._buffer.emptied(rows[0][0], rows[-1][0] + b"\0")
@@ -255,7 +255,7 @@ class WideExecutor:
         while at < stop:
             for tkey, newest, is_live in self._buffer.keys(at, stop, with_deleted=revision > 0):
                 row: bytes | None = newest
-                must_pause = self._is_due(len(newest))
+                must_pause = self._should_yield(len(newest))
                 if is_live:
                     self._examine(newest)
                 if revision:
@@ -293,7 +293,7 @@ class WideExecutor:
             self._examine(encoded)
             change = decode_change(encoded)
             row, at = change.preimage, change.prev
-            if self._is_due(len(encoded)):
+            if self._should_yield(len(encoded)):
                 paused = True
                 yield
         return row, paused

@@ -37,7 +37,7 @@ def _revoke(context: ApplyContext, revoke: leases.LeaseRevoke) -> Steps[int]:
     if not context.leases.exists(revoke.lease):
         raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: it ended, or never was")
     context.leases.check_revoke(revoke.lease)
-    return (yield from _end(context, revoke.lease))
+    return (yield from _remove_lease(context, revoke.lease))
 
 
 @applies(leases.Expire, leases.ExpirePart)
@@ -45,10 +45,10 @@ def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
     if not context.leases.is_over(expire.lease, expire.expiry_ms, context.settings["tick_ms"]):
         return 0
     part_keys = expire.keys_max if isinstance(expire, leases.ExpirePart) else None
-    return (yield from _end(context, expire.lease, part_keys))
+    return (yield from _remove_lease(context, expire.lease, part_keys))
 
 
-def _end(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
+def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
     """Remove the lease and its keys, up to `part_keys` and the limits of a command.
 
     Returns the number of keys deleted.

@@ -91,7 +91,7 @@ def _replay(context: ApplyContext, replay: moves.MoveReplay) -> None:
         if each.value is None and old is not None:
             context.keys.touch(len(old))
             context.keys.remove(tkey, old)
-        elif each.value is not None and _numbers_after(old, context.keys.revision) == each[3:]:
+        elif each.value is not None and _revisions_after_put(old, context.keys.revision) == each[3:]:
             _adopt_lease(context, each.lease)
             context.keys.set(each.key, each.value, each.lease, None)
         else:
@@ -126,7 +126,7 @@ def disturbs_move(operation: TypedOperation) -> bool:
     )
 
 
-def _numbers_after(old: bytes | None, revision: int) -> tuple[int, int, int]:
+def _revisions_after_put(old: bytes | None, revision: int) -> tuple[int, int, int]:
     """Return the (create revision, mod revision, version) that a key has after a put at `revision`."""
     if old is None:
         return revision, revision, 1

@@ -42,7 +42,7 @@ __all__ = [
 NAMES: Final = "names"
 """Pseudo table name for the rows of individual users."""
 
-_LEFT_OUT: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
+_EXCLUDED_KEYS: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
 _EXPIRY: Final = slice(10, 18)
 _OWN: Final = 18
 """Offsets in a lease row."""
@@ -61,8 +61,8 @@ def unversioned_in(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[
     elif table == "meta":
         for key, row in rows:
             if key == USERS_KEY:
-                yield from _split_names(row)
-            elif key not in _LEFT_OUT and not TIMES_START <= key < TIMES_END:
+                yield from _split_users(row)
+            elif key not in _EXCLUDED_KEYS and not TIMES_START <= key < TIMES_END:
                 yield table, key, row
 
 
@@ -104,16 +104,16 @@ def with_expiry(lease: bytes, expiry_ms: int) -> bytes:
 
 def join_names(frame: bytes, names: Iterable[bytes]) -> bytes:
     """Reassemble the user list row from its empty `frame` and the encoded users, in order."""
-    return _with_names(frame, [msgspec.Raw(name) for name in names])
+    return _with_users(frame, [msgspec.Raw(name) for name in names])
 
 
-def _split_names(row: bytes) -> Iterator[TableRow]:
-    yield "meta", USERS_KEY, _with_names(row, [])
+def _split_users(row: bytes) -> Iterator[TableRow]:
+    yield "meta", USERS_KEY, _with_users(row, [])
     for user in _elements(_elements(row[2:])[1]):
         yield NAMES, msgspec.msgpack.decode(_elements(user)[0], type=str).encode(), bytes(user)
 
 
-def _with_names(row: bytes, names: list[msgspec.Raw]) -> bytes:
+def _with_users(row: bytes, names: list[msgspec.Raw]) -> bytes:
     number, _names, *rest = _elements(row[2:])
     return row[:2] + msgspec.msgpack.encode([number, names, *rest])
 

@@ -16,7 +16,7 @@ from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
 
 __all__ = ["AuxRows", "Expiries", "expiry_ms"]
 
-_NOTHING: Final = bytes((FORMAT, 0))
+_EMPTY_ROW: Final = bytes((FORMAT, 0))
 _STAMP_BYTES: Final = 8
 
 
@@ -57,7 +57,7 @@ class Expiries:
         self._table = table
 
     def add(self, expiry: int, key: bytes) -> None:
-        self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, _NOTHING)
+        self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, _EMPTY_ROW)
 
     def remove(self, expiry: int, key: bytes) -> None:
         self._buffer.put(self._table, expiry.to_bytes(_STAMP_BYTES, "big") + key, None)

@@ -42,7 +42,7 @@ twice as many as it wrote, so that trimming keeps up with writing."""
 _HEAD_BYTES: Final = 2 * LONG_KEY_BYTES_MAX
 """Upper bound on the size of a change row without its previous record."""
 
-_OP_PLACE: Final = 2
+_OP_OFFSET: Final = 2
 """Offset of the operation in `CHANGE_HEAD`."""
 
 _STUB: Final = (1 << 64) - 1
@@ -85,19 +85,19 @@ class HistoryBound:
         # The bytes above `low` are too many, those above `high` are not. Most commands push out one or two revisions.
         # So search in growing steps, then bisect the last one.
         low, step = lowest, 1
-        while low + step < state.revision and self._kept(state, low + step) > bytes_max:
+        while low + step < state.revision and self._retained_bytes(state, low + step) > bytes_max:
             low, step = low + step, 2 * step
         high = min(low + step, state.revision)
         while high - low > 1:
             middle = (low + high) // 2
-            if self._kept(state, middle) > bytes_max:
+            if self._retained_bytes(state, middle) > bytes_max:
                 low = middle
             else:
                 high = middle
         self.floor = total_before(self._get, state, high + 1)
         return high
 
-    def _kept(self, state: State, compacted: int) -> int:
+    def _retained_bytes(self, state: State, compacted: int) -> int:
         return state.history_total - total_before(self._get, state, compacted + 1)
 
 
@@ -138,7 +138,7 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     stubs: list[tuple[bytes, bytes]] = []
     tombstones: list[bytes] = []
     for key, row in rows:
-        if key < kept and row[_OP_PLACE] != CHANGE_DELETE:  # nearly all
+        if key < kept and row[_OP_OFFSET] != CHANGE_DELETE:  # nearly all
             continue
         change = decode_change(row)
         if key >= kept:

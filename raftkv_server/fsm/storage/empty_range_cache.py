@@ -23,13 +23,13 @@ class EmptyRangeCache:
 
     def past(self, key: bytes) -> bytes:
         """Return the first key at or after `key` that is not in a gap."""
-        place = bisect_right(self.starts, key) - 1
-        return self.ends[place] if place >= 0 and key < self.ends[place] else key
+        index = bisect_right(self.starts, key) - 1
+        return self.ends[index] if index >= 0 and key < self.ends[index] else key
 
     def next_start(self, key: bytes) -> bytes | None:
         """Return the start of the next gap after `key`."""
-        place = bisect_right(self.starts, key)
-        return self.starts[place] if place < len(self.starts) else None
+        index = bisect_right(self.starts, key)
+        return self.starts[index] if index < len(self.starts) else None
 
     def add(self, start: bytes, end: bytes) -> None:
         """Add the gap [start, end), which must not be empty. Adjacent gaps are merged."""
@@ -41,13 +41,13 @@ class EmptyRangeCache:
 
     def fill(self, key: bytes) -> None:
         """Take `key` out of its gap, because it may have a row now. The gap remains on both sides of it."""
-        place = bisect_right(self.starts, key) - 1
-        if place < 0 or key >= self.ends[place]:
+        index = bisect_right(self.starts, key) - 1
+        if index < 0 or key >= self.ends[index]:
             return
-        sides = ((self.starts[place], key), (key + b"\x00", self.ends[place]))
+        sides = ((self.starts[index], key), (key + b"\x00", self.ends[index]))
         left = [(start, end) for start, end in sides if start < end]
-        self.starts[place : place + 1] = [start for start, _end in left]
-        self.ends[place : place + 1] = [end for _start, end in left]
+        self.starts[index : index + 1] = [start for start, _end in left]
+        self.ends[index : index + 1] = [end for _start, end in left]
 
     def clear(self) -> None:
         self.starts.clear()

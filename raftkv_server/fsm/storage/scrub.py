@@ -81,7 +81,7 @@ class Scrub:
         self.damage = ""
         self.miscount = ""
         """If only the sums are wrong: by how much. Later writes do not change that, so members can compare it."""
-        self._place = 0
+        self._table_index = 0
         self._cursor = b""
         """The first key of the current table that was not read."""
         self._recount = Recount()
@@ -90,25 +90,29 @@ class Scrub:
 
     def step(self, txn: ReadTransaction) -> None:
         """Verify the next few rows, and advance the scan."""
-        table = _ORDER[self._place]
+        table = _ORDER[self._table_index]
         with self._noting_damage(table):
             state = read_state(txn)
             if rows := self._read(txn, table, state):
                 if table in COUNTED_TABLES:
                     self._recount.add(table, rows)
-                if (fits := _FITS.get(table)) and not all(fits(txn, state, table, *row) for row in rows):
+                if (check := _ROW_CHECKS.get(table)) and not all(check(txn, state, table, *row) for row in rows):
                     raise StorageDamaged(f"a row of table {table} contradicts the other rows")
             elif table == _ORDER[-1]:
                 self._finish(txn)
             else:
-                self._place, self._cursor = self._place + 1, b""
+                self._table_index, self._cursor = self._table_index + 1, b""
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
         """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
-            if self.is_done or (place := _ORDER.index(table)) > self._place:
+            if self.is_done or (table_index := _ORDER.index(table)) > self._table_index:
                 return
-            passed = {key: row for key, row in written[table].items() if place < self._place or key < self._cursor}
+            passed = {
+                key: row
+                for key, row in written[table].items()
+                if table_index < self._table_index or key < self._cursor
+            }
             with self._noting_damage(table):
                 self._recount.add(table, [*txn.get_many(table, [*passed]).items()], sign=-1)
                 self._recount.add(table, [(key, row) for key, row in passed.items() if row is not None])
@@ -138,7 +142,7 @@ class Scrub:
             self.is_done, self.damage = True, f"a row near table {table} cannot be decoded ({type(error).__name__})"
 
 
-def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
     at, change = CHANGE_KEY.unpack(key), decode_change(row)
     if at[0] <= state.compacted:
@@ -160,7 +164,7 @@ def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, ro
     return record is not None and change_that_made(record) == at
 
 
-def _next_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
         return True
     earlier, later = txn.get("changes", key), txn.get("changes", change_key(*decode_pointer(row)))
@@ -170,7 +174,7 @@ def _next_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row:
     return (change.key, change.prev) == (decode_change(earlier).key, at)
 
 
-def _tombstone_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+def _is_tombstone_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     if (at := decode_pointer(row))[0] <= state.compacted:
         return True
     change = txn.get("changes", change_key(*at))
@@ -181,16 +185,16 @@ def _is_indexed(txn: ReadTransaction, _state: State, table: str, key: bytes, row
     return txn.get(f"{table}_expiry", row[_EXPIRY] + key) is not None
 
 
-def _expiry_fits(txn: ReadTransaction, _state: State, table: str, key: bytes, _row: bytes) -> bool:
+def _is_expiry_consistent(txn: ReadTransaction, _state: State, table: str, key: bytes, _row: bytes) -> bool:
     return len(key) > 8 and (txn.get(table.removesuffix("_expiry"), key[8:]) or b"")[_EXPIRY] == key[:8]
 
 
-_FITS: Final[dict[str, Callable[[ReadTransaction, State, str, bytes, bytes], bool]]] = {
-    "changes": _change_fits,
-    "next": _next_fits,
-    "tombstones": _tombstone_fits,
+_ROW_CHECKS: Final[dict[str, Callable[[ReadTransaction, State, str, bytes, bytes], bool]]] = {
+    "changes": _is_change_consistent,
+    "next": _is_next_consistent,
+    "tombstones": _is_tombstone_consistent,
     "lease": _is_indexed,
     "dedupe": _is_indexed,
-    "lease_expiry": _expiry_fits,
-    "dedupe_expiry": _expiry_fits,
+    "lease_expiry": _is_expiry_consistent,
+    "dedupe_expiry": _is_expiry_consistent,
 }

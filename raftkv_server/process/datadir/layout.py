@@ -31,7 +31,7 @@ from raftkv_server.process.datadir.pid_files import read_pid
 
 __all__ = ["Layout"]
 
-_NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT)
+_NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Layout:
@@ -102,7 +102,7 @@ class Layout:
             try:
                 write()
             except OSError as error:
-                if error.errno not in _NO_ROOM:
+                if error.errno not in _NO_SPACE_ERRNOS:
                     raise
                 if is_last:
                     raise DirectoryFull(
@@ -115,7 +115,7 @@ class Layout:
     def holds_data(self) -> bool:
         """Return whether a node has ever written here: an identity file, or anything in the subdirectories."""
         return self.identity_file.exists() or any(
-            folder.is_dir() and any(folder.iterdir()) for folder in self._with_data
+            folder.is_dir() and any(folder.iterdir()) for folder in self._data_directories
         )
 
     def has_joined(self) -> bool:
@@ -142,11 +142,11 @@ class Layout:
 
     def forget(self) -> None:
         """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
-        for folder in self._with_data:
+        for folder in self._data_directories:
             shutil.rmtree(folder, ignore_errors=True)
         self.identity_file.unlink(missing_ok=True)
         self.unrestored_file.unlink(missing_ok=True)
 
     @property
-    def _with_data(self) -> Sequence[Path]:
+    def _data_directories(self) -> Sequence[Path]:
         return self.log, self.storage, self.consensus, self.streams

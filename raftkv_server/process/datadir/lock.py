@@ -56,7 +56,7 @@ class DirectoryLock:
                     "make it writable for this user or choose another directory"
                 ) from error
             lock = cls((guard, file), owner)
-            lock._give_back()  # now too, so that the next command still finds the owner if this one is killed
+            lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
             if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
                 layout.with_room(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
@@ -85,7 +85,7 @@ class DirectoryLock:
         files cannot be handed over to the directory's owner.
         """
         try:
-            self._give_back()
+            self._restore_ownership()
         finally:
             descriptors, self.descriptors = self.descriptors, ()  # first, as another thread may fork
             for descriptor in descriptors:
@@ -98,7 +98,7 @@ class DirectoryLock:
         self._owner = None
         self.close()
 
-    def _give_back(self) -> None:
+    def _restore_ownership(self) -> None:
         if (owner := self._owner) is None:
             return
         try:

@@ -52,7 +52,7 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
     """Build the OpenAPI document of one listener. `served`: its operations by path and method."""
     operations = [operation for methods in served.values() for operation in methods.values()]
     paths = {
-        path: {method.lower(): _described(path, method, operation) for method, operation in methods.items()}
+        path: {method.lower(): _describe_operation(path, method, operation) for method, operation in methods.items()}
         for path, methods in served.items()
     }
     contents = [answer.content for operation in operations for answer in operation.answers]
@@ -76,7 +76,7 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
             },
             "responses": {
                 str(status): {
-                    "description": f"{title_of(status)}. {_plain(text)}",
+                    "description": f"{title_of(status)}. {_strip_links(text)}",
                     "content": {CONTENT_TYPE: {"schema": _schema(Problem)}},
                 }
                 for statuses, text in ERRORS
@@ -86,8 +86,8 @@ def document(listener: str, served: Mapping[str, Mapping[str, Operation]]) -> di
     }
 
 
-def _described(path: str, method: str, operation: Operation) -> dict[str, Any]:
-    responses = {str(answer.status): _answer(answer, method) for answer in operation.answers}
+def _describe_operation(path: str, method: str, operation: Operation) -> dict[str, Any]:
+    responses = {str(answer.status): _describe_response(answer, method) for answer in operation.answers}
     for status in sorted(ANY_REQUEST | operation.errors):
         answer = responses.setdefault(str(status), {"$ref": f"#/components/responses/{status}"})
         if "content" in answer:  # such as /readyz, whose 503 is plain text or a problem document
@@ -98,7 +98,7 @@ def _described(path: str, method: str, operation: Operation) -> dict[str, Any]:
         about = _parameter(named[1]) if named[1] in PARAMETERS else text
         parameters.append({**about, "name": named[1], "in": "path", "required": True})
     described: dict[str, Any] = {
-        "summary": _plain(operation.what),
+        "summary": _strip_links(operation.what),
         "x-right": operation.right,
         "parameters": parameters,
         "responses": responses,
@@ -115,7 +115,7 @@ def _parameter(name: str) -> dict[str, Any]:
     return {"name": plain, "in": place, "description": text, "schema": _schema(kind)}
 
 
-def _answer(answer: Answer, method: str) -> dict[str, Any]:
+def _describe_response(answer: Answer, method: str) -> dict[str, Any]:
     described: dict[str, Any] = {"description": title_of(answer.status)}
     if answer.headers:
         described["headers"] = {name: {"$ref": f"#/components/headers/{name}"} for name in answer.headers}
@@ -149,5 +149,5 @@ def _schemas(kinds: tuple[Any, ...]) -> tuple[tuple[dict[str, Any], ...], dict[s
     return msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
 
 
-def _plain(text: str) -> str:
+def _strip_links(text: str) -> str:
     return _LINK.sub(r"\1", text)

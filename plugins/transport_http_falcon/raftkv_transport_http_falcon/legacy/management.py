@@ -108,9 +108,9 @@ async def _check_sizes(req: Request, node_id: str) -> None:
     """Raise InvalidRequest unless the new node can hold the store's keys and values. Older nodes send no header."""
     sizes = (await req.store.status())["sizes"]
     for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
-        said = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
+        header = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")
         held_bytes, needed_bytes = (
-            int(said) if said.isdigit() and len(said) < 20 else usual_bytes,
+            int(header) if header.isdigit() and len(header) < 20 else usual_bytes,
             sizes[f"{what}_bytes"],
         )
         if held_bytes < needed_bytes:

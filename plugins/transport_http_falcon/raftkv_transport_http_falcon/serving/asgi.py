@@ -27,7 +27,7 @@ async def serve_exchange(app: Application, exchange: Exchange) -> None:
     exchange.scope[FREE_BODY] = exchange.free_body
     try:
         await app(exchange.scope, channel.receive, channel.send)
-    except _Unwanted:
+    except _StreamAborted:
         exchange.end_stream(channel.status)
     except Exception as error:  # noqa: BLE001 - the connection must survive
         exchange.fail(error)
@@ -36,11 +36,11 @@ async def serve_exchange(app: Application, exchange: Exchange) -> None:
         channel.has_ended.set()
 
 
-class _Unwanted(Exception):
+class _StreamAborted(Exception):
     """Raised to stop a response stream whose client has disconnected or sent a HEAD request."""
 
 
-class _Repeated(str):
+class _RepeatedHeaderName(str):
     """A header name that compares by identity, so that a dictionary can hold the same header several times."""
 
     __slots__ = ()
@@ -72,7 +72,7 @@ class _Channel:
         elif not self._is_stream:
             exchange.answer(self.status, self._headers, message.get("body", b""))
         elif not exchange.write_part(message.get("body", b"")):
-            raise _Unwanted
+            raise _StreamAborted
         elif message.get("more_body"):
             await exchange.drain()
         else:
@@ -85,10 +85,10 @@ class _Channel:
                 raise ValueError("a response header contains a line break")
             name = raw_name.decode("latin-1")
             if name != "content-length" or self._exchange.scope["method"] == "HEAD":
-                headers[_Repeated(name) if name in headers else name] = value.decode("latin-1")
+                headers[_RepeatedHeaderName(name) if name in headers else name] = value.decode("latin-1")
         self._is_stream = message["is_stream"]  # our addition: a stream's head must not wait for its first part
         if self._is_stream and not self._exchange.begin_stream(self.status, headers):
-            raise _Unwanted
+            raise _StreamAborted
 
 
 class Lifespan:

@@ -120,7 +120,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             arbiter.LISTENERS and self.settings.worker_count > 1
         ):  # a single socket was bound without SO_REUSEPORT, and cannot get a second one
             clients, management = self._split(arbiter.LISTENERS)
-            adjust(clients, count, _taken(arbiter, count))
+            adjust(clients, count, _sockets_in_use(arbiter, count))
             arbiter.LISTENERS[:] = [*clients, *management]
 
     def _split(self, listeners: list[Any]) -> tuple[list[Any], list[Any]]:
@@ -131,7 +131,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
     def _before_fork(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         worker.slot = self.counters.acquire(worker.age)
         clients, management = self._split(arbiter.LISTENERS)
-        worker.sockets = [choose(clients, _taken(arbiter, arbiter.num_workers - 1)), *management]
+        worker.sockets = [choose(clients, _sockets_in_use(arbiter, arbiter.num_workers - 1)), *management]
 
     def _after_exit(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         self.counters.release(worker.slot)
@@ -157,7 +157,7 @@ class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed
         _logger.warning("SIGUSR2 is ignored; to upgrade, restart the node")
 
 
-def _taken(arbiter: Arbiter, count: int) -> list[Any]:
+def _sockets_in_use(arbiter: Arbiter, count: int) -> list[Any]:
     """The clients' sockets of the newest `count` workers. If there are more, gunicorn is stopping the oldest."""
     ages = sorted(arbiter.WORKERS.values(), key=lambda worker: worker.age, reverse=True)
     return [worker.sockets[0] for worker in ages[:count]]

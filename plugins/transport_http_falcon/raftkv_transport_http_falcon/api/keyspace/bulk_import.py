@@ -39,9 +39,9 @@ from raftkv_transport_http_falcon.problems import Problem, from_error
 
 __all__ = ["ImportResource"]
 
-_PUTS: Final = 256
+_BATCH_PUTS: Final = 256
 """Puts per transaction: few enough to delay other clients no longer than one large value does."""
-_BYTES: Final = 256 << 10
+_BATCH_BYTES: Final = 256 << 10
 """Buffered input size at which a transaction is sent."""
 _IMPORTS_MAX: Final = 8
 """Concurrent imports in one worker; each takes a few MiB."""
@@ -51,7 +51,7 @@ _ETCD_ORDER: Final = ("key", "create_revision", "mod_revision", "version")
 """The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/]+={0,2}")
 
-assert _PUTS <= TXN_OPERATIONS_MAX
+assert _BATCH_PUTS <= TXN_OPERATIONS_MAX
 
 
 class _Leased:
@@ -124,7 +124,7 @@ class _Import:
         async for line, line_bytes, put in puts:
             if isinstance(put, Problem):
                 await self._finish()
-                raise self._stopped(put, line)
+                raise self._problem_at_line(put, line)
             if isinstance(put, _Leased):
                 self.skipped += 1
                 continue
@@ -133,13 +133,13 @@ class _Import:
                 self._store.require("write", key)  # so that the error names this line, not its transaction
             except RequestError as error:
                 await self._finish()
-                raise self._stopped(from_error(error), line) from None
+                raise self._problem_at_line(from_error(error), line) from None
             self._waiting.append((line, put))
             size += line_bytes
             if self._may_be_one_transaction(size):
                 continue
-            if len(self._waiting) >= _PUTS or size >= _BYTES:
-                await self._begin(_PUTS)
+            if len(self._waiting) >= _BATCH_PUTS or size >= _BATCH_BYTES:
+                await self._begin(_BATCH_PUTS)
                 size = 0
         await self._finish()
 
@@ -176,7 +176,7 @@ class _Import:
                 if error.code.endswith(("too_large", "check_refused")) and len(part) > 1:  # find the line
                     maximum = len(part) // 2
                     continue
-                raise self._stopped(from_error(error), part[0][0]) from error
+                raise self._problem_at_line(from_error(error), part[0][0]) from error
             del waiting[:maximum]
             self.written += len(puts)
             self.unchanged += len(part) - len(puts)
@@ -200,7 +200,7 @@ class _Import:
                 changes.append(put)
         return changes
 
-    def _stopped(self, problem: Problem, line: int) -> Problem:
+    def _problem_at_line(self, problem: Problem, line: int) -> Problem:
         problem.detail = f"line {line}: {problem.detail}"
         problem.members |= {"line": line, "written": self.written}
         return problem
@@ -221,7 +221,7 @@ async def _puts(
         *lines, rest = [rest, b""] if is_whole else (rest + part).split(b"\n")
         for line in lines:
             number += 1
-            if number % _PUTS == 0:
+            if number % _BATCH_PUTS == 0:
                 await asyncio.sleep(0)  # lines without a put would otherwise block the event loop
             put = _put(line.removeprefix(BOM_UTF8))  # in any line, as files may have been joined
             if put is not None:

@@ -37,7 +37,7 @@ _ETAG: Final = re.compile(r'"([1-9][0-9]{0,18})"')
 _READ_TIMEOUT_S: Final = 1.0
 """Timeout for looking up the key's current revision, for the error message of a failed precondition."""
 
-_LEFT_ATTEMPTS: Final = 10
+_TTL_READ_ATTEMPTS: Final = 10
 _NO_OPTIONS: Final[dict[str, Any]] = {}
 
 
@@ -64,7 +64,7 @@ class KeyResource(Resource):
         options, wants_left = _get_options(query) if query else (_NO_OPTIONS, False)
         left_ms = None
         if wants_left:
-            record, info, left_ms = await self._get_with_left(req, key, options)
+            record, info, left_ms = await self._get_with_ttl(req, key, options)
         else:
             record, info = await req.store.get(key, **options)
         revision = str(info.revision)
@@ -76,7 +76,7 @@ class KeyResource(Resource):
         fields = req.fields
         if b"if-match" in fields and not {etag, "*"}.intersection(_etags(req.text_field(b"if-match"))):
             raise _precondition_failed(req, record)
-        if b"if-none-match" in fields and _is_among(etag, req.text_field(b"if-none-match")):
+        if b"if-none-match" in fields and _etag_matches(etag, req.text_field(b"if-none-match")):
             resp.status = 304
             return
         resp.status = 200
@@ -91,12 +91,12 @@ class KeyResource(Resource):
 
     on_head = on_get
 
-    async def _get_with_left(
+    async def _get_with_ttl(
         self, req: Request, key: bytes, options: Mapping[str, Any]
     ) -> tuple[Record | None, ReadInfo, int | None]:
         """Read a key and its lease's remaining TTL in milliseconds. The reader need not own the lease."""
         ended = 0
-        for _ in range(_LEFT_ATTEMPTS):
+        for _ in range(_TTL_READ_ATTEMPTS):
             record, info = await req.store.get(key, **options)
             if record is None or not record.lease:
                 return record, info, None
@@ -236,7 +236,7 @@ def _etags(header: str) -> list[str]:
     return [tag.strip() for tag in header.split(",")]
 
 
-def _is_among(etag: str, header: str) -> bool:
+def _etag_matches(etag: str, header: str) -> bool:
     """Whether an If-None-Match header contains `etag`. The comparison is weak: `W/"7"` equals `"7"`."""
     return any(tag.removeprefix("W/") in (etag, "*") for tag in _etags(header))
 
@@ -245,7 +245,7 @@ def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
     """Convert If-Match and If-None-Match to conditions of a transaction. None for a tag that no key can have."""
     compares = []
     if b"if-match" in req.fields:
-        tag = _single(req.text_field(b"if-match"))
+        tag = _single_etag(req.text_field(b"if-match"))
         if tag == "*":
             compares.append(commands.compare(key, Target.MOD, Operator.GREATER, 0))
         else:
@@ -254,7 +254,7 @@ def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
                 return None
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, revision))
     if b"if-none-match" in req.fields:
-        tag = _single(req.text_field(b"if-none-match"))
+        tag = _single_etag(req.text_field(b"if-none-match"))
         if tag == "*":
             compares.append(commands.compare(key, Target.MOD, Operator.EQUAL, 0))
         elif revision := _revision(tag.removeprefix("W/")):
@@ -262,7 +262,7 @@ def _conditions(req: Request, key: bytes) -> Sequence[Compare] | None:
     return compares
 
 
-def _single(header: str) -> str:
+def _single_etag(header: str) -> str:
     tags = _etags(header)
     if len(tags) > 1 or not tags[0]:
         raise Problem(400, "bad_precondition", 'a conditional write takes one ETag ("7") or *, not a list')

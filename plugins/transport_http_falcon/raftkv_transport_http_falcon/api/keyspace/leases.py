@@ -104,7 +104,7 @@ class LeaseResource(Resource):
         wanted = read_lease(lease.decode("latin-1"))
         found, info = await req.store.lease(wanted, timeout_s=timeout_s)
         if found is None:
-            raise _gone(wanted)
+            raise _lease_not_found(wanted)
         binary = wants_msgpack(req)
         resp.set_headers(read_headers(info))
         respond(req, resp, {**_row(found), "keys": [key_row(name, binary=binary) for name in found.keys]})
@@ -117,7 +117,7 @@ class LeaseResource(Resource):
         wanted = read_lease(lease.decode("latin-1"))
         (ttl_ms,) = await _keep_alive(req.store, [wanted], timeout_s)
         if not ttl_ms:
-            raise _gone(wanted)
+            raise _lease_not_found(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
 
     @writes("end a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
@@ -157,7 +157,7 @@ def _row(lease: Lease) -> dict[str, Any]:
     return {"lease": lease_id(lease.lease), "ttl_s": lease.ttl_ms / 1_000, "left_s": lease.left_ms / 1_000}
 
 
-def _gone(lease: int) -> Problem:
+def _lease_not_found(lease: int) -> Problem:
     return Problem(
         404, "lease_not_found", f"lease {lease_id(lease)} does not exist; it has ended, or was never granted"
     )

@@ -70,7 +70,7 @@ class RangeResource(Resource):
             page, found = await read_newest(folders.read, read, start, end, bytes_max=bytes_max, **options)
         binary = wants_msgpack(req)
         as_of = options.get("revision", page.info.revision)
-        rows = await _described(page.rows, binary=binary, with_value=not keys_only)
+        rows = await _encode_rows(page.rows, binary=binary, with_value=not keys_only)
         answer: dict[str, Any] = {"revision": as_of, "rows": rows, "more": page.more}
         if folders is not None:
             answer["folders"] = [key_row(folder, binary=binary) for folder in found]
@@ -141,7 +141,7 @@ class RangeResource(Resource):
         respond(req, resp, {**answer, **part})
 
 
-async def _described(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
+async def _encode_rows(rows: Sequence[Row], *, binary: bool, with_value: bool) -> list[dict[str, Any]]:
     """Convert rows to response dictionaries, yielding to the event loop often so that other requests proceed."""
     done: list[dict[str, Any]] = []
     for first in range(0, len(rows), _STEP_ROWS):

@@ -34,7 +34,7 @@ __all__ = ["ElectionResource", "LockResource", "SemaphoreResource"]
 _TTL_MS: Final = 10_000
 _CLAIM: Final = ("ttl_s", "wait_s.long", "holder")
 _HOLDER_BYTES_MAX: Final = 256
-_SHOWN_MAX: Final = 1_024
+_HOLDER_CHARS_MAX: Final = 1_024
 """Maximum characters returned of a holder's name or address. Other clients may write lock keys of any size."""
 
 
@@ -115,7 +115,11 @@ class LockResource(Resource):
         if not cls.IS_SEMAPHORE:  # fencing would exclude all holders but the newest
             row["token"] = claim.token
         who = claim.who
-        return row | {"holder": who.holder[:_SHOWN_MAX], "address": who.address[:_SHOWN_MAX], "since": who.since}
+        return row | {
+            "holder": who.holder[:_HOLDER_CHARS_MAX],
+            "address": who.address[:_HOLDER_CHARS_MAX],
+            "since": who.since,
+        }
 
 
 class ElectionResource(LockResource):

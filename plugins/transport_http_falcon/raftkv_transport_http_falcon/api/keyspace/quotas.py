@@ -23,7 +23,7 @@ from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["QuotasResource", "UsageResource"]
 
-_LIFTED: Final = -1
+_NO_LIMIT: Final = -1
 
 
 class QuotasResource(Resource):
@@ -61,7 +61,7 @@ class QuotasResource(Resource):
         except msgspec.ValidationError as error:
             raise Problem(400, "malformed_body", f"{error}; the fields are keys_max and bytes_max") from None
         maxima = (
-            _LIFTED if most is None else None if most is msgspec.UNSET else most
+            _NO_LIMIT if most is None else None if most is msgspec.UNSET else most
             for most in (given.keys_max, given.bytes_max)
         )
         await req.propose(commands.quota_set(_prefix(query), *maxima), timeout_s=query.seconds("timeout_s"))

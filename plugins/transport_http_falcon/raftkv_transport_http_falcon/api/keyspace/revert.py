@@ -82,17 +82,17 @@ class RevertResource(Resource):
             part = await _read_part(req)
         except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
             if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
-                raise _forgotten() from None
+                raise _outcome_lost_error() from None
             raise
         unchanged_until, changed_key = await find_change(req.store, part, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
-            raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+            raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
         command = await revert_command(req.store, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
-            raise _forgotten()
+            raise _outcome_lost_error()
         if not outcome.payload[0]:
-            raise _changed(part, "a key with this prefix")
+            raise _conflict_error(part, "a key with this prefix")
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
         respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
@@ -148,11 +148,11 @@ async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: floa
     return False
 
 
-def _forgotten() -> Problem:
+def _outcome_lost_error() -> Problem:
     detail = "an earlier attempt was applied, but its result is lost; look at the keys"
     return Problem(504, "outcome_forgotten", detail, outcome="unknown")
 
 
-def _changed(part: RevertPart, what: str) -> Problem:
+def _conflict_error(part: RevertPart, what: str) -> Problem:
     detail = f"{what} was changed after revision {part.revision}; look at the difference again"
     return Problem(412, "precondition_failed", detail)

@@ -112,10 +112,10 @@ class CheckResource(Resource):
 
 async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], Sequence[Operation]]:
     """Parse the request body; return the encoded transaction and its `then` and `else` operations."""
-    table = _Table(await read_document(req), "the transaction")
+    table = _FieldReader(await read_document(req), "the transaction")
     new_lease_id = req.lease_ids()
     compares = [
-        _compare(_Table(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
+        _compare(_FieldReader(entry, f"compare[{number}]")) for number, entry in enumerate(table.entries("compare"))
     ]
     then = _operations(table, "then", new_lease_id)
     otherwise = _operations(table, "else", new_lease_id)
@@ -124,32 +124,32 @@ async def _read_transaction(req: Request) -> tuple[bytes, Sequence[Operation], S
     return command, then, otherwise
 
 
-class _Table:
+class _FieldReader:
     """Reads and validates one object of the request body, field by field. `close` rejects unknown fields."""
 
     def __init__(self, fields: Any, what: str) -> None:
         if not isinstance(fields, dict) or not all(isinstance(name, str) for name in fields):
             raise Problem(400, "malformed_body", f"{what} must be a map with text keys")
-        self._left = dict(fields)
-        self._asked: list[str] = []
+        self._unread_fields = dict(fields)
+        self._known_fields: list[str] = []
         self._what = what
 
     def close(self) -> None:
-        if self._left:
-            fields = ", ".join(self._asked)
-            name = next(iter(self._left))
+        if self._unread_fields:
+            fields = ", ".join(self._known_fields)
+            name = next(iter(self._unread_fields))
             detail = f"{self._what} has no field {name[:40]!r}; its fields are {fields}"
-            meant = get_close_matches(_ETCD_FIELDS.get(name, name[:40]), self._asked, n=1)
+            meant = get_close_matches(_ETCD_FIELDS.get(name, name[:40]), self._known_fields, n=1)
             raise Problem(400, "malformed_body", f"{detail}. Did you mean {meant[0]!r}?" if meant else detail)
 
     def _take(self, name: str, default: Any = None) -> Any:
-        self._asked.append(name)
-        return self._left.pop(name, default)
+        self._known_fields.append(name)
+        return self._unread_fields.pop(name, default)
 
     def word(self, name: str, choices: Mapping[str, Any]) -> Any:
         word = self._take(name, None)
         if not isinstance(word, str) or word not in choices:
-            raise self._wrong(name, f"one of {', '.join(choices)}")
+            raise self._field_error(name, f"one of {', '.join(choices)}")
         return choices[word]
 
     def number(self, name: str, default: int | None = None, *, minimum: int = 0, is_lease: bool = False) -> int:
@@ -157,28 +157,28 @@ class _Table:
         if is_lease and isinstance(number, str):
             return read_lease(number)
         if isinstance(number, bool) or not isinstance(number, int) or not minimum <= number < 1 << 63:
-            raise self._wrong(name, f"an integer from {minimum and '-2^63'} to 2^63 - 1")
+            raise self._field_error(name, f"an integer from {minimum and '-2^63'} to 2^63 - 1")
         return number
 
     def milliseconds(self, name: str) -> int:
         """Read a field given in seconds and return it in milliseconds; 0 if it is absent."""
-        is_given, seconds = name in self._left, self._take(name)
+        is_given, seconds = name in self._unread_fields, self._take(name)
         if not is_given:
             return 0
         if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= TTL_S_MAX:
-            raise self._wrong(name, f"seconds, above 0 and up to {TTL_S_MAX:,}")
+            raise self._field_error(name, f"seconds, above 0 and up to {TTL_S_MAX:,}")
         return math.ceil(seconds * 1_000)
 
     def text(self, name: str) -> str | None:
         text = self._take(name, None)
         if text is not None and not isinstance(text, str):
-            raise self._wrong(name, "text")
+            raise self._field_error(name, "text")
         return text
 
     def octets(self, name: str) -> bytes:
         octets = self.optional_octets(name)
         if octets is None:
-            raise self._wrong(name, f"text, or {name}_base64")
+            raise self._field_error(name, f"text, or {name}_base64")
         return octets
 
     def optional_octets(self, name: str) -> bytes | None:
@@ -193,23 +193,23 @@ class _Table:
             try:
                 return base64.b64decode(encoded, validate=True)
             except ValueError:
-                raise self._wrong(f"{name}_base64", "base64") from None
-        raise self._wrong(name, f"text, or {name}_base64, but not both")
+                raise self._field_error(f"{name}_base64", "base64") from None
+        raise self._field_error(name, f"text, or {name}_base64, but not both")
 
     def entries(self, name: str) -> list[Any]:
         entries = self._take(name, [])
         if not isinstance(entries, list):
-            raise self._wrong(name, "a list")
+            raise self._field_error(name, "a list")
         if len(entries) > TXN_OPERATIONS_MAX:  # before decoding any of them
             detail = f"{self._what}: {name} has {len(entries)} entries; at most {TXN_OPERATIONS_MAX} are allowed"
             raise Problem(413, "txn_too_large", detail)
         return entries
 
-    def _wrong(self, name: str, expected: str) -> Problem:
+    def _field_error(self, name: str, expected: str) -> Problem:
         return Problem(400, "malformed_body", f"{self._what}: {name} must be {expected}")
 
 
-def _compare(table: _Table) -> Compare:
+def _compare(table: _FieldReader) -> Compare:
     target = table.word("target", _TARGETS)
     operator = table.word("operator", _OPERATORS)
     operand = (
@@ -220,7 +220,7 @@ def _compare(table: _Table) -> Compare:
     return compare
 
 
-def _put(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
+def _put(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
     content_type = table.text("content_type")
     lease, ttl_ms = _lease(table, new_lease_id)
     return commands.op_put(
@@ -232,7 +232,7 @@ def _put(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
     )
 
 
-def _lease(table: _Table, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
+def _lease(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
     """Return a put's (lease id, TTL in ms): a new lease for `ttl_s`, or else the given `lease` and 0."""
     lease, ttl_ms = table.text("lease"), table.milliseconds("ttl_s")
     if lease is not None and ttl_ms:
@@ -242,13 +242,13 @@ def _lease(table: _Table, new_lease_id: LeaseIdGenerator) -> tuple[int, int]:
     return (0 if lease is None else read_lease(lease)), 0
 
 
-def _add(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+def _add(table: _FieldReader, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_add(table.octets("key"), table.number("delta", 1, minimum=-(1 << 63)))
 
 
 def put_of_row(row: Any, what: str) -> Operation:
     """Convert a row of a list or an export to a put. Its revisions and writer are ignored. Raises Problem 400."""
-    table = _Table(row, what)
+    table = _FieldReader(row, what)
     for name in _ROW_NUMBERS & row.keys():
         table.number(name, 0)
     table.text("writer")
@@ -257,15 +257,15 @@ def put_of_row(row: Any, what: str) -> Operation:
     return operation
 
 
-def _delete(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+def _delete(table: _FieldReader, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_delete(table.octets("key"), table.optional_octets("end"))
 
 
-def _get(table: _Table, _new_lease_id: LeaseIdGenerator) -> Operation:
+def _get(table: _FieldReader, _new_lease_id: LeaseIdGenerator) -> Operation:
     return commands.op_get(table.octets("key"), table.optional_octets("end"), limit=table.number("limit", 0))
 
 
-_OPERATIONS: Final[Mapping[str, Callable[[_Table, LeaseIdGenerator], Operation]]] = {
+_OPERATIONS: Final[Mapping[str, Callable[[_FieldReader, LeaseIdGenerator], Operation]]] = {
     "put": _put,
     "add": _add,
     "delete": _delete,
@@ -273,10 +273,10 @@ _OPERATIONS: Final[Mapping[str, Callable[[_Table, LeaseIdGenerator], Operation]]
 }
 
 
-def _operations(table: _Table, name: str, new_lease_id: LeaseIdGenerator) -> list[Operation]:
+def _operations(table: _FieldReader, name: str, new_lease_id: LeaseIdGenerator) -> list[Operation]:
     entries = table.entries(name)
     return _plain_puts(entries) or [
-        _operation(_Table(entry, f"{name}[{number}]"), new_lease_id) for number, entry in enumerate(entries)
+        _operation(_FieldReader(entry, f"{name}[{number}]"), new_lease_id) for number, entry in enumerate(entries)
     ]
 
 
@@ -294,7 +294,7 @@ def _plain_puts(entries: Sequence[Any]) -> list[Operation] | None:
     return commands.op_puts(keys, values)
 
 
-def _operation(table: _Table, new_lease_id: LeaseIdGenerator) -> Operation:
+def _operation(table: _FieldReader, new_lease_id: LeaseIdGenerator) -> Operation:
     operation = table.word("op", _OPERATIONS)(table, new_lease_id)
     table.close()
     return operation  # type: ignore[no-any-return]  # `word` returns Any

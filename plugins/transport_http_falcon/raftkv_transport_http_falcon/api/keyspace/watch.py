@@ -69,7 +69,7 @@ class WatchResource(Resource):
         start, end = read_range(query)
         after = query.number("after")
         if last := req.text_field(b"last-event-id"):
-            after = _resumed(last)  # an EventSource reconnects with the same URL and this header
+            after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
@@ -80,7 +80,7 @@ class WatchResource(Resource):
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:
             store.leader_monitor().raise_if_cut_off()
-        await _check_reached(req.store, start, end, after, first)
+        await _reject_future_revision(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
         resp.stream = _events(
@@ -118,7 +118,7 @@ class ChangesResource(Resource):
         page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
-        await _check_reached(req.store, start, end, after, page)
+        await _reject_future_revision(req.store, start, end, after, page)
         clock = asyncio.get_running_loop().time
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
@@ -145,14 +145,16 @@ def _limited(page: ChangesPage, limit: int) -> ChangesPage:
     return ChangesPage([change for change in page.changes if change.revision <= last], last)
 
 
-def _resumed(last: str) -> int:
+def _parse_last_event_id(last: str) -> int:
     """Parse Last-Event-ID. Raises Problem 400 if it is invalid, because ignoring it would lose changes silently."""
     if not (last.isascii() and last.isdigit() and len(last) <= 19 and int(last) <= REVISION_MAX):
         raise Problem(400, "bad_last_event_id", "Last-Event-ID must be the id of an event, which is a revision")
     return int(last)
 
 
-async def _check_reached(store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage) -> None:
+async def _reject_future_revision(
+    store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage
+) -> None:
     """Raise InvalidRequest if the revision `after` does not exist yet. `page`: the changes after it on this node.
 
     If only this node is behind, the watch waits for it, and also if the cluster's revision cannot be determined.

@@ -109,7 +109,7 @@ class MembersAdminResource(MembersResource):
         successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
-            if too_few := await _too_few_without(old, store):
+            if too_few := await _quorum_error_without(old, store):
                 raise Unavailable(
                     f"{node_id} was added, but {old} was not removed: {too_few}. Restart them, then retry"
                 )
@@ -178,7 +178,7 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
     them could run, or if too few voters would be left."""
     found = await _members(store)
     member = Member(node_id, address, is_observer=is_observer(found, node_id, role))
-    if member.is_observer and (too_few := await _too_few_without(node_id, store)):
+    if member.is_observer and (too_few := await _quorum_error_without(node_id, store)):
         raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
     for each in found:
         if each["address"] == member.address and each["node_id"] != member.node_id:
@@ -215,7 +215,7 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
 async def remove_member(store: Store, node_id: str, *, force: bool, timeout_s: float) -> None:
     """Remove a member. Unless `force` is set, raises InvalidRequest if the remaining ones cannot form a majority."""
     await _wait_for_leader(store)
-    if not force and (too_few := await _too_few_without(node_id, store)):
+    if not force and (too_few := await _quorum_error_without(node_id, store)):
         raise InvalidRequest(
             f"nothing was changed: {too_few}. Restart or remove them first, or force the removal: `raftkv members "
             f"remove {node_id} --force`, or force=true over HTTP",
@@ -230,10 +230,10 @@ async def _wait_for_leader(store: Store) -> None:
     end = clock() + _ELECTION_S
     while not (await store.status()).get("leader"):
         if clock() >= end:
-            away = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
+            unreachable = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
             raise Unavailable(
-                f"nothing was changed: no leader, with {', '.join(away) or 'no member'} away. A change needs a "
-                "majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
+                f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} away. A change needs "
+                "a majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -251,19 +251,19 @@ def _timeout_s(query: Query, default_s: float) -> float:
     return query.seconds("timeout_s") or default_s
 
 
-async def _too_few_without(node_id: str, store: Store) -> str:
+async def _quorum_error_without(node_id: str, store: Store) -> str:
     """Return an error message if removing `node_id` would leave no reachable quorum.
 
     Returns "" if a quorum would remain, if no member would remain, or if `node_id` is not a voting member.
     """
     found = [each for each in await _members(store) if each["role"] not in ("learner", "observer")]
     left = [each for each in found if each["node_id"] != node_id]
-    away = [each["node_id"] for each in left if each["reachable"] is False]
-    if not left or len(left) == len(found) or len(left) - len(away) > len(left) // 2:
+    unreachable = [each["node_id"] for each in left if each["reachable"] is False]
+    if not left or len(left) == len(found) or len(left) - len(unreachable) > len(left) // 2:
         return ""
     return (
-        f"without {node_id}, {len(left) - len(away)} of {len(left)} members would be reached, too few for a "
-        f"majority (unreachable: {', '.join(away)})"
+        f"without {node_id}, {len(left) - len(unreachable)} of {len(left)} members would be reached, too few for a "
+        f"majority (unreachable: {', '.join(unreachable)})"
     )
 
 

@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 
-async def _reasons(store: Store) -> tuple[bool, list[str]]:
+async def _readiness(store: Store) -> tuple[bool, list[str]]:
     """Return whether the node is ready, with its alarms, or the reasons why it is not."""
     try:
         status = await store.status()
@@ -106,7 +106,7 @@ class ReadyResource(Resource):
     @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
         verbose = req.query().flag("verbose")
-        ready, reasons = await _reasons(self._service.node)
+        ready, reasons = await _readiness(self._service.node)
         resp.content_type = TEXT
         if not ready:
             resp.status = HTTP_503
@@ -128,7 +128,7 @@ class HealthResource(Resource):
         "the same in etcd's format", document(schemas.Health), document(schemas.Health, status=503), right="open"
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        ready, reasons = await _reasons(self._service.node)
+        ready, reasons = await _readiness(self._service.node)
         answer: dict[str, Any] = {"health": "true" if ready else "false"}
         if not ready:
             resp.status = HTTP_503

@@ -42,7 +42,7 @@ class Events:
         """
         self._encoding: dict[tuple[int, bool], asyncio.Task[Sequence[bytes]]] = {}
         """Large pages that are being encoded, by their identity."""
-        self._turn = asyncio.Lock()
+        self._yield_lock = asyncio.Lock()
 
     async def of(self, page: ChangesPage, *, with_previous: bool) -> Sequence[bytes]:
         """Encode a page's changes as one or more chunks of server-sent events; a heartbeat if it has no changes."""
@@ -60,7 +60,7 @@ class Events:
 
     async def pause(self) -> None:
         """Yield to the event loop, letting only one watch do expensive work per loop iteration."""
-        async with self._turn:
+        async with self._yield_lock:
             await asyncio.sleep(0)
 
     async def _encode_large(self, page: ChangesPage, with_previous: bool) -> Sequence[bytes]:

@@ -56,7 +56,7 @@ async def respond_with(req: Request, resp: Response, data: object, describe: Cal
         resp.data = first
     else:
         req.scope[FINITE] = True
-        resp.stream = _after(first, parts)
+        resp.stream = _prepend(first, parts)
 
 
 async def in_parts(
@@ -82,7 +82,7 @@ async def in_parts(
     yield b"".join(part)
 
 
-async def _after(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+async def _prepend(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
     yield first
     del first
     async for part in rest:

@@ -165,7 +165,7 @@ class Query:
             return True
         if value in (b"0", b"false"):
             return False
-        raise self._wrong(name, "true or false")
+        raise self._parameter_error(name, "true or false")
 
     def number(self, name: str, *, maximum: int | None = None) -> int | None:
         """Parse an integer parameter within its declared range; None if absent.
@@ -178,7 +178,7 @@ class Query:
         minimum, described = self._limits[name]
         maximum = described if maximum is None else maximum
         if not value.isdigit() or len(value) > 19 or not minimum <= int(value) <= maximum:
-            raise self._wrong(name, f"an integer from {minimum} to {maximum}")
+            raise self._parameter_error(name, f"an integer from {minimum} to {maximum}")
         return int(value)
 
     def seconds(self, name: str) -> float | None:
@@ -192,7 +192,7 @@ class Query:
         except ValueError:
             seconds = 0.0
         if not 0 < seconds <= maximum:
-            raise self._wrong(name, f"seconds, above 0 and up to {maximum:,.10g}")
+            raise self._parameter_error(name, f"seconds, above 0 and up to {maximum:,.10g}")
         return seconds
 
     def choice(self, name: str, choices: tuple[str, ...]) -> str | None:
@@ -200,10 +200,10 @@ class Query:
             return None
         value = self.text(name)
         if value not in choices:
-            raise self._wrong(name, " or ".join(choices))
+            raise self._parameter_error(name, " or ".join(choices))
         return value
 
-    def _wrong(self, name: str, expected: str) -> Problem:
+    def _parameter_error(self, name: str, expected: str) -> Problem:
         return Problem(400, "bad_parameter", f"{name} must be {expected}, not {self.text(name)!r}")
 
 
