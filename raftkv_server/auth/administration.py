@@ -57,7 +57,7 @@ class Administration:
         the result says when.
         """
         if ttl_s is not None and not token:
-            raise InvalidRequest("only a new token can expire, not rights or a certificate", code="bad_ttl")
+            raise InvalidRequest("only a new token can expire, not permissions or a certificate", code="bad_ttl")
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
             raise InvalidRequest(f"a token lasts from one second to 100 years, not {ttl_s} s", code="bad_ttl")
         now_s = int(time.time())
@@ -181,7 +181,8 @@ class Administration:
         """
         if right not in get_args(Right):
             raise InvalidRequest(
-                f"the right must be read, write, admin, metrics or backup, not {safe_repr(right)}", code="bad_right"
+                f"the permission must be read, write, admin, metrics or backup, not {safe_repr(right)}",
+                code="bad_right",
             )
         table = await self._read_table()
         known = table.users.get(name)

@@ -625,5 +625,5 @@ async def await_new_rights(caller: Caller, look_up: Callable[[], Caller]) -> Non
     deadline = boottime() + NEW_RIGHTS_TIMEOUT_S
     while look_up().head == caller.head:
         if boottime() > deadline:
-            raise Unavailable(f"the rights of {caller.name} have just changed; retry", code="rights_changed")
+            raise Unavailable(f"the permissions of {caller.name} have just changed; retry", code="rights_changed")
         await asyncio.sleep(POLL_INTERVAL_S)

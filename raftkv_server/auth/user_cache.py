@@ -130,7 +130,7 @@ class UserCache:
         if not name and subject in self._users:
             raise self._refuse_certificate(subject)
         if not name:
-            raise Unauthorized(f"no name has the certificate's subject {subject!r}")
+            raise Unauthorized(f"no user has the certificate's subject {subject!r}")
         self._used.add(credential)
         return self._make_caller(name, expires_s, person=person_in(token))
 
@@ -154,7 +154,7 @@ class UserCache:
         self._require_confirmed(name)
         if name not in self._users:
             raise Unauthorized(
-                f"the token stands for the name {safe_repr(name)}, which does not exist; an admin adds it with "
+                f"the token stands for the user {safe_repr(name)}, which does not exist; an admin adds it with "
                 "`raftkv token add NAME --no-token`"
             )
         return self._make_caller(name, identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person)
@@ -198,8 +198,8 @@ class UserCache:
     def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
             raise Unavailable(
-                "this node cannot confirm that names and rights are up to date, because it has no contact with a "
-                "leader; retry later, or ask another node",
+                "this node cannot confirm that users and permissions are up to date, because it has no contact "
+                "with a leader; retry later, or ask another node",
                 code="names_unconfirmed",
             )
 

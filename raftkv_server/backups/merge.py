@@ -199,7 +199,7 @@ class _Merge:
         state.local_digest = counted.local_digest & DIGEST_MASK
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
-            raise StreamInvalid("the merged names, leases and settings do not have the digest of the last increment")
+            raise StreamInvalid("the merged users, leases and settings do not have the digest of the last increment")
         length_bytes = file.tell() + END.size
         file.seek(state_at)
         file.write(state.encode())

@@ -99,7 +99,7 @@ class Applier(ApplyContext):
         self.leases.begin(principal)
         if principal_id and principal is None:
             return Outcome(
-                Status.RIGHTS_CHANGED, state.revision, f"the rights of {user_of(principal_id)} have changed"
+                Status.RIGHTS_CHANGED, state.revision, f"the permissions of {user_of(principal_id)} have changed"
             )
         if command.idempotency_key is not None:
             if principal is not None:

@@ -136,7 +136,7 @@ def decode_users(row: bytes) -> UserTable:
     """Decode the stored row of all users and roles. b"" stands for a store that never had a user."""
     if not row:
         return UserTable(0, {}, {})
-    check_head("list of names", row)
+    check_head("list of users", row)
     number, users, *rest = msgpack.unpackb(row[2:], use_list=False)
     roles = {}
     for name, (permissions, is_moved) in rest[0] if rest else ():

@@ -64,7 +64,7 @@ def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
 def _check_rule_count(name: str, user: User, roles: Mapping[str, Role]) -> None:
     own = len(user.read) + len(user.write)
     if own > RULES_MAX:
-        raise CommandRefused(Status.TOO_LARGE, f"a name has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
+        raise CommandRefused(Status.TOO_LARGE, f"a user has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
     if own + sum(len(roles[role].permissions) for role in user.roles) > RULES_MAX:
         message = f"{name} would have more than {RULES_MAX} rules with its roles; use prefixes, such as 'app/*'"
         raise CommandRefused(Status.TOO_LARGE, message)
@@ -267,7 +267,8 @@ class Users:
         row = encode_users(self.number + 1, users, roles)
         if grows and not self._has_space(row, users, is_login=is_login):
             raise CommandRefused(
-                Status.TOO_LARGE, f"names, rules and tokens would take over {USERS_BYTES_MAX} bytes; remove some"
+                Status.TOO_LARGE,
+                f"users, permissions and tokens would take over {USERS_BYTES_MAX} bytes; remove some",
             )
         digest = self._state.local_digest + row_hash(USERS_KEY, row)
         self._state.local_digest = (digest - (row_hash(USERS_KEY, self.row) if self.row else 0)) & DIGEST_MASK

@@ -248,7 +248,7 @@ class NamesSeen(NodeOperation, frozen=True):
 
     def check(self) -> None:
         check_node_id(self.node_id)
-        check_number("the number of a change of names", self.number, "bad_index")
+        check_number("the version of the user list", self.number, "bad_index")
 
 
 def check_reference(name: str) -> None:
@@ -265,7 +265,7 @@ def check_password_hash(name: str, password_hash: str) -> None:
 def _check_name(name: str) -> None:
     if type(name) is not str or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"a name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
+            f"a user name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
             f"got {safe_repr(name)}",
             code="bad_name",
         )

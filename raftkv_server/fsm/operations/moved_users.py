@@ -40,7 +40,7 @@ def _plan_users(users: Users, move: moves.MoveNames) -> dict[str, User | None]:
     changes: dict[str, User | None] = dict.fromkeys(moved)
     for each in move.moved_names():
         if each.name in users.by_name and each.name not in moved:
-            raise CommandRefused(Status.INVALID, f"the name {each.name} exists here already; remove it first")
+            raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
         if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
             raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} leads to {other}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:

@@ -74,7 +74,9 @@ class RolesResource(Resource):
     """GET: list the roles."""
 
     @reads(
-        "[list roles](#users-and-permissions) with their rules and holders", document(schemas.Roles), right="admin"
+        "[list roles](#users-and-permissions) with their permissions and users",
+        document(schemas.Roles),
+        right="admin",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
@@ -87,7 +89,7 @@ class RoleResource(Resource):
     """POST: create a role or add permissions to it. DELETE: remove the role, or some of its permissions."""
 
     @writes(
-        "create a role, or add rules to it",
+        "create a role, or add permissions to it",
         document(schemas.RoleChanged),
         body={JSON: schemas.RoleRules, MSGPACK: None},
         right="admin",
@@ -98,7 +100,9 @@ class RoleResource(Resource):
         rules = await _read_fields(req, schemas.RoleRules)
         respond(req, resp, await Administration(req.store).add_role(_text(role_name), **rules))
 
-    @writes("remove a role, or some of its rules", document(schemas.RoleChanged), "read", "write", right="admin")
+    @writes(
+        "remove a role, or some of its permissions", document(schemas.RoleChanged), "read", "write", right="admin"
+    )
     async def on_delete(self, req: Request, resp: Response, role_name: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_parts(req)))
@@ -234,4 +238,4 @@ def _text(raw: bytes) -> str:
     try:
         return raw.decode()
     except UnicodeDecodeError:
-        raise Problem(400, "bad_parameter", "names and rules must be UTF-8 text") from None
+        raise Problem(400, "bad_parameter", "users, roles and permissions must be UTF-8 text") from None
