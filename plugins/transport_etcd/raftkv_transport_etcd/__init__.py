@@ -1,4 +1,4 @@
-"""A transport that serves etcd's clients: gRPC and the JSON gateway of etcd 3.6, on one port.
+"""A transport plugin that serves the etcd 3.6 v3 API, over gRPC and the JSON gateway on one port.
 
 plugin.py      the settings, and the registration
 serving/       one worker: accepts connections, checks deadlines, stops
@@ -8,6 +8,6 @@ services/      etcd's methods, on a `Store`
 failures.py    errors as etcd's clients expect them
 """
 
-from raftkv_core import __version__  # this import also serves the old paths of this package
+from raftkv_core import __version__  # this import also keeps the package's former module paths importable
 
 __all__ = ["__version__"]

@@ -1,4 +1,4 @@
-"""The names of the workers' counters for gRPC, by the kinds of calls that etcd's dashboard tells apart."""
+"""Names of the shared gRPC counters, per call type that etcd's Grafana dashboard distinguishes."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ _STATUSES: Final = range(17)
 
 
 class CallCounters:
-    """The counters of one kind of call."""
+    """The names of the started and handled counters for one gRPC call type."""
 
     def __init__(self, grpc_type: str, service: str) -> None:
         self.started = f"_grpc_{grpc_type}_{service}"
         self.handled = [f"{self.started}_{status}" for status in _STATUSES]
-        """By the status with which the calls ended."""
+        """The counter names for finished calls, indexed by gRPC status code."""
         self.cancelled = self.handled[1]
 
     def cancel_open_calls(self, metrics: SharedMetrics) -> None:
@@ -37,7 +37,7 @@ CALL_COUNTERS: Final = {
         ("bidi_stream", "etcdserverpb.Lease"),
     )
 }
-"""By the labels `grpc_type` and `grpc_service`."""
+"""The counters, keyed by the Prometheus labels `grpc_type` and `grpc_service`."""
 GRPC_COUNTS: Final = (
     RECEIVED_BYTES,
     SENT_BYTES,

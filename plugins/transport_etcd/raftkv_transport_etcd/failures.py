@@ -1,7 +1,7 @@
-"""Errors as etcd's clients expect them.
+"""Maps RaftKV errors to the gRPC statuses and messages that etcd clients expect.
 
-Clients compare both the status and the text, so where etcd has the same error, they get exactly its text. Our own
-code, outcome and sentence travel beside it, in the headers `raftkv-code`, `raftkv-outcome` and `raftkv-detail`.
+Clients compare both the status and the text, so where etcd has the same error, they get exactly its text. RaftKV's
+own error code, outcome and message are sent in the headers `raftkv-code`, `raftkv-outcome` and `raftkv-detail`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv_server.frontend.connections import SafeLogger
 __all__ = ["Failure", "GrpcStatus", "failure_of", "printable"]
 
 TEXT_CHARACTERS_MAX: Final = 600
-"""Clients limit the size of headers."""
+"""Error messages are truncated to this length, because clients limit the size of headers."""
 
 _logger = SafeLogger("raftkv.transport")
 
@@ -38,7 +38,7 @@ class GrpcStatus(IntEnum):
 _TOO_LARGE: Final = GrpcStatus.INVALID_ARGUMENT, "etcdserver: request is too large"
 _TOO_MANY: Final = GrpcStatus.RESOURCE_EXHAUSTED, "etcdserver: too many requests"
 _NEVER_SENT: Final = GrpcStatus.UNAVAILABLE, "there is no connection available"
-"""After this error, and after none of etcd's own, Go's client sends a write to the next member."""
+"""The error that makes Go's client retry a write on the next member. None of etcd's own errors does."""
 
 _IN_PARTS: Final = "; take smaller ranges. To delete many keys, run `raftkv delete --prefix PREFIX`, and repeat this"
 
@@ -105,17 +105,17 @@ class Failure(NamedTuple):
     status: GrpcStatus
     text: str
     headers: tuple[tuple[bytes, bytes], ...]
-    """The headers with our code, outcome and sentence."""
+    """The headers with RaftKV's error code, outcome and message."""
 
 
 def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
-    """Describe any exception, and log one that is a defect.
+    """Convert any exception to an etcd-compatible error, and log it if it indicates a bug.
 
     Only the code `no_leader` becomes etcd's "no leader": clients give a watch up after that text, and resume it after
     any other. `is_write` says that the call changes the store with at most one command, which is its last step that
     can fail. Only then does `node_away` prove that the whole call may be repeated.
     """
-    if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):  # the reader has reported the damage
+    if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):  # the storage reader has reported it
         _logger.error("a request failed", exc_info=error)
     request_error = to_request_error(error)
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
@@ -132,5 +132,5 @@ def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
 
 
 def printable(text: str) -> bytes:
-    """Make text fit for a header, by the percent-encoding of gRPC."""
+    """Percent-encode text for a header value, as gRPC specifies."""
     return quote(text, safe=" !\"#$&'()*+,/:;<=>?@[\\]^`{|}", errors="replace").encode()

@@ -67,7 +67,7 @@ class EtcdSettings(ServingSettings, kw_only=True):
 
     @property
     def client_url(self) -> str:
-        """The URL of this node in the list of members. The machine's name stands for a bind to all addresses."""
+        """The client URL that MemberList reports. A wildcard bind address is replaced by the host name."""
         host, port = Address.parse(self.advertise or self.bind)
         if host in {"", "*", "0.0.0.0", "::"}:  # noqa: S104 - only compared
             host = socket.gethostname()

@@ -1,1 +1,1 @@
-"""Turns exchanges into calls of methods: as gRPC, or as JSON like etcd's gateway."""
+"""Dispatches HTTP requests to etcd's RPC methods, encoded as gRPC or as gateway JSON."""

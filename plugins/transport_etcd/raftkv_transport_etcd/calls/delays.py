@@ -1,5 +1,8 @@
-"""Delays a call over its caller's rate. etcd's clients never retry "too many requests", so a refusal would end a
-waiter just when its turn has come. A client cancels the call at its own deadline."""
+"""Delays a rate-limited call instead of rejecting it.
+
+etcd clients never retry "too many requests", so a rejection would fail a lock waiter just as it acquires the lock. A
+client cancels a delayed call at its own deadline.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +15,18 @@ from raftkv_transport_etcd.connections.exchange import Exchange
 __all__ = ["delay"]
 
 DELAYED_MAX: Final = 256
-"""Calls of one name in one worker."""
+"""The maximum number of delayed calls per user and worker."""
 BODY_BYTES_MAX: Final = 16 << 10
 READ_S_MAX: Final = 120.0
 WRITE_S_MAX: Final = 10.0
-"""A write must not be applied long after its client, perhaps cut off, has given it up."""
+"""The longest delay of a write. It must not be applied long after a partitioned client has given up."""
 PAUSE_S_MIN: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
-"""A delayed call notices a raised limit, or the worker's stop, this soon."""
+"""The longest single sleep, so that a delayed call soon notices a raised limit or a shutdown."""
 
 
 async def delay(exchange: Exchange, name: str, refusal: RateLimited) -> None:
-    """Wait until the call may be tried again, or else refuse it."""
+    """Sleep until a rate-limited call may be retried, or reject it if it cannot be delayed."""
     worker, now = exchange.worker, exchange.worker.loop.time()
     if exchange.delayed_until is None:
         exchange.delayed_until = now + (WRITE_S_MAX if exchange.route.is_write else READ_S_MAX)

@@ -1,4 +1,4 @@
-"""etcd's JSON gateway, on either version of HTTP. A stream is a sequence of documents in both directions."""
+"""etcd's JSON gateway over HTTP/1.1 or HTTP/2. Streams are sequences of JSON documents."""
 
 from __future__ import annotations
 
@@ -27,12 +27,16 @@ from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 __all__ = ["Gateway", "answer_document"]
 
 STREAMED_BYTES_MAX: Final = 16 << 10
-"""Limit on one request of a stream, which is parsed again whenever more of it arrives. A watch with two of the
-longest keys fits."""
+"""The size limit of one request on a stream, which is parsed again whenever more of it arrives.
+
+A watch request with two maximum-length keys fits.
+"""
 CHUNK_BYTES: Final = 256 << 10
-"""A long answer is sent in chunks of about this size."""
+"""A large response is sent in chunks of about this size."""
 VALUES_MAX: Final = 16 * WIDE_PARTS_MAX
-"""Limit on the JSON values of a request: enough for the largest transaction, and few enough to convert at once."""
+"""The maximum number of JSON values in a request: enough for the largest transaction, yet few enough to convert
+without yielding to the event loop.
+"""
 
 _HTTP_STATUS: Final = {
     GrpcStatus.UNKNOWN: 500,
@@ -53,7 +57,7 @@ _decode_first: Final = json.JSONDecoder().raw_decode
 
 
 class Gateway:
-    """A `Codec`."""
+    """The `Codec` that decodes requests and encodes responses as gateway JSON."""
 
     counters: CallCounters | None = None
 
@@ -70,7 +74,7 @@ class Gateway:
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
         found: list[RequestT] = []
         while len(found) < count_max and exchange.body:
-            text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character a byte; no member is text
+            text = exchange.body[:STREAMED_BYTES_MAX].decode("latin-1")  # one character per byte; no field holds text
             if blank := len(text) - len(text.lstrip()):
                 exchange.take(blank)
                 continue
@@ -135,7 +139,7 @@ class Gateway:
 
 
 def _gather(parts: Iterable[bytes], send: Callable[[bytes], None]) -> Iterator[None]:
-    """Send the parts as one, pausing for other clients while they are made."""
+    """Concatenate `parts` and send them, yielding after each time slice so that other clients are served."""
     gathered, until = bytearray(), monotonic() + TIME_SLICE_S
     for part in parts:
         gathered += part

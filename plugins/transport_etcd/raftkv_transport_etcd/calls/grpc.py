@@ -18,7 +18,7 @@ from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 __all__ = ["Grpc"]
 
 _PREFIX: Final = Struct(">BL")
-"""Whether the message is compressed, and its length."""
+"""The gRPC message prefix: the compression flag and the message length."""
 _TYPE: Final = b"content-type", b"application/grpc"
 _BEGIN: Final = Fields(200, _TYPE)
 _OK: Final = Fields(None, (b"grpc-status", b"0"))
@@ -26,7 +26,7 @@ _NOTHING: Final = Fields(200, _TYPE, (b"grpc-status", b"0"))
 
 
 class Grpc:
-    """A `Codec` for one kind of call. A call that its client has cancelled was counted by its exchange."""
+    """The gRPC `Codec` for one call type. It counts finished calls; `Exchange` counts cancelled ones."""
 
     def __init__(self, counters: CallCounters) -> None:
         self.counters: CallCounters | None = counters

@@ -1,4 +1,6 @@
-"""Converts between messages and the JSON of etcd's gateway: bytes in base64, 64-bit numbers as strings, no zeros.
+"""Converts between protobuf messages and gateway JSON.
+
+Bytes are base64, 64-bit integers are strings, and default values are omitted.
 
 protobuf's own `json_format` is slower, and it guesses: it takes a key that is not base64, or a misspelt compare
 target, for something else without an error.
@@ -42,7 +44,7 @@ def document_of(message: Message) -> dict[str, Any]:
 
 
 def parts_of(message: Message) -> Iterator[bytes]:
-    """Yield the JSON of a message of any size, in parts that each take little time."""
+    """Yield the JSON encoding of a message in chunks that are each quick to produce."""
     if message.ByteSize() <= PART_BYTES:
         yield msgspec.json.encode(document_of(message))
         return
@@ -75,7 +77,7 @@ def _writer(field: Any) -> tuple[str, Callable[[Any], Any]]:
 
 
 def message_of(kind: type[RequestT], document: Any) -> RequestT:
-    """Raises InvalidRequest. Unknown members and null are ignored, as etcd does."""
+    """Build a protobuf request from JSON, or raise InvalidRequest. Like etcd, ignore unknown fields and nulls."""
     arguments = _arguments(kind.DESCRIPTOR, document, 0)
     try:
         return kind(**arguments)

@@ -1,4 +1,4 @@
-"""The pages that probes and Prometheus get: `/version`, `/health`, `/livez`, `/readyz` and `/metrics`."""
+"""The monitoring endpoints: `/version`, `/health`, `/livez`, `/readyz` and `/metrics`."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _HISTOGRAMS: Final = {
 
 
 def monitoring_routes(node: Node, authenticator: Authenticator) -> dict[str, Route]:
-    """Return the routes by path. As in etcd, the probes need no token."""
+    """Return the monitoring routes by path. As in etcd, the probes need no token."""
     health, page = Health(node), partial(_Page, authenticator)
     routes: dict[str, Route] = {
         "/version": page(_version),
@@ -57,7 +57,7 @@ class _Page(BaseRoute):
     async def run(self, exchange: Exchange) -> None:
         try:
             await self._answer(exchange)
-        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
 
 
@@ -92,7 +92,7 @@ class _Metrics(BaseRoute):
             store.require("metrics")
             try:
                 status = await store.status()
-            except RequestError:  # `raftkv_node_up` says so
+            except RequestError:  # reported by `raftkv_node_up`
                 status = None
             families = [
                 *node_metrics(status),
@@ -101,12 +101,12 @@ class _Metrics(BaseRoute):
             ]
             families += await quota_metrics(store) if status else []
             _answer(exchange, 200, *encode_metrics(families))
-        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
 
 
 def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
-    """Yield those of etcd's metrics that mean the same here."""
+    """Yield the Prometheus metrics of etcd that have the same meaning in RaftKV."""
     from prometheus_client.metrics_core import (  # noqa: PLC0415 - see `_calls`
         CounterMetricFamily,
         GaugeMetricFamily,

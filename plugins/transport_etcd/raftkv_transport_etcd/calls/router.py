@@ -1,4 +1,4 @@
-"""Finds the route of a request: a method, a page for monitoring, or an error for anything else."""
+"""Routes a request to an RPC method, a monitoring endpoint, or an error for unknown paths."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _counters_of(method: Method) -> CallCounters:
 
 
 class _Unknown(BaseRoute):
-    """It answers at once, because the client may be waiting in a stream."""
+    """The route for unknown paths. It fails before the body ends, because a streaming client may be waiting."""
 
     is_stream = True
 

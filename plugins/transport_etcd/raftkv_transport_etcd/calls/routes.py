@@ -1,4 +1,4 @@
-"""Runs a method for an exchange: checks the credentials, decodes, calls, and encodes the response or the error."""
+"""The routes that serve RPC methods: authenticate, decode, call, and encode the response or error."""
 
 from __future__ import annotations
 
@@ -26,27 +26,29 @@ from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, Server
 __all__ = ["BaseRoute", "Codec", "ServerStreamRoute", "StreamRoute", "UnaryRoute"]
 
 RECEIVED_MAX: Final = 256
-"""Requests of a stream that are handled before other clients get their turn."""
+"""The number of requests of one stream to handle before yielding to other clients."""
 ELECTION_WAIT_S: Final = 0.5
-"""How long a new stream that needs a leader waits during an election. The clients of a leader that stops arrive at
-just that time, and would give their watches up."""
+"""How long a new stream with `WithRequireLeader` waits during an election.
+
+Clients of a stopping leader reconnect at exactly that time, and would otherwise abandon their watches.
+"""
 
 
 class Codec(Protocol):
-    """Carries calls as gRPC or as JSON. Methods that read raise InvalidRequest for a malformed request."""
+    """The wire encoding of RPCs: gRPC or JSON. Decoding methods raise InvalidRequest for malformed input."""
 
     counters: CallCounters | None
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
-        """Read the only request from a complete body."""
+        """Decode the single request of a unary call from its complete body."""
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
-        """Take the requests of a stream that have arrived completely, at most `count_max`."""
+        """Decode and consume up to `count_max` fully received requests of a stream."""
 
     def answer(self, exchange: Exchange, response: Message) -> None: ...
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
-        """Send it as one response. If its parts raise an error, what was sent is no complete response."""
+        """Send a large range incrementally as one response, which stays incomplete if a part raises."""
 
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
         """Send one serialized response of a stream."""
@@ -59,7 +61,7 @@ class Codec(Protocol):
 
 
 class BaseRoute:
-    """The part of a `Route` that does not depend on the method."""
+    """Base class for routes, with the authentication and error handling that all RPC methods share."""
 
     is_stream = is_write = waits = False
     small_bytes = SMALL_BYTES
@@ -70,7 +72,7 @@ class BaseRoute:
         self._authenticator = authenticator
 
     def admit(self, exchange: Exchange) -> LimitedStore:
-        """Return the store with the client's rights."""
+        """Authenticate the client, and return the store restricted to its permissions."""
         head, connection = exchange.head, exchange.connection
         if head.is_from_browser:
             self._check_origin(head)
@@ -85,7 +87,7 @@ class BaseRoute:
         return store
 
     async def enter(self, exchange: Exchange) -> LimitedStore:
-        """Like `admit`, but wait for a sign-in."""
+        """Authenticate like `admit`, but wait if an authentication plugin is still checking the token."""
         while True:
             try:
                 return self.admit(exchange)
@@ -93,14 +95,17 @@ class BaseRoute:
                 await pending.wait()
 
     def _check_origin(self, head: Head) -> None:
-        """Any web page can make a browser send a POST, also to loopback, and also with a certificate."""
+        """Prevent CSRF: reject browser requests unless a token authenticates them.
+
+        Any web page can make a browser send a POST, even to loopback and with a client certificate.
+        """
         if head.is_from_browser and (self._authenticator.is_open or not head.token):
             raise InvalidRequest("web pages need a token, and a listener that requires one", code="foreign_origin")
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.metrics["failures_total"] += 1
         self.codec.refuse(exchange, failure_of(error, is_write=self.is_write))
-        error.__traceback__ = None  # a frame that keeps the error would form a cycle with it, and keep the body
+        error.__traceback__ = None  # avoids a reference cycle that would keep the request body alive
 
 
 class UnaryRoute(BaseRoute):
@@ -109,10 +114,10 @@ class UnaryRoute(BaseRoute):
         self._leader = leader
         self._method = method
         self.is_write, self.waits = method.kind == "write", method.kind == "wait"
-        if method.answer is None:  # the login, whose password is then sent as a header
+        if method.answer is None:  # Authenticate: the password may be as long as a token header
             self.small_bytes = HEAD_BYTES_MAX
 
-    async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - the data path, where calls are costly
+    async def run(self, exchange: Exchange) -> None:  # noqa: PLR0912 - hot path; function calls are costly
         method, codec, store = self._method, self.codec, None
         began, outcome = perf_counter(), "cancelled"
         try:
@@ -145,7 +150,7 @@ class UnaryRoute(BaseRoute):
         except RateLimited as refusal:
             assert store is not None
             exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
-        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             outcome = to_request_error(error).outcome
             self.refuse(exchange, error)
         finally:
@@ -159,7 +164,7 @@ class UnaryRoute(BaseRoute):
                 )
 
     def _is_authenticated(self, exchange: Exchange) -> bool:
-        """Return whether the client has valid credentials. Having none is no refusal for the audit log."""
+        """Return whether the client has valid credentials. Missing ones are not audited as a denial."""
         if not (self._authenticator.is_open or exchange.head.token or exchange.connection.subject):
             return False
         try:
@@ -196,7 +201,7 @@ class ServerStreamRoute(BaseRoute):
                     codec.send(exchange, response, method.response)
                     await exchange.drained()
             codec.end(exchange)
-        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
 
 
@@ -221,12 +226,12 @@ class StreamRoute(BaseRoute):
                 store.begin_request()
                 await self._method.serve(store, _Call(exchange, self.codec, self._method))
             self.codec.end(exchange)
-        except Exception as error:  # noqa: BLE001 - the client gets an error, and a defect is logged
+        except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             self.refuse(exchange, error)
 
 
 class _Call(Generic[RequestT]):
-    """A `Call` on an exchange."""
+    """Implements `Call`, a bidirectional RPC stream, on top of an HTTP exchange."""
 
     def __init__(self, exchange: Exchange, codec: Codec, method: Streaming[RequestT]) -> None:
         self._exchange = exchange

@@ -1,4 +1,4 @@
-"""One client's socket: tells HTTP/2 from HTTP/1.1, and closes the socket when time is up."""
+"""A client connection: detects HTTP/2 or HTTP/1.1, and enforces timeouts."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _logger = SafeLogger("raftkv.transport")
 
 
 class Worker:
-    """The limits that the connections of one worker share, and their current use."""
+    """State shared by all connections of a worker process: resource limits and current usage."""
 
     def __init__(self, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.settings = settings
@@ -44,43 +44,43 @@ class Worker:
         self.connections: set[ClientSocket] = set()
         self.shares: Shares[ClientSocket] = Shares(self.connections)
         self.delayed: Counter[str] = Counter()
-        """The calls that wait for their caller's rate, by name."""
+        """The number of calls currently delayed by a rate limit, per user."""
         self.running: dict[object, asyncio.Task[None]] = {}
-        """Exchanges whose route runs. A write stays here after its client has left."""
+        """The handler task of each running request. A write stays here after its client disconnects."""
         self.open_count = 0
-        """Exchanges that a client still sends or waits for."""
+        """The number of requests that are still being received or awaiting a response."""
         self.bodies_bytes = 0
         self.unread = UnreadBudget(settings.answers_bytes_max)
         self.is_stopping = False
 
 
 class HttpVersion(Protocol):
-    """A version of HTTP, on one connection."""
+    """The protocol handler of one connection: HTTP/1.1 or HTTP/2."""
 
     @property
     def is_idle(self) -> bool:
-        """Whether no exchange is open."""
+        """Whether no request is in progress."""
 
     def feed(self, data: bytes) -> None: ...
 
     def on_half_close(self) -> bool:
-        """The client has closed its side. Return whether it may still wait for an answer, which is then the last."""
+        """Handle EOF from the client. Return whether to keep the connection open for a final response."""
 
     def resume(self) -> None:
-        """Go on sending: the socket has room again."""
+        """Resume sending after the socket's write buffer has drained."""
 
     def expire(self, now: float) -> None:
-        """End the exchanges whose time is up."""
+        """Fail the requests that have timed out."""
 
     def shut_down(self) -> None:
-        """Take no further requests, and close the connection after the last answer."""
+        """Stop accepting requests, and close the connection after the last response."""
 
     def lost(self) -> None:
-        """Close all exchanges."""
+        """Close all open requests, because the connection is gone."""
 
 
 class ClientSocket(asyncio.Protocol):
-    """While the socket is full, nothing is read from it, so a client that does not read cannot ask for more."""
+    """One client connection. Reading pauses while the write buffer is full, as backpressure."""
 
     write: Callable[[bytes], None]
 
@@ -91,18 +91,21 @@ class ClientSocket(asyncio.Protocol):
         http2: Callable[[ClientSocket], HttpVersion],
         is_stale: bool,
     ) -> None:
-        """`is_stale`: see `Acceptor`."""
+        """Create the connection.
+
+        `is_stale` means that it may have been queued during a process pause (see `Acceptor`).
+        """
         self.worker = worker
         self._http1, self._http2 = http1, http2
         self.is_closing = False
         self.open_count = self.bodies_bytes = 0
-        """Its part of the worker's."""
+        """This connection's share of the worker's counters with the same names."""
         self.checked_until = 0.0
-        """Until then, writes need no `check_fresh`."""
+        """The loop time until which writes may skip `check_fresh`."""
         self.full_at = 0.0
-        """When a check last saw the socket full. Until then the client could not send."""
+        """When `expire` last found the write buffer full. Reading was paused, so the client could not send."""
         self.idle_since: float | None = None
-        """When a check first saw it idle. Each request resets it."""
+        """When `expire` first found the connection idle. Each request resets it."""
         self.address = self.subject = ""
         """The client's IP address, and the common name in its certificate."""
         self._is_stale = is_stale
@@ -154,14 +157,14 @@ class ClientSocket(asyncio.Protocol):
         self.input.discard()
         self.output.discard()
 
-    # ---------------------------------------------------------------- for versions of HTTP
+    # ---------------------------------------------------------------- for the protocol handlers
 
     @property
     def is_gathering(self) -> bool:
         return bool(self._gathered)
 
     def write_soon(self, data: bytes) -> None:
-        """Write after this turn of the loop, together with more. Other writes may overtake it."""
+        """Buffer `data` for one combined write in the next loop iteration. Direct writes may overtake it."""
         if not self._gathered:
             self.worker.loop.call_soon(self.flush)
         self._gathered += data
@@ -174,7 +177,10 @@ class ClientSocket(asyncio.Protocol):
             self.write(bytes(gathered))
 
     def check_fresh(self) -> None:
-        """Before a write: raise Unavailable if it may be old, and end the connection if the client has left it."""
+        """Guard against executing a write request that its client has already abandoned.
+
+        Raises Unavailable if the connection may date from a process pause. Closes it if the client has disconnected.
+        """
         if self._is_stale:
             raise PauseDetector.refusal()
         if (state := state_of(self.transport)) == ESTABLISHED:
@@ -190,7 +196,7 @@ class ClientSocket(asyncio.Protocol):
             self.output.close()
 
     def drop(self, reason: str) -> None:
-        """Close the socket at once, because of the client's fault."""
+        """Abort the connection of a misbehaving client, and count it as dropped."""
         self.count_dropped(reason)
         self.abort()
 
@@ -201,7 +207,10 @@ class ClientSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- for the transport
 
     def expire(self, now: float) -> None:
-        """Check the deadlines. Each counts from the first check that saw its state, so requests read no clock."""
+        """Enforce the timeouts.
+
+        Each starts at the first call that sees its state, so requests need not read the clock.
+        """
         settings, version = self.worker.settings, self._version
         if self.output.is_full or self.is_closing:
             self.full_at = now
@@ -260,4 +269,4 @@ class ClientSocket(asyncio.Protocol):
 
 
 def _discard(_data: bytes) -> None:
-    """Stand in for reading and writing once the connection ends."""
+    """Ignore data. Replaces the read and write callbacks once the connection is closing."""

@@ -1,4 +1,4 @@
-"""One request and its answer, over either version of HTTP.
+"""An exchange: one request and its response, over HTTP/1.1 or HTTP/2.
 
 A connection calls `open`, then `feed` for each part of the body, then `complete`; or `close` at any time. The route
 runs in a task: at once if it serves a stream, otherwise when the body is complete.
@@ -24,54 +24,57 @@ from raftkv_transport_etcd.counters import CallCounters
 __all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "SMALL_BYTES", "Exchange", "Route"]
 
 BODY_BYTES_MAX: Final = 3 << 20
-"""Limit on a request: the largest command, in base64."""
+"""The size limit of a request body, which fits the largest command in base64."""
 AHEAD_BYTES: Final = 256 << 10
-"""What a client may send on a stream before the route asks for it. Then flow control makes it wait."""
+"""How many unconsumed bytes a client may send on a stream before flow control blocks it."""
 SMALL_BYTES: Final = 4 << 10
 """A body up to this size is accepted although large ones have used up `bodies_bytes_max`."""
 CONGESTED_BYTES: Final = 1 << 20
-"""With more unread bytes, a stream produces nothing further."""
+"""A stream stops producing responses while the client has more unread bytes than this."""
 
 
 class Route(Protocol):
-    """Serves the exchanges of one path."""
+    """The handler for the requests to one path."""
 
     is_stream: bool
-    """It reads the body while it arrives."""
+    """Whether the handler consumes the body incrementally, as it arrives."""
     is_write: bool
-    """Once it has begun, it runs to its end although the client has left."""
+    """Whether the handler writes. If so, it runs to completion even if the client disconnects."""
     waits: bool
-    """It may run for any time, so a stop does not wait for it."""
+    """Whether the handler may block indefinitely, in which case shutdown does not wait for it."""
     counters: CallCounters | None
-    """None unless it serves gRPC."""
+    """The gRPC call counters; None for other routes."""
     small_bytes: int
-    """A body up to this size is taken before `admit`. At least `SMALL_BYTES`."""
+    """The largest body that is buffered before authentication by `admit`. At least `SMALL_BYTES`."""
 
     def admit(self, exchange: Exchange) -> object:
-        """Raise a RequestError if the client may not even send the body."""
+        """Authenticate the client before its body is buffered. Raises RequestError to reject it."""
 
     async def run(self, exchange: Exchange) -> None:
-        """Answer. It raises nothing."""
+        """Handle the request and send the response. Never raises."""
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
-        """End the answer with an error, also after it has begun."""
+        """Finish the response with an error, even if its headers are already sent."""
 
 
 class Exchange(ABC):
-    """Methods that send do nothing once the answer has ended or the client has left."""
+    """One HTTP request and its response. Sending is a no-op after the response ends or the client disconnects."""
 
-    # The class holds what most exchanges never change, because setting it would cost each request a microsecond.
+    # Rarely changed defaults are class attributes: setting them would cost a microsecond per request.
     body: bytes | bytearray = b""
-    """The received bytes that the route has not taken yet."""
+    """The received bytes that the route has not consumed yet."""
     is_complete = False
-    """The client has sent everything."""
+    """Whether the whole request has been received."""
     has_begun = False
-    """The headers of the answer are sent."""
+    """Whether the response headers have been sent."""
     is_answered = False
-    """Nothing more can be added to the answer."""
+    """Whether the response is finished, so that nothing can be added."""
     is_closed = False
     pause: Callable[[], Awaitable[None]] | None = None
-    """A route that has done nothing yet may set this and return. Unless the client has left, it then runs again."""
+    """Set by a route to retry later: it is awaited, and the route runs again if the client is still connected.
+
+    The route must not have had any effect yet.
+    """
     delayed_until: float | None = None
     _held_bytes = 0
     _is_running = False
@@ -79,7 +82,7 @@ class Exchange(ABC):
     _arrival: asyncio.Future[None] | None = None
     _drained: asyncio.Event | None = None
     deferred: deque[Iterator[None]] | None = None
-    """The work on the answer that `defer` has not finished."""
+    """The unfinished response work queued by `defer`."""
 
     def __init__(self, connection: ClientSocket, head: Head, route: Route) -> None:
         self.connection = connection
@@ -91,19 +94,19 @@ class Exchange(ABC):
 
     @abstractmethod
     def answer(self, fields: Fields, body: bytes, trailers: Fields | None = None) -> None:
-        """Send a whole answer. Only HTTP/2 sends trailers."""
+        """Send a complete response. Only HTTP/2 sends trailers."""
 
     @abstractmethod
     def begin(self, fields: Fields) -> None:
-        """Begin an answer of unknown length."""
+        """Send the headers of a streamed response."""
 
     @abstractmethod
     def send(self, data: bytes) -> None:
-        """Add to the answer. It never waits, so check `is_congested`."""
+        """Append data to the response. Never blocks, so the caller must check `is_congested`."""
 
     @abstractmethod
     def end(self, trailers: Fields | None = None) -> None:
-        """End the answer once its data is sent."""
+        """Finish the response once its buffered data is sent."""
 
     @property
     @abstractmethod
@@ -115,10 +118,10 @@ class Exchange(ABC):
 
     @abstractmethod
     def ask_for_more(self) -> None:
-        """Let the client send the rest of a request or message, however large it may be."""
+        """Lift flow control so that the client can send the rest of the current request or message."""
 
     def defer(self, steps: Iterator[None]) -> None:
-        """Run long work on the answer, one step in each turn of the loop, after the work that was deferred before."""
+        """Queue slow work on the response, to run in order at one step per event loop iteration."""
         if self.deferred:
             self.deferred.append(steps)
         else:
@@ -126,7 +129,7 @@ class Exchange(ABC):
             self._step(self.deferred)
 
     async def drained(self) -> None:
-        """Wait until the exchange is not congested."""
+        """Wait until the client has read enough for sending to continue."""
         while self.is_congested:
             self._drained = self._drained or asyncio.Event()
             await self._drained.wait()
@@ -138,7 +141,7 @@ class Exchange(ABC):
         await self._arrival
 
     def take(self, length: int) -> None:
-        """Remove the start of the body, which a stream has read."""
+        """Drop the first `length` bytes of the body, which a streaming route has consumed."""
         if isinstance(self.body, bytearray):
             del self.body[:length]
         else:
@@ -152,7 +155,7 @@ class Exchange(ABC):
         self._hold(0)
 
     def fail(self, error: Exception) -> None:
-        """End the answer with an error, and stop the route."""
+        """Finish the response with an error, and cancel the handler unless it is a write."""
         if not self.is_answered:
             self.route.refuse(self, error)
         self._interrupt()
@@ -173,8 +176,8 @@ class Exchange(ABC):
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
                 raise Overloaded(f"this worker has {streams_max} open requests and streams; retry later")
             if worker.open_count > CROWDED * streams_max:
-                if self.head.token or self.connection.subject:  # a new connection has no name yet
-                    with suppress(RequestError):  # the route refuses it later, if it needs a caller
+                if self.head.token or self.connection.subject:  # a new connection has no user yet
+                    with suppress(RequestError):  # the route rejects it later if it needs credentials
                         self.route.admit(self)
                 held_by = attrgetter("open_count")
                 worker.shares.require_room(self.connection, "streams_max", worker.open_count, streams_max, held_by)
@@ -205,7 +208,7 @@ class Exchange(ABC):
             self._start()
 
     def close(self) -> None:
-        """Forget the exchange, because its answer is sent or its client has left."""
+        """Release the exchange's resources after the response is sent or the client disconnects."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -222,8 +225,10 @@ class Exchange(ABC):
             self._hold(0)
 
     def expire(self, now: float) -> None:
-        """Refuse a request, or a message of a stream, that arrives too slowly. Time counts from the first call, and
-        only while the server waits for the client."""
+        """Time out a request or stream message that arrives too slowly.
+
+        The timer starts at the first call, and runs only while the server waits for the client.
+        """
         if self.is_complete or (self.route.is_stream and not (self.body and self._arrival)):
             return
         timeout_s = self.worker.settings.request_timeout_s
@@ -233,7 +238,7 @@ class Exchange(ABC):
             self.fail(InvalidRequest(f"the request was not complete after {timeout_s:g} s", code="request_timeout"))
 
     def shut_down(self) -> None:
-        """Refuse the exchange, unless it is a complete request that will be answered soon."""
+        """Fail the request at shutdown, unless it is fully received and will finish soon."""
         if self.route.waits or not self.is_complete:
             self.fail(node_stopping())
 
@@ -252,7 +257,7 @@ class Exchange(ABC):
             pending.answered.add_done_callback(self._admit_again)
 
     def _admit_again(self, _answered: object) -> None:
-        """Free a body that is still arriving, if the sign-in has refused its token."""
+        """Reject a request that is still uploading if the authentication plugin has refused its token."""
         if not (self.is_answered or self.is_complete or self.route.is_stream):
             try:
                 self._admit()
@@ -326,7 +331,7 @@ class Exchange(ABC):
         self.notify_drained()
 
     def _interrupt(self) -> None:
-        """Cancel the route. A task that has not started is left alone: it would skip its `finally`."""
+        """Cancel the handler task, unless it is a write or has not started (it would skip its `finally`)."""
         if self._is_running and not self.route.is_write:
             self._is_running = False
             self.worker.running[self].cancel()

@@ -1,4 +1,4 @@
-"""The numbers and layouts of HTTP/2 (RFC 9113) that this server uses."""
+"""HTTP/2 constants and frame encoding (RFC 9113)."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ END_STREAM, ACK, END_HEADERS, PADDED, PRIORITIZED = 1, 1, 4, 8, 32
 HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_STREAMS, INITIAL_WINDOW, MAX_FRAME_SIZE, MAX_HEADER_LIST = range(1, 7)
 
 FRAME_BYTES_MAX: Final = 16_384
-"""The size that every peer accepts. This server neither sends nor accepts larger frames."""
+"""The frame size that every peer accepts. This server neither sends nor accepts larger frames."""
 FIRST_WINDOW: Final = 65_535
 NUMBER_MAX: Final = (1 << 31) - 1
 """The largest window and the largest stream id."""
 
 FRAME_HEAD: Final = Struct(">LBL")
-"""Length << 8 | type, flags, stream id."""
+"""The frame header: `length << 8 | type`, flags and stream id."""
 NUMBER: Final = Struct(">L")
 SETTING: Final = Struct(">HL")
 
 
 class Code(IntEnum):
-    """Why a stream or a connection ends."""
+    """HTTP/2 error codes for RST_STREAM and GOAWAY."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -38,7 +38,7 @@ class Code(IntEnum):
 
 
 class ProtocolViolation(Exception):
-    """The client broke the protocol or a limit, so its connection ends."""
+    """The client violated HTTP/2 or exceeded a limit, so its connection is closed."""
 
     def __init__(self, code: Code, reason: str) -> None:
         super().__init__(reason)

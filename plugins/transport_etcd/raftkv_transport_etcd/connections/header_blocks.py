@@ -24,11 +24,11 @@ CACHED_BYTES_MAX: Final = 1_024
 _TIMEOUT: Final = re.compile(
     rb"[\x00\x40](?:\x89\x9a\xca\xc8\xb2\x4d\x49\x4f\x6a\x7f|\x0cgrpc-timeout)([\x01-\x09\x81-\x89])"
 )
-"""The start of the header: its name with or without Huffman coding, and the length of its value."""
+"""Matches the start of an encoded `grpc-timeout` header: its name, plain or Huffman-coded, and the value length."""
 
 
 class HeaderBlocks:
-    """`cache.get(block)` is the quickest way, and `decode` the complete one."""
+    """A caching HPACK decoder. Try `cache.get(block)` first, and fall back to `decode`."""
 
     __slots__ = ("_cache_timed", "_decoder", "cache")
 
@@ -36,11 +36,10 @@ class HeaderBlocks:
         self._decoder = Decoder(HEAD_BYTES_MAX)
         self.cache: dict[bytes, Head] = {}
         self._cache_timed: dict[tuple[bytes, bytes], Head] = {}
-        """By the bytes before and after the timeout's value."""
+        """The cache for blocks with `grpc-timeout`, keyed by the bytes before and after its value."""
 
     def decode(self, block: bytes) -> Head | None:
-        """Return the head of a request; None for a block without method or path, such as trailers. Raises
-        Violation."""
+        """Decode request headers; None if method or path is missing, as in trailers. Raises ProtocolViolation."""
         around = None
         if (timeout := _TIMEOUT.search(block)) is not None:
             around = block[: timeout.start(1)], block[timeout.end() + (timeout[1][0] & 127) :]

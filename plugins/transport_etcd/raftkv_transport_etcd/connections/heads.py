@@ -1,4 +1,4 @@
-"""The headers of requests and of answers, in a form that serves both versions of HTTP."""
+"""Request and response headers, in a form shared by HTTP/1.1 and HTTP/2."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ class Head(NamedTuple):
 
     method: bytes
     path: bytes
-    """Without the query."""
+    """The URL path without the query string."""
     is_grpc: bool
     token: bytes
-    """b"" if there is none."""
+    """The auth token; b"" if there is none."""
     needs_leader: bool
-    """The client wants a stream to end when this node has no leader."""
+    """Whether the call must fail when this node has no leader (etcd's `WithRequireLeader`)."""
     is_from_browser: bool
     query: bytes
     user_agent: bytes
 
 
 def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]) -> Head:
-    """Pick from headers whose names are in lower case."""
+    """Extract the fields that this server uses from request headers with lowercase names."""
     found = dict(headers)
     token = found.get(b"token") or found.get(b"authorization") or found.get(b"grpc-metadata-token", b"")
     if token[:7].lower() == b"bearer ":
@@ -48,12 +48,12 @@ def head_of(method: bytes, target: bytes, headers: Iterable[tuple[bytes, bytes]]
 
 
 class Fields:
-    """The headers or trailers of an answer, encoded once. Values must be printable ASCII."""
+    """Pre-encoded response headers or trailers. Values must be printable ASCII."""
 
     __slots__ = ("block", "lines")
 
     def __init__(self, status: int | None, *fields: tuple[bytes, bytes]) -> None:
-        """`status` is None for trailers."""
+        """Encode the fields for both HTTP versions. `status` is None for trailers."""
         # Each block says that it uses no dynamic table, so the client may ask for a table of any size at any time.
         block = b"\x20"
         lines = b""
@@ -61,9 +61,9 @@ class Fields:
             block += b"\x88" if status == 200 else b"\x08\x03%d" % status
             lines = b"HTTP/1.1 %d %b\r\n" % (status, HTTPStatus(status).phrase.encode())
         self.block = block + b"".join(b"\0" + _literal(name) + _literal(value) for name, value in fields)
-        """For HTTP/2."""
+        """The fields as an HPACK header block, for HTTP/2."""
         self.lines = lines + b"".join(b"%b: %b\r\n" % field for field in fields)
-        """For HTTP/1.1."""
+        """The status line and header lines, for HTTP/1.1."""
 
 
 def _literal(text: bytes) -> bytes:
@@ -72,7 +72,7 @@ def _literal(text: bytes) -> bytes:
 
 
 def varint(number: int) -> bytes:
-    """Encode a number that is not negative with seven bits a byte, as HPACK and protobuf do."""
+    """Encode a non-negative integer as a base-128 varint, as HPACK and protobuf do."""
     encoded = bytearray()
     while number > 127:
         encoded.append(number & 127 | 128)

@@ -17,15 +17,15 @@ from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head
 __all__ = ["Http1"]
 
 PIPELINED_BYTES_MAX: Final = 64 << 10
-"""Limit on the bytes that a client sends before the previous request is answered."""
+"""The limit on pipelined bytes, which a client sends before it has the previous response."""
 UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
-"""How much of a refused body is read. A client that is still sending would lose the refusal if the socket closed."""
+"""How much of a rejected body is read and discarded. Closing the socket mid-upload would lose the error response."""
 STEP_BYTES: Final = 4 << 10
 """The parser gets this much at a time, because it has no limit on headers itself."""
 
 
 class Request(Exchange):
-    """An exchange on an HTTP/1.1 connection."""
+    """One request and its response on an HTTP/1.1 connection."""
 
     def __init__(self, http1: Http1, head: Head, *, keeps_alive: bool, has_chunks: bool) -> None:
         Exchange.__init__(self, http1.connection, head, http1.route(head))
@@ -44,7 +44,7 @@ class Request(Exchange):
             self.connection.write(self._start_of(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
 
     def send(self, data: bytes) -> None:
-        """Send one chunk, which some clients parse by itself."""
+        """Send `data` as exactly one HTTP chunk, because some clients parse each chunk separately."""
         if not self.is_answered:
             self.connection.write(b"%x\r\n%b\r\n" % (len(data), data) if self._has_chunks else data)
 
@@ -61,12 +61,12 @@ class Request(Exchange):
         self.pause_if_ahead()
 
     def complete(self) -> None:
-        if self.route.is_stream:  # only reading shows that the client has left
+        if self.route.is_stream:  # a disconnect is only detected by reading
             self.ask_for_more()
         super().complete()
 
     def pause_if_ahead(self) -> None:
-        """Stop reading while the client is far ahead of the route."""
+        """Pause reading while a stream has more than `AHEAD_BYTES` of unconsumed input."""
         if self.route.is_stream and len(self.body) > AHEAD_BYTES and not (self.is_answered or self.is_complete):
             self.connection.input.pause()
 
@@ -87,7 +87,7 @@ class Request(Exchange):
 
 
 class Http1:
-    """Reads requests. The methods that begin with `on_` are the parser's callbacks."""
+    """The HTTP/1.1 handler of one connection. Most `on_` methods are httptools parser callbacks."""
 
     def __init__(self, route: Callable[[Head], Route], connection: ClientSocket) -> None:
         self.route = route
@@ -95,7 +95,7 @@ class Http1:
         self._parser = httptools.HttpRequestParser(self)
         self._request: Request | None = None
         self._ahead: deque[Callable[[], None]] = deque()
-        """The steps of requests that arrived before an earlier one was answered."""
+        """Parser events of pipelined requests, queued until the previous response is sent."""
         self._target = b""
         self._headers: list[tuple[bytes, bytes]] = []
         self._ahead_bytes = self._unused_bytes = self._unparsed_bytes = 0
@@ -120,7 +120,7 @@ class Http1:
                 return
 
     def on_half_close(self) -> bool:
-        """A watch or a wait for a lock ends, because a client that is gone looks the same."""
+        """Return whether to still respond after EOF. Watches and lock waits are cancelled: the client may be gone."""
         request = self._request
         if request is None or not request.is_complete or request.route.waits:
             return False
@@ -134,7 +134,7 @@ class Http1:
         self.advance()
 
     def advance(self) -> None:
-        """Begin the next request, if the last one was both received and answered."""
+        """Start the next pipelined request once the current one is fully received and answered."""
         if self._is_advancing:
             return
         self._is_advancing = True
@@ -254,7 +254,7 @@ class Http1:
         self.advance()
 
     def _reject(self, status: int, reason: str) -> None:
-        """Close the connection. The reason is sent unless the client could take it for another request's answer."""
+        """Close the connection with an error response, omitted if it could be mistaken for another request's."""
         if self.connection.is_closing:
             return
         request = self._request

@@ -3,8 +3,8 @@
 A general library costs ten times as much for each call. This server needs little of the protocol: it pushes nothing,
 ignores priorities, and keeps no table for the headers that it sends.
 
-Floods are limited by credit. Each frame that asks for no answer costs some, and so does each stream that is refused
-or reset. Answers, errors too, and time earn it back. A connection without credit is closed.
+A credit system limits floods. Each frame that needs no response costs credit, as does each refused or reset stream.
+Responses (including errors) and elapsed time restore it. A connection that runs out of credit is closed.
 """
 
 from __future__ import annotations
@@ -42,16 +42,19 @@ from raftkv_transport_etcd.connections.http2_streams import REWARDED_BYTES, Send
 __all__ = ["CREDIT_MAX", "STREAMS_MAX", "Http2"]
 
 STREAMS_MAX: Final = 1_000
-"""Open streams of one connection."""
+"""The maximum number of concurrent streams per connection."""
 CONNECTION_WINDOW: Final = 16 << 20
 CREDIT_MAX: Final = 4 * STREAMS_MAX
-"""Enough to cancel all streams at once, several times."""
+"""The cap on flood-control credit: enough to cancel all streams at once, several times."""
 CREDIT_PER_S: Final = 500
 SETTINGS_COST: Final = 100
-"""One SETTINGS frame may change the window of every stream."""
+"""The credit that a SETTINGS frame costs. It is high because the frame may change every stream's window."""
 PING_REPLY_INTERVAL_S: Final = 0.05
-"""Minimum time between two replies to pings. Go's client measures bandwidth with a ping after every answer, unless
-one is open, and each reply would delay its next request."""
+"""Minimum time between two replies to pings.
+
+Go's client measures bandwidth with a ping after every response, unless a ping is outstanding, and each reply would
+delay its next request.
+"""
 
 _SERVER_SETTINGS: Final = {
     frames.HEADER_TABLE_SIZE: 0,
@@ -67,7 +70,7 @@ _unpack: Final = FRAME_HEAD.unpack_from
 
 
 class Http2(Sender):
-    """Reads the frames that follow the client's preface."""
+    """The HTTP/2 handler of one connection, which parses the frames after the client preface."""
 
     def __init__(self, route: Callable[[Head], Route], connection: ClientSocket) -> None:
         super().__init__(connection, CREDIT_MAX)
@@ -81,7 +84,7 @@ class Http2(Sender):
         self._credited_at = connection.worker.loop.time()
         self._pause: asyncio.TimerHandle | None = None
         self._replies = bytearray()
-        """Replies to the pings that arrived during the pause."""
+        """PING acknowledgements held back until `PING_REPLY_INTERVAL_S` has passed."""
         connection.write(_SERVER_PREFACE)
 
     @property
@@ -256,7 +259,7 @@ class Http2(Sender):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "a setting is out of range")
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
-        self.connection.flush()  # it was sent under the old settings
+        self.connection.flush()  # the buffered data was framed under the old settings
         self.connection.write(frame(frames.SETTINGS, ACK, 0))
         if more:
             for stream in [*self._streams.values()]:

@@ -1,4 +1,4 @@
-"""The sending half of HTTP/2: answers wait here until the client's windows and the socket have room."""
+"""The sending half of HTTP/2: buffers responses until flow control and the socket allow sending."""
 
 from __future__ import annotations
 
@@ -29,33 +29,39 @@ from raftkv_transport_etcd.connections.heads import Fields, Head
 __all__ = ["REWARDED_BYTES", "Sender", "Stream"]
 
 REWARD: Final = 4
-"""Credit for an answer, an error or a large frame. Go's client follows each with a ping and window updates."""
+"""The flood-control credit earned per response, error or large frame.
+
+Go's client follows each with a ping and window updates.
+"""
 REWARDED_BYTES: Final = 1_024
-"""Smaller frames earn no credit, or a client could open its window byte by byte for ever."""
+"""The smallest frame that earns flood-control credit.
+
+Otherwise a client could open its window byte by byte forever.
+"""
 
 WRITE_BYTES_MAX: Final = 4 * FRAME_BYTES_MAX
-"""Data that goes to the socket at once. Each write costs a system call, and wakes the client."""
+"""The most data per socket write. Each write costs a system call and wakes the client."""
 
 _pack: Final = FRAME_HEAD.pack
 
 
 class Sender:
-    """The window and the queue that the streams of one connection share."""
+    """The flow-control window and send queue that the streams of one connection share."""
 
     def __init__(self, connection: ClientSocket, credit: int) -> None:
         self.connection = connection
         self.window = self.first_window = FIRST_WINDOW
         self.credit = credit
-        """See `http2.py`."""
+        """The remaining flood-control credit; see `http2.py`."""
         self.queue: dict[Stream, None] = {}
-        """Streams that have something to send, and a window of their own for it."""
+        """Streams with data to send that their own flow-control window does not block."""
         self.has_moved = False
-        """The client has opened the connection's window since the last check."""
+        """Whether the client has enlarged the connection's window since the last timeout check."""
         self._streams: dict[int, Stream] = {}
         self._will_flush = self._is_ending = False
 
     def resume(self) -> None:
-        """Let the queued streams send, until the connection has no more room."""
+        """Flush queued streams until the connection's window or write buffer is exhausted."""
         self._will_flush = False
         while self.queue and self.window > 0 and not self.connection.output.is_full:
             stream = next(iter(self.queue))
@@ -63,14 +69,14 @@ class Sender:
             stream.flush()
 
     def flush_soon(self, stream: Stream) -> None:
-        """Send the stream's data after this turn of the loop, so that many messages share a frame."""
+        """Send the stream's data in the next loop iteration, so that many messages share a frame."""
         self.queue[stream] = None
         if not self._will_flush:
             self._will_flush = True
             self.connection.worker.loop.call_soon(self.resume)
 
     def write_last(self, frames: bytes) -> None:
-        """Write the end of a stream. If others are open, they may end in this turn too, and share the system call."""
+        """Write a stream's final frames, batched into one system call with those of other open streams."""
         if len(self._streams) > 1 or self.connection.is_gathering:
             self.connection.write_soon(frames)
         else:
@@ -83,13 +89,13 @@ class Sender:
 
 
 class Stream(Exchange):
-    """An exchange on an HTTP/2 connection."""
+    """One request and its response on an HTTP/2 stream."""
 
     _pending: Backlog | None = None
     _trailers: Fields | None = None
     _stalled_since: float | None = None
     _taken_bytes = 0
-    """Window to give back to the client; negative while it has more than `AHEAD_BYTES`."""
+    """Consumed bytes not yet returned by WINDOW_UPDATE; negative while the window exceeds `AHEAD_BYTES`."""
 
     def __init__(self, sender: Sender, stream_id: int, head: Head, route: Route) -> None:
         Exchange.__init__(self, sender.connection, head, route)
@@ -153,21 +159,21 @@ class Stream(Exchange):
         self.reopen(length)
 
     def ask_for_more(self) -> None:
-        """The window exceeds the limit, so that a request that is too large gets an error instead of waiting."""
+        """Enlarge the receive window beyond the size limit, so that an oversized request fails instead of hanging."""
         if len(self.body) > AHEAD_BYTES // 2:
             lent = COMMAND_BYTES_MAX if self.route.is_stream else BODY_BYTES_MAX
             self.reopen(lent)
             self._taken_bytes -= lent
 
     def reopen(self, length: int) -> None:
-        """Let the client send this many more bytes."""
+        """Return `length` bytes to the client's flow-control window, batching small updates."""
         self._taken_bytes += length
         if self._taken_bytes >= FRAME_BYTES_MAX and not self.is_closed:
             self.connection.write(frame(WINDOW_UPDATE, 0, self.id, NUMBER.pack(self._taken_bytes)))
             self._taken_bytes = 0
 
     def flush(self) -> None:
-        """Send as much as fits. If only the connection lacks room, join its queue."""
+        """Send as much as flow control allows. If only the connection blocks, join its send queue."""
         sender, connection, pending = self._sender, self.connection, self._pending
         while pending is not None and pending.size and self.window > 0:
             if connection.output.is_full or sender.window <= 0:

@@ -1,4 +1,4 @@
-"""`raftkv etcd`: reads etcd's snapshots, and moves from a running etcd. DESIGN.md has the reasons."""
+"""`raftkv etcd`: converts etcd snapshots and migrates from a running etcd. See DESIGN.md for the rationale."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ from raftkv_core.commands import Op
 __all__ = ["MOVE", "MOVE_OPERATIONS"]
 
 MOVE: Final = "raftkv.etcd.Move/Propose"
-"""The method of RaftKV's port that takes the commands."""
+"""The gRPC method on RaftKV's etcd port that accepts migration commands."""
 MOVE_OPERATIONS: Final = frozenset(bytes([op]) for op in Op if op.name.startswith("MOVE_"))

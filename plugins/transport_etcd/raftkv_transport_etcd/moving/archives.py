@@ -1,4 +1,4 @@
-"""Unpacks a snapshot in gzip or zip, as backup jobs write them."""
+"""Unpacks etcd snapshots that a backup job has compressed with gzip or zip."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from raftkv_transport_etcd.moving.bolt import is_bolt
 __all__ = ["is_archive", "unpacked"]
 
 UNPACKED_BYTES_MAX: Final = 16 << 30
-"""Twice the largest database that etcd recommends."""
+"""The limit on the unpacked size: twice the largest database that etcd recommends."""
 _GZIP: Final = b"\x1f\x8b"
 _ZIP: Final = b"PK\x03\x04"
 _CHUNK_BYTES: Final = 1 << 20
 _REMEDY: Final = "unpack it yourself, and pass the plain file"
 _UNREADABLE: Final = (gzip.BadGzipFile, zipfile.BadZipFile, zlib.error, EOFError, ValueError, RuntimeError)
-"""zipfile raises the last two for a damaged name, and for a file with a password."""
+"""Errors from a bad archive. zipfile raises the last two for a corrupt file name and an encrypted file."""
 
 
 def is_archive(path: Path) -> bool:
@@ -33,7 +33,7 @@ def is_archive(path: Path) -> bool:
 
 @contextmanager
 def unpacked(path: Path) -> Iterator[Path]:
-    """Yield an archive's snapshot as a temporary file; any other path as it is. Raises StreamInvalid or OSError."""
+    """Yield the snapshot's path, unpacking an archive to a temporary file. Raises StreamInvalid or OSError."""
     if not is_archive(path):
         yield path
         return

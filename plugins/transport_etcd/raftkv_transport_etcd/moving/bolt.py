@@ -1,6 +1,6 @@
-"""Reads the buckets of a file of bbolt, which is etcd's database and its snapshot.
+"""A reader for bbolt files, the format of etcd's database and snapshots.
 
-The file is a tree of pages. Each begins with its number, kind, count of elements, and count of further pages. A
+The file is a tree of pages. Each begins with its number, kind, count of elements, and count of overflow pages. A
 snapshot ends with the SHA-256 of the rest; a member's own file has no checksums, so every offset is checked.
 """
 
@@ -19,14 +19,14 @@ __all__ = ["Bolt", "Row", "find_database", "is_bolt"]
 
 _PAGE: Final = Struct("<QHHI")
 _META: Final = Struct("<IIIIQQQQQQ")
-"""Magic, version, page size, flags, root page, its sequence, free list, pages, transaction, checksum."""
+"""The meta page: magic, version, page size, flags, root page, sequence, freelist, page count, txid, checksum."""
 _BRANCH: Final = Struct("<IIQ")
 _LEAF: Final = Struct("<IIII")
 _MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
 _VERSION: Final = 2
 _IS_BRANCH, _IS_LEAF = 1, 2
 _BUCKET_BYTES: Final = 16
-"""A bucket's root page and sequence. Without a root page, its only page follows."""
+"""The size of a bucket header (root page and sequence). In an inline bucket, the only page follows it."""
 _USUAL_PAGE_BYTES: Final = 4096
 _PAGE_BYTES_MAX: Final = 256 << 20
 _DEPTH_MAX: Final = 64
@@ -37,11 +37,11 @@ class Row(NamedTuple):
     key: bytes
     value: bytes
     offset: int
-    """Of the value, in the file."""
+    """The file offset of the value."""
 
 
 def find_database(path: Path) -> Path:
-    """Return the database in etcd's data folder, or in its `member` or `snap`; any other path as it is."""
+    """Return the database file if `path` is etcd's data directory, `member` or `snap`; otherwise `path`."""
     files = (path / name for name in ("member/snap/db", "snap/db", "db"))
     return next((file for file in files if file.is_file() and is_bolt(file)), path)
 
@@ -52,7 +52,7 @@ def is_bolt(path: Path) -> bool:
 
 
 class Bolt:
-    """Methods raise StreamInvalid or OSError. The caller closes the file."""
+    """A read-only bbolt database. Methods raise StreamInvalid or OSError. The caller closes the file."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self._file, self._name = file, name
@@ -64,7 +64,7 @@ class Bolt:
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
-        if not (first and second):  # the other one would be behind, or point to pages that were used again
+        if not (first and second):  # the other meta page could be outdated or point to reused pages
             raise self.damaged("one of its first two pages is wrong")
         _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
             first, second, key=lambda meta: meta[8]
@@ -76,7 +76,7 @@ class Bolt:
         self._buckets = {row.key: row for row in self._walk(*self._read_page(root))}
 
     def rows(self, bucket: bytes) -> Iterator[Row]:
-        """Yield the rows of a top bucket in order; none if it does not exist."""
+        """Yield the rows of a top-level bucket in order; none if it does not exist."""
         if (found := self._buckets.get(bucket)) is None:
             return iter(())
         if root := int.from_bytes(found.value[:8], "little"):
@@ -118,7 +118,7 @@ class Bolt:
         return self.read(offset, length), offset
 
     def _walk(self, page: bytes, offset: int) -> Iterator[Row]:
-        """Keys must ascend, and only a root may be empty. So no page is visited twice."""
+        """Yield a tree's rows. Keys must ascend and only a root may be empty, which rules out cycles."""
         last = None
         for row in self._descend(page, offset, 0):
             if last is not None and row.key <= last:

@@ -18,7 +18,7 @@ __all__ = ["Port", "check_subjects", "compare_ports", "own_hosts", "read_port", 
 
 
 class Port(NamedTuple):
-    """One member's port, as a client of etcd would find it."""
+    """The TLS configuration of one member's client port, as an etcd client sees it."""
 
     has_tls: bool = True
     names: frozenset[str] = frozenset()
@@ -28,7 +28,7 @@ class Port(NamedTuple):
 
 
 def read_port(url: SplitResult, own: Credentials, client: Credentials) -> Port:
-    """`own` are the credentials for this port, and `client` those for etcd. Raises OSError."""
+    """Probe a port's TLS setup. `own` are this port's credentials, and `client` etcd's. Raises OSError."""
     if url.scheme != "https":
         return Port(has_tls=False)
     port = Port(names=frozenset(read_certified_names(url, own)))
@@ -43,13 +43,13 @@ def read_port(url: SplitResult, own: Credentials, client: Credentials) -> Port:
 
 
 def own_hosts(members: Sequence[pb.Member], given: Sequence[SplitResult]) -> set[str]:
-    """Return the names of etcd's machines. The URLs that it advertises to clients may be a proxy's."""
+    """Return the host names of etcd's members, ignoring advertised client URLs, which may be a proxy's."""
     peers = [urlsplit(url) for each in members for url in each.peerURLs]
     return {url.hostname or "" for url in (*given, *peers)} | {each.name.lower() for each in members}
 
 
 def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[str]:
-    """Yield each difference, with its remedy."""
+    """Yield a message, with a fix, for each TLS difference between etcd's port and RaftKV's."""
     if etcd.has_tls and not raftkv.has_tls:
         yield "etcd has TLS, and RaftKV has none; set tls_cert_file and tls_key_file in [transport.etcd]"
     elif raftkv.has_tls and not etcd.has_tls:
@@ -75,8 +75,11 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
 
 
 def takes_subjects(etcd: Server) -> bool | None:
-    """Return whether an etcd that asks for a login and a certificate takes the common name for a user. With
-    --trusted-ca-file alone it does not. None if the command's certificate has no such name. Raises CallFailed."""
+    """Return whether etcd authenticates users by the common name of their client certificate.
+
+    Call it only if etcd requires both a login and a certificate. With --trusted-ca-file alone, the result is False.
+    Returns None if our certificate has no common name. Raises CallFailed.
+    """
     if not etcd.credentials.has_common_name():
         return None
     urls = ",".join(url.geturl() for url in etcd.urls)
@@ -92,7 +95,10 @@ def takes_subjects(etcd: Server) -> bool | None:
 
 
 def check_subjects(*, are_users: bool | None, with_subjects: bool) -> Iterator[str]:
-    """Yield a line if --certificates may not fit an etcd that asks for a login. `are_users` is None if unknown."""
+    """Yield a warning if --certificates may not match how etcd authenticates.
+
+    `are_users` is whether etcd treats certificate common names as users; None if unknown.
+    """
     if are_users is None:
         yield (
             "--cert has no common name, so the check cannot tell whether etcd knows users by their certificates; "

@@ -1,4 +1,4 @@
-"""Finds what cannot come along from etcd, and asks for consent to the differences."""
+"""Pre-migration checks: finds what cannot be migrated, and asks the operator to accept differences."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def say(line: str) -> None:
 
 
 def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -> str:
-    """Return why a key cannot be stored here; "" if it can."""
+    """Return why a key cannot be stored in RaftKV; "" if it can."""
     if len(key.key) > LONG_KEY_BYTES_MAX:
         return f"it has {len(key.key):,} bytes, and the limit is {LONG_KEY_BYTES_MAX:,}"
     if len(key.value or b"") > value_bytes_max:
@@ -62,9 +62,9 @@ def find_obstacle(key: MovedKey, value_bytes_max: int = LARGE_VALUE_BYTES_MAX) -
 class Findings:
     users: MovedUsers = field(default_factory=MovedUsers)
     obstacles: list[str] = field(default_factory=list)
-    """The keys that cannot come along."""
+    """Messages about what cannot be migrated, such as oversized keys."""
     differences: list[str] = field(default_factory=list)
-    """What would be wider, missing or refused here. The operator may accept these."""
+    """Differences that the operator may accept: wider permissions, omitted data, or requests that would fail."""
 
     def show(self) -> None:
         for line in self.obstacles:
@@ -83,7 +83,7 @@ class Findings:
 def check_snapshot(
     snapshot: Snapshot, *, with_subjects: bool, with_roles: bool = True, value_bytes_max: int = LARGE_VALUE_BYTES_MAX
 ) -> Findings:
-    """Read the whole snapshot, and say what it has."""
+    """Scan the snapshot, print a summary, and return its users and migration problems."""
     findings, count, size_bytes = Findings(), 0, 0
 
     def note(difference: str) -> bool:
@@ -92,7 +92,7 @@ def check_snapshot(
 
     def obstacles() -> Iterator[str]:
         nonlocal count, size_bytes
-        for key in snapshot.keys():  # noqa: SIM118 - no mapping
+        for key in snapshot.keys():  # noqa: SIM118 - not a dict
             count, size_bytes = count + 1, size_bytes + len(key.key) + len(key.value or b"")
             if why := find_obstacle(key, value_bytes_max):
                 yield f"the key {quoted(key.key)}: {why}"
@@ -110,7 +110,7 @@ def check_snapshot(
 
 
 def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) -> Iterator[str]:
-    """Yield a line for each limit that the keys exceed."""
+    """Yield a message for each RaftKV quota that the snapshot's keys would exceed."""
     lengths, used = {len(each.prefix) for each in quotas}, {each.prefix: Counter[str]() for each in quotas}
     for key in snapshot.keys() if quotas else ():
         for prefix in {key.key[:length] for length in lengths} & used.keys():
@@ -122,8 +122,8 @@ def check_quotas(snapshot: Snapshot, quotas: Sequence[pb.MoveResponse.Quota]) ->
 
 
 def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
-    """Yield the first refusal in each part of a copy."""
-    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
+    """Dry-run the keys against RaftKV's write-check plugins, and yield the first rejection of each batch."""
+    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - not a dict
     for command in copy_commands("check", snapshot.revision + 1, keys, []):
         try:
             raftkv.call(MOVE, pb.MoveRequest(commands=[command], is_preview=True), pb.MoveResponse)
@@ -132,7 +132,7 @@ def ask_write_checks(snapshot: Snapshot, raftkv: Server) -> Iterator[str]:
 
 
 def check_logins(raftkv: Server, *, has_auth: bool) -> Iterator[str]:
-    """Yield a line if only one store asks for a login, or if only some of RaftKV's ports do. Raises CallFailed."""
+    """Yield a message unless etcd and all RaftKV ports agree on requiring authentication. Raises CallFailed."""
     asks_here = raftkv.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse).enabled
     if has_auth and asks_here:
         _warn_of_silent_members(raftkv)
@@ -149,7 +149,10 @@ def _warn_of_silent_members(raftkv: Server) -> None:
 
 
 def _check_other_ports(raftkv: Server) -> Iterator[str]:
-    """RaftKV's AuthEnable changes nothing. It looks at the members that answer, and only then at `root`."""
+    """Yield a message if any RaftKV port accepts unauthenticated clients.
+
+    This calls AuthEnable, which changes nothing in RaftKV. It checks the reachable members first, then `root`.
+    """
     try:
         raftkv.call("Auth/AuthEnable", pb.AuthEmptyRequest(), pb.AuthChangeResponse)
     except CallFailed as error:
@@ -162,7 +165,7 @@ def _check_other_ports(raftkv: Server) -> Iterator[str]:
 
 
 def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bool) -> list[str]:
-    """Return the differences between the ports of both stores. A member that is down gets a warning."""
+    """Return the TLS differences between etcd and RaftKV. An unreachable member only causes a warning."""
 
     def read_ports(server: Server) -> Iterator[Port]:
         for url in server.urls:

@@ -1,4 +1,4 @@
-"""`raftkv etcd`: its options."""
+"""The command-line interface of `raftkv etcd convert` and `raftkv etcd move`."""
 
 # ruff: noqa: PLC0415 - gRPC and protobuf would slow down the help
 
@@ -105,9 +105,8 @@ def move_command(
 ) -> None:
     """Copy a running etcd into an empty RaftKV, follow it, and cut over. etcd is never changed.
 
-    Keys keep their revisions, leases their ids, and users their passwords. Until
-    the cut, clients can read from RaftKV but not write. The command can be
-    interrupted and repeated. If RaftKV asks for a client certificate, set
+    Keys keep their revisions, leases their ids, and users their passwords. Until the cutover, clients can read from
+    RaftKV but not write. The command can be interrupted and repeated. If RaftKV asks for a client certificate, set
     RAFTKV_CERT_FILE to a file with a certificate and its key.
     """
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC logs a refused certificate as "Corruption detected"
@@ -130,7 +129,7 @@ def move_command(
 
 
 def _login(user: str | None) -> tuple[str, str] | None:
-    """As for etcdctl, the password may follow the name after a colon."""
+    """Return the etcd user and password, prompting if needed. Accepts `user:password` like etcdctl."""
     if not user:
         return None
     if password := os.environ.get("ETCDCTL_PASSWORD"):

@@ -23,8 +23,11 @@ _SOURCE: Final = "a snapshot of etcd"
 
 
 def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_subjects: bool = False) -> None:
-    """Print the differences, and ask for consent unless `accept` is set; `remedy` says how to give it. Raises
-    RaftkvError or OSError."""
+    """Convert the etcd snapshot at `path` into a RaftKV backup at `to`. Raises RaftkvError or OSError.
+
+    Prints the differences and asks for confirmation unless `accept` is set. `remedy` tells the operator how to
+    accept.
+    """
     with path.open("rb") as file:
         try:
             system.lock(file.fileno())  # etcd locks its file in the same way
@@ -50,8 +53,8 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
 
 
 def _fill(snapshot: Snapshot, users: MovedUsers) -> Iterator[bytes]:
-    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - no mapping
-    revision = snapshot.revision + 1  # the keys of etcd's newest revision may be too many for the last part
+    keys = ((key, False) for key in snapshot.keys() if not find_obstacle(key))  # noqa: SIM118 - not a dict
+    revision = snapshot.revision + 1  # etcd's newest revision may have too many keys for the final batch
     yield from copy_commands(_SOURCE, revision, keys, [])
     yield commands.move_copy(_SOURCE, revision, [], is_last=True)
     yield from lease_commands(_SOURCE, ((each.ID, each.TTL) for each in snapshot.leases()))

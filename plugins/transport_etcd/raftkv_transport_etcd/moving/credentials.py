@@ -1,4 +1,4 @@
-"""What the command trusts, and what it shows, at one of the two stores."""
+"""The TLS files and login with which the migration connects to etcd or RaftKV."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Credentials:
     ca_file: Path | None = None
     cert_file: Path | None = None
     key_file: Path | None = None
-    """None if `cert_file` has the key too."""
+    """The private key; None if it is in `cert_file`."""
     login: tuple[str, str] | None = None
     token: str = ""
 
@@ -32,7 +32,7 @@ class Credentials:
         return bool(subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
 
     def for_grpc(self) -> list[bytes | None]:
-        """Return the authority, the key and the certificate."""
+        """Return the contents of the CA, key and certificate files, in gRPC's argument order."""
         files = (self.ca_file, self.key_file or self.cert_file, self.cert_file)
         return [file.read_bytes() if file else None for file in files]
 

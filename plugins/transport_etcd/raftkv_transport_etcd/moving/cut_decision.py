@@ -1,4 +1,7 @@
-"""Decides whether etcd has lost all its clients, so that RaftKV may take writes. `cut_over.py` gathers the facts."""
+"""Decides whether all clients have left etcd, so that RaftKV may accept writes.
+
+`cut_over.py` gathers the input.
+"""
 
 from __future__ import annotations
 
@@ -9,27 +12,27 @@ __all__ = ["Activity", "Verdict", "decide_cut"]
 
 
 class Activity(NamedTuple):
-    """The signs of clients that one look at etcd has found."""
+    """The client activity found by one poll of etcd."""
 
     last_write: int = 0
-    """The revision of the newest write by a client that RaftKV lacks; 0 if there is none."""
+    """The revision of the newest client write that is not yet copied to RaftKV; 0 if none."""
     renewed_leases: str = ""
     open_streams: str = ""
 
 
 class Verdict(Enum):
     QUIET = auto()
-    """RaftKV may take writes."""
+    """etcd has no client activity, so RaftKV may accept writes."""
     SETTLING = auto()
-    """Requests from before the cut may still be ending. Look again."""
+    """Requests from before the cutover may still be finishing; poll again."""
     STILL_WRITTEN = auto()
     STILL_RENEWED = auto()
     STILL_WATCHED = auto()
-    """The only refusal that the operator can override, as a dead client's stream may stay open."""
+    """Streams are still open. The operator can override only this verdict, as a dead client's stream may linger."""
 
 
 def decide_cut(activity: Activity, *, has_settled: bool) -> Verdict:
-    """Judge one look at etcd. `has_settled` says that it began long enough after the cut."""
+    """Decide from one poll whether to cut over. `has_settled`: in-flight requests had time to finish before it."""
     if not any(activity):
         return Verdict.QUIET
     if not has_settled:

@@ -1,4 +1,4 @@
-"""Compares both stores, and hands the writes from etcd to RaftKV."""
+"""The cutover: verifies that etcd and RaftKV have the same data, then makes RaftKV writable."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from raftkv_transport_etcd.moving.users import quoted
 __all__ = ["compare", "cut_over", "find_renewals", "report_later_writes"]
 
 SETTLE_S: Final = 3.0
-"""How long writes that were under way at the cut may go on arriving, and streams may take to end."""
+"""How long in-flight writes and open streams may take to finish after etcd's clients are disconnected."""
 _PAGE_BYTES: Final = 4 << 20
 _PAGE_KEYS_MAX: Final = 2_000
 _WRITES_SHOWN: Final = 20
@@ -33,7 +33,7 @@ _REMEDY: Final = (
 
 
 def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
-    """Compare every key while following, each page at the revision that RaftKV has then. Raises RaftkvError."""
+    """Compare all keys while replication continues, each page at RaftKV's current revision. Raises RaftkvError."""
     start, limit, count = b"\0", 16, 0
     while True:
         follower.step(0)
@@ -66,7 +66,7 @@ def cut_over(
     *,
     ignores_streams: bool,
 ) -> None:
-    """Copy the last changes, and let RaftKV take writes. Call this as soon as etcd's clients are cut off.
+    """Copy the last changes and make RaftKV writable. Call this as soon as etcd's clients are disconnected.
 
     Raises RaftkvError, and RaftKV then stays read-only.
     """
@@ -80,8 +80,10 @@ def cut_over(
 
 
 def find_renewals(etcd: Server, wait_s: float) -> str:
-    """Wait, and name the leases that clients have granted or renewed meanwhile. etcd tells their time in whole
-    seconds, so a shorter wait finds none."""
+    """Wait `wait_s`, and return the ids of leases granted or renewed meanwhile, as text.
+
+    etcd reports TTLs in whole seconds, so a wait under one second finds none.
+    """
     if wait_s < 1:
         time.sleep(wait_s)
         return ""
@@ -92,7 +94,7 @@ def find_renewals(etcd: Server, wait_s: float) -> str:
         for lease, now in etcd.read_leases(etcd.lease_ids()).items()
         if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
     ]
-    is_same_leader = etcd.header().raft_term == term  # a new one renews all leases
+    is_same_leader = etcd.header().raft_term == term  # a new leader renews all leases
     return ", ".join(renewed[:_WRITES_SHOWN]) * is_same_leader
 
 
@@ -122,7 +124,10 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams: bool) -> None:
-    """Replay up to the revision of the cut. Later ones only end leases, which their holders could not renew."""
+    """Replay etcd's revisions until no client is active there, or raise RaftkvError.
+
+    Later revisions are skipped: they only expire leases that disconnected clients could not renew.
+    """
     cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
     streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
     while True:
@@ -166,7 +171,7 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
 
 
 def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and the first key of each revision that is not the end of a lease."""
+    """Yield the number and first key of each revision that was not caused by a lease expiring."""
     deadline = time.monotonic() + PATIENCE_S
     while after < until:
         with closing(Revisions(etcd, after, with_previous=True)) as watch:

@@ -1,4 +1,4 @@
-"""Keeps RaftKV at etcd's revisions: copies a snapshot, and then replays each revision."""
+"""Replicates etcd into RaftKV with the same revisions: copies a snapshot, then replays each revision."""
 
 from __future__ import annotations
 
@@ -28,18 +28,20 @@ __all__ = ["Follower", "download"]
 
 REPORT_INTERVAL_S: Final = 5.0
 SILENCE_S: Final = 3.0
-"""A watch that brings nothing for this long, although etcd is ahead, is opened again at the next member. Each
-further one in a row gets twice the time, as etcd may need it to read a backlog."""
+"""A watch that is silent this long although etcd is ahead is reopened on the next member.
+
+The timeout doubles on each consecutive retry, because etcd may need the time to read a backlog.
+"""
 _REQUEST_BYTES: Final = 1 << 20
 _PAGE_KEYS: Final = 5_000
 
 
 @contextmanager
 def download(etcd: Server) -> Iterator[Snapshot]:
-    """Yield a snapshot with all that etcd has acknowledged. It lies in a temporary folder."""
+    """Download a snapshot with all acknowledged writes to a temporary directory, and yield it."""
 
     def save(path: Path) -> None:
-        etcd.header()  # this member has then caught up
+        etcd.header()  # a linearizable read makes this member catch up
         with path.open("wb") as file:
             responses = etcd.stream("Maintenance/Snapshot", iter([pb.SnapshotRequest()]), pb.SnapshotResponse)
             file.writelines(each.blob for each in responses)
@@ -55,11 +57,13 @@ def _changed_key(event: pb.Event) -> MovedKey:
 
 
 class Follower:
-    """Methods raise RaftkvError. All that it does may be repeated by another run."""
+    """Replicates etcd's keys and leases into RaftKV. All steps are safe to rerun, and raise RaftkvError."""
 
     def __init__(self, etcd: Server, raftkv: Server, source: str, revision: int, history: int) -> None:
-        """`revision` is that of the last complete copy or replay; 0 if a copy is needed. A copy brings up to
-        `history` earlier revisions."""
+        """Resume after `revision`, the last one fully replicated; 0 if a snapshot must be copied first.
+
+        A copy includes up to `history` earlier revisions.
+        """
         self._history = history
         self._etcd, self._raftkv, self.source, self.revision = etcd, raftkv, source, revision
         self._watch: Revisions | None = None
@@ -84,7 +88,7 @@ class Follower:
             self._send(batch)
 
     def copy(self, snapshot: Snapshot) -> None:
-        """Bring RaftKV to the snapshot's revision, by way of an earlier one, whose replay writes the history."""
+        """Copy a snapshot with its history: load the keys at an earlier revision, then replay the later ones."""
         newest = snapshot.revision
         if (start := self._find_history_start(snapshot)) < newest:
             try:
@@ -104,7 +108,7 @@ class Follower:
         say(f"copied revision {newest}; revisions before {start} count as compacted here")
 
     def step(self, wait_s: float, until: int | None = None) -> None:
-        """Replay the revisions that have come, but none above `until`."""
+        """Replay the revisions that the watch has delivered, up to `until`."""
         if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
             revisions = [each for each in revisions if each[0] <= until]
             self.close()
@@ -127,12 +131,12 @@ class Follower:
             self._report_lag(self.revision)
 
     def catch_up(self, revision: int) -> None:
-        """Only a new copy can take RaftKV beyond `revision`."""
+        """Replay up to `revision`. RaftKV gets further only if a new snapshot has to be copied."""
         while self.revision < revision:
             self.step(0.1, revision)
 
     def sync_leases(self, *, only_adds: bool = False) -> None:
-        """Give RaftKV the leases that etcd has now. They make no events."""
+        """Copy etcd's current leases to RaftKV. They must be polled, because they produce no watch events."""
         there, here = self._etcd.lease_ids(), self._raftkv.lease_ids()
         ttls_s = dict.fromkeys(() if only_adds else here - there, 0)
         new = self._etcd.read_leases(there - (here & self._known_leases))
@@ -155,7 +159,10 @@ class Follower:
         self._report(f"at revision {revision}, {self._etcd.header().revision - revision:,} behind etcd")
 
     def _find_history_start(self, snapshot: Snapshot) -> int:
-        """A history has no gaps, so it begins at the last revision that no command can hold."""
+        """Return the revision at which the copied history starts.
+
+        History cannot have gaps, so it starts no earlier than the last revision that is too large to replay.
+        """
         begun = self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).revision  # a copy cannot go back
         start = max(snapshot.compacted, snapshot.revision - self._history, self.revision, begun)
         for number, keys in snapshot.changes(start) if self._history else ():
@@ -166,12 +173,12 @@ class Follower:
         return min(start, snapshot.revision)
 
     def _delete_outdated_keys(self, snapshot: Snapshot) -> None:
-        """They may fill a quota that the snapshot's keys need."""
+        """Delete RaftKV's keys that differ from the snapshot, to free quota that the copy may need."""
         outdated = ((MovedKey(key.key), True) for key, is_here in self._differences(snapshot) if is_here)
         self.propose(copy_commands(self.source, snapshot.revision, outdated, []))
 
     def _copy_keys(self, snapshot: Snapshot) -> None:
-        """Make RaftKV's keys those of the snapshot. It sends only those that differ."""
+        """Make RaftKV's keys match the snapshot, sending only those that differ."""
         self.close()
         self.propose([commands.move_copy(self.source, snapshot.revision, [], is_last=False)])
         newest: list[MovedKey] = []
@@ -186,10 +193,10 @@ class Follower:
         self.propose([last])
 
     def _differences(self, snapshot: Snapshot) -> Iterator[tuple[MovedKey, bool]]:
-        """Yield each key that differs, and whether RaftKV has a record of it."""
+        """Yield each key that differs between the snapshot and RaftKV, and whether it exists in RaftKV."""
         stored = self._stored_keys() if snapshot.revision > 1 else ()  # a read would have to write revision 1
         both = heapq.merge(
-            ((key, False) for key in snapshot.keys()),  # noqa: SIM118 - no mapping
+            ((key, False) for key in snapshot.keys()),  # noqa: SIM118 - not a dict
             ((key, True) for key in stored),
             key=lambda each: each[0].key,
         )

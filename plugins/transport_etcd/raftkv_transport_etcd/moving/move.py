@@ -1,4 +1,4 @@
-"""The steps of `raftkv etcd move`, in their order."""
+"""The steps of `raftkv etcd move`: check, copy, replicate, and cut over."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _LAG_MAX_S: Final = 1.0
 
 @dataclass
 class Move:
-    """The fields are the command's options."""
+    """One run of a live migration from etcd. The fields are the command-line options."""
 
     etcd: Server
     raftkv: Server
@@ -60,7 +60,7 @@ class Move:
     ignores_streams: bool
 
     def run(self) -> None:
-        """Raises RaftkvError or OSError."""
+        """Run or resume the migration. Raises RaftkvError or OSError."""
         header, state = self.etcd.header(), self._read_state()
         source = f"etcd {header.cluster_id:x}"
         if header.cluster_id == state.header.cluster_id:
@@ -69,7 +69,7 @@ class Move:
             raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
-            if self.switch and not self.only_checks:  # the last run may have ended just before it
+            if self.switch and not self.only_checks:  # the previous run may have died before --switch
                 report_later_writes(self.etcd, state.revision)
                 _run("--switch", self.switch)
             self._linger(state.revision)
@@ -176,7 +176,11 @@ class Move:
     def _sync_users(
         self, follower: Follower, accepted: Findings, had_auth: bool, auth_revision: int, *, with_roles: bool
     ) -> None:
-        """Only a snapshot has the passwords. A right that nobody has agreed to widen is left out."""
+        """Copy users and roles again if they changed in etcd since the check.
+
+        This downloads a snapshot, the only source of password hashes. A permission that would have to be widened
+        without the operator's consent is omitted.
+        """
         try:
             now = self.etcd.call("Auth/AuthStatus", pb.AuthStatusRequest(), pb.AuthStatusResponse)
             has_changed = (now.enabled, now.authRevision) != (had_auth, auth_revision) and (now.enabled or had_auth)
@@ -202,12 +206,12 @@ class Move:
             self._send_users(follower, users)
 
     def _follow(self, follower: Follower) -> None:
-        """Return when etcd's clients are cut off."""
+        """Replicate and verify until `--cut` or the operator has disconnected etcd's clients."""
         follower.catch_up(self.etcd.header().revision)
         compare(self.etcd, self.raftkv, follower)
         follower.sync_leases()
         took_s = math.inf
-        while took_s > _LAG_MAX_S:  # clients would have to wait for the rest
+        while took_s > _LAG_MAX_S:  # any remaining lag would add to the downtime
             began = time.monotonic()
             follower.catch_up(self.etcd.header().revision)
             took_s = time.monotonic() - began
@@ -232,7 +236,7 @@ def _ask_for_cut() -> None:
 
 
 def _run(option: str, command: str) -> None:
-    if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - the operator's own
+    if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - operator's command
         state = "RaftKV stays read-only" if option == "--cut" else "RaftKV takes writes, so send the clients there"
         raise RaftkvError(f"the command of {option} has failed with status {status}; {state}")
 

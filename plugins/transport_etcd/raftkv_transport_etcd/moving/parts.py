@@ -1,4 +1,4 @@
-"""Packs keys and leases into the commands of a move."""
+"""Batches keys and leases into migration commands."""
 
 from __future__ import annotations
 
@@ -19,14 +19,16 @@ __all__ = ["copy_commands", "lease_commands"]
 
 _PART_BYTES: Final = 512 << 10
 _REPLACED_MAX: Final = COMMAND_REPLACED_BYTES_MAX // LARGE_ROW_BYTES_MAX
-"""The size of a replaced record is not known, so each counts as the largest."""
+"""The most overwritten keys per batch. Their sizes are unknown, so each is assumed to be the maximum."""
 
 
 def copy_commands(
     source: str, revision: int, changes: Iterable[tuple[MovedKey, bool]], newest: list[MovedKey]
 ) -> Iterator[bytes]:
-    """Yield all parts of a copy but the last, whose keys go into `newest`. Each change says whether it replaces a
-    record."""
+    """Yield the batched copy commands, except the final one: keys modified at `revision` go into `newest`.
+
+    Each change is a key and whether it overwrites an existing one.
+    """
     part: list[MovedKey] = []
     size_bytes = replaced = 0
     for key, replaces in changes:
@@ -43,7 +45,7 @@ def copy_commands(
 
 
 def lease_commands(source: str, ttls_s: Iterable[tuple[int, int]]) -> Iterator[bytes]:
-    """Takes the id and the time to live of each lease; 0 for one that has ended."""
+    """Yield batched commands that copy leases, given (id, TTL) pairs. A TTL of 0 removes the lease."""
     ttls_ms = ((lease, min(max(ttl_s, 0) * 1_000, LEASE_TTL_MS_MAX)) for lease, ttl_s in ttls_s if lease > 0)
     while part := dict(islice(ttls_ms, COMMAND_KEYS_MAX)):
         yield commands.move_leases(source, part)

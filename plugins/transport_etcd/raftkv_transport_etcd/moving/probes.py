@@ -1,4 +1,4 @@
-"""Asks one port over HTTP or TLS for what gRPC does not tell."""
+"""HTTP and TLS probes for facts that the gRPC API does not expose."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PAGE_BYTES_MAX: Final = 16 << 20
 
 class Page(NamedTuple):
     status: int
-    """0 if there was no answer. `text` then says why."""
+    """The HTTP status; 0 if there was no response, in which case `text` is the error."""
     text: str
 
 
@@ -34,8 +34,10 @@ def read_page(url: SplitResult, path: str, credentials: Credentials, timeout_s: 
 
 
 def read_certified_names(url: SplitResult, credentials: Credentials) -> set[str]:
-    """Return the names and addresses in the certificate of a port with TLS. Raises OSError, which is an
-    SSLCertVerificationError if the credentials do not trust it."""
+    """Return the subject alternative names in a port's TLS certificate.
+
+    Raises OSError, which is an SSLCertVerificationError if the credentials do not trust it.
+    """
     with closing(_connect(url, credentials, TIMEOUT_S)) as connection:
         assert isinstance(connection.sock, ssl.SSLSocket)
         certificate: Any = connection.sock.getpeercert()
@@ -45,7 +47,7 @@ def read_certified_names(url: SplitResult, credentials: Credentials) -> set[str]
 
 
 def refuses_certificate(url: SplitResult, credentials: Credentials) -> bool:
-    """Return whether a port turns a client away for this certificate, or for having none. False if it is down."""
+    """Return whether a port rejects this client certificate, or the lack of one. False if the port is down."""
     if url.scheme != "https":
         return False
     try:

@@ -1,4 +1,4 @@
-"""etcd's revisions from one on, each with all its events."""
+"""Streams etcd's events from a start revision, grouped by revision."""
 
 from __future__ import annotations
 
@@ -19,17 +19,19 @@ __all__ = ["Revision", "Revisions"]
 Revision = tuple[int, list[pb.Event]]
 
 _WAITING_MAX: Final = 64
-"""Responses in memory. etcd keeps the rest."""
+"""The maximum number of buffered watch responses. etcd holds back the rest."""
 _LARGE_BYTES: Final = 1 << 20
-"""After a larger response, no more are read until it is taken."""
+"""After a response larger than this, reading pauses until it is consumed."""
 
 
 class Revisions:
     """A watch on all keys, which a thread reads. It does not resume: open another once `is_open` is False."""
 
     def __init__(self, etcd: Server, after: int, *, with_previous: bool = False) -> None:
-        """Raises CallFailed, also if `after` is compacted. etcd may have dropped the deletes of the very revision
-        that it compacted at, so a watch must begin above it."""
+        """Start watching after revision `after`. Raises CallFailed, also if that revision is compacted.
+
+        etcd may have dropped the deletes of the compaction revision itself, so a watch must start above it.
+        """
         etcd.range(key=b"\0", count_only=True, revision=after)
         self._closed = threading.Event()
         self._responses: queue.Queue[pb.WatchResponse | None] = queue.Queue(_WAITING_MAX)
@@ -39,7 +41,7 @@ class Revisions:
         threading.Thread(target=self._read, daemon=True).start()
 
     def take(self, wait_s: float) -> list[Revision]:
-        """Return the next revisions; none if none has come in that time."""
+        """Return the next revisions, or an empty list if none arrives within `wait_s`."""
         taken: list[Revision] = []
         with suppress(queue.Empty):
             for count in range(_WAITING_MAX):
@@ -61,7 +63,7 @@ class Revisions:
         self._closed.wait()
 
     def _read(self) -> None:
-        with suppress(grpc.RpcError):  # the next watch reports a failure that lasts
+        with suppress(grpc.RpcError):  # the next watch reports a persistent failure
             for response in self._call:
                 self._put(response)
                 is_large = response.ByteSize() > _LARGE_BYTES

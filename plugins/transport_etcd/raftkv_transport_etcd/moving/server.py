@@ -1,4 +1,4 @@
-"""A blocking client of etcd's protocol, for both etcd and RaftKV. It moves on to the next member when one fails."""
+"""A blocking etcd v3 client with failover between members, used for both etcd and RaftKV."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MessageT = TypeVar("MessageT", bound=Message)
 ALL_KEYS: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
 ANSWER_S: Final = 30.0
 PATIENCE_S: Final = 120.0
-"""How long a call is repeated, once the server has answered any."""
+"""How long a call is retried, provided that the cluster has responded at least once."""
 _RETRY_INTERVAL_S: Final = 0.1
 _PASSING: Final = (
     grpc.StatusCode.UNAVAILABLE,
@@ -52,17 +52,20 @@ _OPTIONS: Final = (
 
 
 class CallFailed(RaftkvError):
-    """The server has refused a call, or none has answered."""
+    """A gRPC call was rejected, or no member responded."""
 
     is_compacted = is_unknown_method = False
     raftkv_code = ""
 
 
 class Server:
-    """Methods raise CallFailed. All calls must be safe to repeat."""
+    """A gRPC client for one cluster. Calls are retried, so they must be idempotent. Methods raise CallFailed."""
 
     def __init__(self, name: str, urls: str, credentials: Credentials) -> None:
-        """`name` is "etcd" or "RaftKV". Raises ConfigError or OSError."""
+        """Open channels to the comma-separated `urls`.
+
+        `name` is "etcd" or "RaftKV". Raises ConfigError or OSError.
+        """
         self._name, self.credentials, self._token = name, credentials, credentials.token
         self.urls = [self._parse(url.strip()) for url in urls.split(",")]
         self._channels = [self._open(url) for url in self.urls]
@@ -77,7 +80,7 @@ class Server:
         return self.call_many(path, [request], kind)[0]
 
     def call_many(self, path: str, requests: Sequence[Message], kind: type[MessageT]) -> list[MessageT]:
-        """Send the requests at once."""
+        """Send the requests concurrently, and return their responses in order."""
 
         def send() -> list[MessageT]:
             method, metadata = self._unary(path, kind), self._metadata()
@@ -101,12 +104,12 @@ class Server:
         return self.call("Cluster/MemberList", pb.MemberListRequest(), pb.MemberListResponse).members
 
     def lease_ids(self) -> set[int]:
-        self.header()  # etcd lists the leases of its member, which has then caught up
+        self.header()  # etcd lists leases locally, so make the member catch up first
         listed = self.call("Lease/LeaseLeases", pb.LeaseLeasesRequest(), pb.LeaseLeasesResponse)
         return {each.ID for each in listed.leases}
 
     def read_leases(self, ids: Collection[int]) -> dict[int, pb.LeaseTimeToLiveResponse]:
-        """Return the times of leases. One that has ended has no `grantedTTL`."""
+        """Return the TTLs of the given leases. An expired lease has no `grantedTTL`."""
         requests, answers = [pb.LeaseTimeToLiveRequest(ID=lease) for lease in ids], []
         for start in range(0, len(requests), _LEASES_AT_ONCE):
             some = requests[start : start + _LEASES_AT_ONCE]
@@ -114,14 +117,14 @@ class Server:
         return dict(zip(ids, answers, strict=True))
 
     def metric(self, name: str) -> float | None:
-        """Return a member's series without labels; None if it cannot be read."""
-        member = self.header().member_id  # it has then caught up; its name may also lead to one that has not
+        """Return an unlabelled Prometheus metric of the current member; None if it cannot be read."""
+        member = self.header().member_id  # makes it catch up; the URL may also reach a lagging member
         page = read_page(self.urls[self._current], "/metrics", self.credentials, _METRICS_S).text
         found = re.search(rf"\n{name} (\S+)\n", page)
         return float(found[1]) if found and f'etcd_server_id{{server_id="{member:x}"}}' in page else None
 
     def repeat(self, attempt: Callable[[], T]) -> T:
-        """Call `attempt` until it does not fail for a reason that may pass."""
+        """Call `attempt`, and retry transient failures on the next member."""
         began, failures, logins = time.monotonic(), 0, 0
         while True:
             try:
@@ -144,7 +147,7 @@ class Server:
                 return result
 
     def turn(self) -> None:
-        """Go on with the next member."""
+        """Fail over to the next member."""
         self._current = (self._current + 1) % len(self._channels)
 
     def _parse(self, url: str) -> SplitResult:

@@ -27,7 +27,7 @@ __all__ = ["Snapshot", "moved_key", "open_snapshot"]
 MessageT = TypeVar("MessageT", bound=Message)
 
 _PLACE_BYTES: Final = 17
-"""A row's key has the revision, `_`, and its place in that revision. One more byte marks a delete."""
+"""The length of a bbolt key: the revision, `_` and the sub-revision. An extra byte marks a tombstone."""
 
 
 def moved_key(record: pb.KeyValue) -> MovedKey:
@@ -38,7 +38,7 @@ def moved_key(record: pb.KeyValue) -> MovedKey:
 
 @contextmanager
 def open_snapshot(path: Path) -> Iterator[Snapshot]:
-    """Raises StreamInvalid or OSError, as the snapshot's methods do."""
+    """Open an etcd snapshot, compressed or not. This and its methods raise StreamInvalid or OSError."""
     with (
         unpacked(path) as plain,
         plain.open("rb") as file,
@@ -55,7 +55,7 @@ class Snapshot:
     def __init__(self, bolt: Bolt, index: sqlite3.Connection) -> None:
         self._bolt, self._index = bolt, index
         self.has_checksum = bolt.has_checksum
-        """False for a member's own file."""
+        """Whether the file ends with a SHA-256. False for a database taken from a member's data directory."""
         auth = {row.key: row.value for row in bolt.rows(b"auth")}
         self.has_auth = auth.get(b"authEnabled") == b"\1"
         self.auth_revision = int.from_bytes(auth.get(b"authRevision", b""), "big")
@@ -64,15 +64,15 @@ class Snapshot:
 
     @cached_property
     def revision(self) -> int:
-        """Reading it the first time indexes the keys."""
+        """The revision at which `keys` reads; initially the newest. The first access builds the key index."""
         return self._index_keys(math.inf)
 
     def show_revision(self, revision: int) -> None:
-        """Show the keys as they were then. That revision must not be compacted."""
+        """Make `keys` return the state at `revision`, which must not be compacted."""
         self.revision = self._index_keys(revision)
 
     def changes(self, after: int) -> Iterator[tuple[int, Iterator[MovedKey]]]:
-        """Yield each later revision that is not compacted, with its changes in order. Read those before the next."""
+        """Yield each uncompacted revision above `after` with its ordered changes. Consume them before advancing."""
         for revision, rows in groupby(self._bolt.rows(b"key"), lambda row: int.from_bytes(row.key[:8], "big")):
             if revision > max(after, self.compacted):
                 yield revision, map(self._read_change, rows)
@@ -82,7 +82,7 @@ class Snapshot:
         return moved_key(record) if len(row.key) == _PLACE_BYTES else MovedKey(record.key)
 
     def _index_keys(self, until: float) -> int:
-        """Return the last revision up to `until`."""
+        """Index each key's newest version up to revision `until`, and return the last revision seen."""
         revision = self.compacted
 
         def places() -> Iterator[tuple[bytes, int, int]]:

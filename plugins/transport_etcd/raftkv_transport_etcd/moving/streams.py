@@ -1,4 +1,4 @@
-"""Finds the clients that are still at etcd, by their open streams in each member's metrics."""
+"""Detects clients still connected to etcd, from the open-stream counts in each member's metrics."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from raftkv_transport_etcd.moving.probes import read_page
 __all__ = ["Streams"]
 
 TIMEOUT_S: Final = 2.0
-"""Clients wait meanwhile."""
+"""The timeout for reading a member's metrics. It is short because it adds to the cutover downtime."""
 _MEMBER: Final = re.compile(r'(?m)^etcd_server_id\{server_id="([0-9a-f]+)"\}')
 _WATCHES: Final = re.compile(r"(?m)^etcd_debugging_mvcc_watch_stream_total (\S+)")
-"""Includes the waiters for etcd's own locks and elections."""
+"""Matches the number of watch streams, which includes waiters of etcd's lock and election services."""
 _RENEWALS: Final = re.compile(r'(?m)^grpc_server_(started|handled)_total\{.*grpc_method="LeaseKeepAlive".*\} (\S+)')
 
 
 class Streams:
-    """The watches and keep-alives at etcd's members. A member that stops answering keeps its last count."""
+    """Counts the open watch and keep-alive streams per etcd member. An unreachable one keeps its last count."""
 
     def __init__(self, members: Sequence[pb.Member], given: Sequence[SplitResult], credentials: Credentials) -> None:
-        """A member that none of the `given` URLs leads to is asked at those that it advertises."""
+        """Members are queried at the `given` URLs, and at their advertised URLs if none of those reaches them."""
         self._members = [each for each in members if not each.isLearner]  # a learner serves neither kind
         self._given, self._credentials = set(given), credentials
         self._counts: dict[int, int] = {}
@@ -41,7 +41,7 @@ class Streams:
         return ", ".join(f"{self._counts[each.ID]:,} at {each.name}" for each in busy)
 
     def warnings(self) -> list[str]:
-        """Return a line for each member that `find_open` has never read."""
+        """Return a warning for each member whose metrics `find_open` could never read."""
         return [
             f"warning: cannot read /metrics of etcd's member {each.name or format(each.ID, 'x')}, so its clients "
             "stay unseen. Add its address to --from, or make sure yourself that it has no clients after the cut"
@@ -50,7 +50,7 @@ class Streams:
         ]
 
     def _read(self, urls: Collection[SplitResult]) -> dict[int, int]:
-        """Return the counts by the id of the member that has answered, as a URL may lead to any."""
+        """Return the stream counts by responding member id, because a URL may reach any member."""
         with ThreadPoolExecutor() as threads:
             pages = threads.map(lambda url: read_page(url, "/metrics", self._credentials, TIMEOUT_S).text, urls)
         counts = {}

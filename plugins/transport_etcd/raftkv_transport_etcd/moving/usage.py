@@ -23,7 +23,7 @@ _V2_REMEDY: Final = (
 
 
 def check_v2_keys(urls: Sequence[SplitResult], credentials: Credentials) -> list[str]:
-    """Return a line if a member serves keys of the v2 API. No snapshot has them."""
+    """Return a warning if etcd has keys in its v2 store, which snapshots do not include."""
     for url in urls:
         keys = _list_v2_keys(read_page(url, "/v2/keys/", credentials))
         if keys is None:
@@ -35,7 +35,7 @@ def check_v2_keys(urls: Sequence[SplitResult], credentials: Credentials) -> list
 
 
 def _list_v2_keys(page: Page) -> list[str] | None:
-    """Return the top keys and folders, quoted. None if the API needs its own login, or its answer is too long."""
+    """Return the quoted top-level v2 keys; None if the v2 API needs a login or the response is too long."""
     if page.status != HTTPStatus.OK:
         return None if page.status == HTTPStatus.UNAUTHORIZED else []
     try:
@@ -45,8 +45,10 @@ def _list_v2_keys(page: Page) -> list[str] | None:
 
 
 def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]:
-    """Yield a line for each limit that a revision of the history exceeds. Only puts can be counted: a single
-    operation may have made all deletes."""
+    """Yield a warning for each RaftKV transaction limit that a revision in etcd's history exceeds.
+
+    Only puts are counted, because one range delete may have caused all the deletes.
+    """
     longest = largest = (0, 0, b"")
     for revision, keys in snapshot.changes(0):
         if puts := [each for each in keys if each.value is not None]:

@@ -1,6 +1,6 @@
-"""Plans the users and roles that come along, and says where their rights would differ.
+"""Converts etcd's users and roles for migration, and reports where permissions would differ.
 
-A store before format 9 has no roles. There, each user gets the permissions of its roles as rules of its own.
+Data formats before 9 have no roles. There, each user is granted the permissions of its roles directly.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftkv_transport_etcd.moving.snapshot import Snapshot
 __all__ = ["Accept", "MovedUsers", "plan_users", "quoted"]
 
 Accept = Callable[[str], bool]
-"""Hears of a difference, and returns whether a right may be widened in that way."""
+"""A callback that gets the description of a difference, and returns whether the permission may be widened."""
 
 _ROOT: Final = ROOT_ROLE.encode()
 _USER_BYTES: Final = 196
-"""The room that a user's flags, its password and its login take."""
+"""The stored size of a user's flags, password hash and login token."""
 
 
 class MovedUsers(NamedTuple):
@@ -33,20 +33,22 @@ class MovedUsers(NamedTuple):
     roles: Sequence[MovedRole] = ()
 
     def estimate_bytes(self) -> int:
-        """Estimate their size in the store, once each user has logged in."""
+        """Estimate the stored size of these users and roles once every user has logged in."""
         users = [(each.name, each.subject, each.read, each.write) for each in self.names]
         roles = [(each.name, each.permissions, [each.name] * len(each.holders)) for each in self.roles]
         return len(msgpack.packb([users, roles])) + _USER_BYTES * len(users)
 
 
 def quoted(text: bytes) -> str:
-    """Show a key or a name safely, and briefly."""
+    """Quote, escape and truncate a key or name for display."""
     return repr(text[:80].decode(errors="backslashreplace")) + "…" * (len(text) > 80)
 
 
 def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
-    """Return the users and roles that can come along; none if etcd asks for no login. With `with_subjects`, a
-    certificate with a user's name counts as that user."""
+    """Return the users and roles that can be migrated; none if etcd has authentication disabled.
+
+    With `with_subjects`, a client certificate authenticates the user named by its common name.
+    """
     if not snapshot.has_auth:
         return MovedUsers()
     stored = {role.name: role.keyPermission for role in snapshot.roles()}
@@ -76,13 +78,13 @@ def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_
 
 def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
     name = user.name.decode(errors="replace")
-    # etcd 3.4 stores a password for such a user, but never accepts it.
+    # etcd 3.4 stores a password even for a `no_password` user, but never accepts it.
     password_hash = "" if user.options.no_password else user.password.decode(errors="replace")
     return MovedName(name, [], [], _ROOT in user.roles, name if with_subjects else "", password_hash)
 
 
 def _find_obstacle(user: MovedName, roles: list[MovedRole]) -> str:
-    """Return why a user cannot come along; "" if it can."""
+    """Return why a user cannot be migrated; "" if it can."""
     if len(user.read) + len(user.write) + sum(len(role.permissions) for role in roles) > RULES_MAX:
         return f"it would have more than {RULES_MAX} rules"
     try:
@@ -107,7 +109,7 @@ def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
 
 
 def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
-    """Keep each range exactly. Only a right to write without a right to read must be widened."""
+    """Convert a role's permissions with their exact ranges. Only write-only access must be widened, to read-write."""
     effective = [*filter(_allows_something, role.keyPermission)]
     readable = Rules([], [_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
     by_range: dict[tuple[bytes, bytes], Permission] = {}
@@ -121,7 +123,7 @@ def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
 
 
 def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> tuple[list[str], list[str]]:
-    """Return the rules for reading and for writing. A rule is a key or a prefix, and lets a writer read too."""
+    """Convert permissions to read and write patterns. Each is a key or a prefix; write access implies read."""
     read: set[str] = set()
     write: set[str] = set()
     for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
@@ -140,7 +142,7 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
 
 
 def _cover(start: bytes, end: bytes | None) -> list[str]:
-    """Return rules that allow a range. One from `a` to `c` is `a*` and `b*`; most others get a wider prefix."""
+    """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
     if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
         steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
         if Rules(rules := [rule_for(*each) for each in pairwise(steps)]).bounds == [start, end]:
@@ -153,6 +155,6 @@ def _permission(stored: pb.Permission) -> Permission:
 
 
 def _allows_something(stored: pb.Permission) -> bool:
-    """etcd also stores empty ranges and unknown types, and ignores them."""
+    """Return whether a permission has any effect. etcd stores but ignores empty ranges and unknown types."""
     is_known = stored.permType in (pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE)
     return is_known and not _permission(stored).is_empty()

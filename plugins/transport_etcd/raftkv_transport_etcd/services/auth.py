@@ -1,4 +1,4 @@
-"""The logins of the Auth service. A user logs in with its password, or with one of its tokens in place of it."""
+"""Authenticate, AuthEnable and AuthStatus. A user logs in with its password or one of its tokens."""
 
 from __future__ import annotations
 
@@ -27,8 +27,12 @@ class Auth:
         self._authenticator = authenticator
 
     async def authenticate(self, request: pb.AuthenticateRequest, address: str) -> pb.AuthenticateResponse:
-        """Return the password as the token, which thus works on every node and lasts as long. A token from the
-        token file belongs to no user, so it goes with any. A sign-in's token is exchanged where that is allowed."""
+        """Check a user's password, and return an auth token that works on every node.
+
+        A token given as the password is returned unchanged, and so keeps its lifetime. One from the token file
+        belongs to no user, so any user name is accepted with it. An authentication plugin's token is exchanged for a
+        RaftKV token where that is allowed.
+        """
         if self._authenticator.is_open:
             raise InvalidRequest("this listener needs no user and password", code="auth_off")
         try:
@@ -40,7 +44,10 @@ class Auth:
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=token.decode())
 
     async def _sign_in_with_newest_users(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
-        """Clients give up after "authentication failed", so a member that lags must catch up before it says so."""
+        """Log in, and on failure retry with up-to-date users.
+
+        Clients give up after "authentication failed", so a lagging member must catch up before it reports that.
+        """
         known = self._authenticator.user_changes
         try:
             return await self._sign_in(name, password, address)
@@ -61,7 +68,7 @@ class Auth:
         return self._authenticator.enter(password, "", address).name, password
 
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
-        """Succeed if logins are required already. Only a node's configuration can require them."""
+        """Serve AuthEnable: succeed only if authentication is already on. Only the configuration can enable it."""
         store.require("admin")
         unprotected = ["this port"] if self._authenticator.is_open else await self._find_open_ports(store)
         if unprotected:
@@ -79,7 +86,7 @@ class Auth:
         return pb.AuthStatusResponse(header=self._node.header(0), enabled=not self._authenticator.is_open)
 
     async def _find_open_ports(self, store: LimitedStore) -> list[str]:
-        """Name the transports that ask for no login, on the members that answer."""
+        """List the transports on reachable members that accept unauthenticated clients."""
         statuses = await store.statuses()
         own = statuses.get(self._node.id, {}).get("shared_options", {}).get("transport.etcd")
         found = []
@@ -91,9 +98,10 @@ class Auth:
 
 
 def _is_open(table: Mapping[str, str], own: Mapping[str, str], settings: EtcdSettings) -> bool:
-    """Return whether a transport ignores users, even if it is on loopback or asks for a certificate.
+    """Return whether a transport has authentication off, even if it is on loopback or requires mutual TLS.
 
-    Members tell only checksums of their options. Both options have two values, so those of this port reveal them.
+    Members report only checksums of their options. Both options have two possible values, so comparing with this
+    port's checksums reveals them.
     """
     if not {"access", "token_file"} <= table.keys():
         return False
@@ -103,7 +111,7 @@ def _is_open(table: Mapping[str, str], own: Mapping[str, str], settings: EtcdSet
 
 
 def _find_open_listeners(status: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the addresses beyond loopback that admit everybody. This covers plugins without those options."""
+    """Yield non-loopback addresses without authentication. This covers plugins that lack the `access` option."""
     for listener in status.get("exposed_listeners", ()):
         if listener["name"] != "raft" and not listener["asks_for_credential"]:
             yield listener["bind"]

@@ -17,14 +17,14 @@ from raftkv_transport_etcd.services.node import Node, id_of
 __all__ = ["CLUSTER_VERSION", "VERSION", "Cluster", "quota_of"]
 
 VERSION: Final = "3.6.11"
-"""The release of etcd whose answers are copied. Clients choose paths and features by it."""
+"""The etcd version that this server emulates. Clients choose paths and features by it."""
 CLUSTER_VERSION: Final = "3.6.0"
 
 _ROW_HEAD: Final = Struct(">HLQQQQ")
 
 
 def quota_of(status: Mapping[str, Any]) -> int:
-    """Return the size that the store could reach."""
+    """Return the equivalent of etcd's backend quota: the store's used plus free bytes."""
     return int(status["space"]["used_bytes"] + status["space"]["free_bytes"])
 
 
@@ -49,7 +49,7 @@ class Cluster:
         return response
 
     async def members_anonymous(self, request: pb.MemberListRequest, _address: str) -> pb.MemberListResponse:
-        """List only where clients are served. etcd needs no token here, and clients ask before they log in."""
+        """Serve MemberList without peer URLs. As in etcd, it needs no token: clients call it before logging in."""
         response = await self.members(self._node.store, request)
         for member in response.members:
             del member.peerURLs[:]
@@ -74,7 +74,7 @@ class Cluster:
         )
 
     async def alarm(self, store: LimitedStore, request: pb.AlarmRequest) -> pb.AlarmResponse:
-        """Report this node's alarms. They begin and end with their cause, so disarming finds none to disarm."""
+        """Report this node's alarms. They clear when their cause does, so disarming is a no-op."""
         if request.action != pb.AlarmRequest.GET:
             store.require("admin")
         if request.action == pb.AlarmRequest.ACTIVATE:
@@ -104,7 +104,7 @@ class Cluster:
             for key, (created, modified, version, lease, value, _attributes) in rows:
                 head = _ROW_HEAD.pack(len(key), len(value), created, modified, version, lease)
                 checksum = zlib.crc32(value, zlib.crc32(head + key, checksum))
-        compacted = store.standing().compacted or -1  # etcd's word for "never"
+        compacted = store.standing().compacted or -1  # etcd's value for "never"
         return pb.HashKVResponse(
             header=self._node.header(pages.revision),
             hash=checksum,

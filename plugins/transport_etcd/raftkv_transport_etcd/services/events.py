@@ -1,7 +1,7 @@
 """Encodes changes as the events of watch responses, once for all watches of a process.
 
 Serialized fields of a protobuf message may be joined in any order. A response is therefore a header, a watch's id and
-a run of events, and only the id differs between watches.
+a run (a serialized batch) of events, and only the id differs between watches.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv_transport_etcd.services.rows import key_value
 __all__ = ["EventOptions", "Events"]
 
 RUN_BYTES: Final = 1 << 20
-"""A longer run is split, because clients limit the size of a message."""
+"""The size at which a batch of events is split, because clients limit the size of a message."""
 CACHE_BYTES_MAX: Final = 2 << 20
 CACHE_OVERHEAD_BYTES: Final = 200
 EVENT_COST: Final = 5
@@ -31,7 +31,7 @@ _FRAGMENT: Final = WatchResponse(fragment=True).SerializeToString()
 
 
 class EventOptions(NamedTuple):
-    """The options of a watch that decide how its events look."""
+    """The watch options that determine how events are filtered and encoded."""
 
     wants_puts: bool
     wants_deletes: bool
@@ -46,14 +46,14 @@ class EventOptions(NamedTuple):
 
 
 class Events:
-    """Caches the latest events, for watches of overlapping ranges."""
+    """Encodes watch events, and caches recent ones for watches on overlapping ranges."""
 
     def __init__(self) -> None:
         self._cache: dict[tuple[int, int, bytes, bool], bytes] = {}
         self._cache_bytes = 0
 
     async def runs(self, changes: Sequence[Change], options: EventOptions, pacer: Pacer) -> list[bytes]:
-        """Return the events for one response each; [] if none is wanted. Only fragments split a revision."""
+        """Encode changes as one event batch per response. A revision is split only if fragments are allowed."""
         runs: list[bytes] = []
         run = bytearray()
         revision = 0
@@ -92,7 +92,7 @@ class Events:
 
 
 def _with_etcds_previous(changes: Sequence[Change]) -> Iterator[Change]:
-    """If nested transactions put a key and then delete it, etcd sends the key as it was before all of them."""
+    """Yield the changes with etcd's `prev_kv`: a key put and then deleted in one revision reports its prior state."""
     before: dict[tuple[int, bytes], Record | None] = {}
     for change in changes:
         first = before.setdefault((change.revision, change.key), change.previous)

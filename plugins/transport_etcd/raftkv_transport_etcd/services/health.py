@@ -1,4 +1,4 @@
-"""etcd's checks of a member, for `/livez`, `/readyz` and `/health`, and gRPC's health service. None needs a token."""
+"""The checks behind `/livez`, `/readyz`, `/health` and the gRPC health service. None needs a token."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
 LIVE_CHECKS: Final = ("serializable_read",)
 READY_CHECKS: Final = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
 LIVENESS_TIMEOUT_S: Final = 0.5
-"""Below the second that Kubernetes allows a probe by default."""
+"""The timeout of the liveness read. It is below Kubernetes' default probe timeout of one second."""
 WATCH_INTERVAL_S: Final = 1.0
 
 
@@ -24,11 +24,16 @@ class Health:
     def __init__(self, node: Node, streams_max: int = 0) -> None:
         self._node = node
         self._watches_left = max(1, streams_max // 10)
-        """Watches never end, so callers without a token could otherwise take all of the worker's streams."""
+        """How many more health watches are allowed.
+
+        They never end, so anonymous clients could exhaust the streams.
+        """
 
     async def failure_of(self, check: str, *, is_liveness: bool = False) -> str:
-        """Run one of `READY_CHECKS`. Returns why it failed; "" if it passed. With `is_liveness`, it leaves
-        the node process to the supervisor, and judges that instead."""
+        """Run one of `READY_CHECKS`, and return why it failed; "" if it passed.
+
+        With `is_liveness`, a node process that is down passes: the supervisor restarts it, and is checked instead.
+        """
         if is_liveness and (failure := liveness_failure()):
             return failure
         store = self._node.store
@@ -44,11 +49,12 @@ class Health:
                     await store.get(FIRST_KEY)
                 case _ if is_liveness:
                     await store.get(FIRST_KEY, level="stale", timeout_s=LIVENESS_TIMEOUT_S)
-                case _:  # as a client's serializable read, which never goes back behind an earlier response
+                case _:  # like a client's serializable read: never older than an earlier response
                     await store.get(FIRST_KEY, level="stale", min_revision=self._node.newest_sent)
         except RaftkvError as error:
             code = getattr(error, "code", "")
-            is_waiting = check == "serializable_read" and code == "no_data"  # to be added; a restart would not help
+            # not yet a member; a restart would not help
+            is_waiting = check == "serializable_read" and code == "no_data"
             return "" if is_waiting or (is_liveness and code in ("node_away", "revision_not_reached")) else str(error)
         return ""
 

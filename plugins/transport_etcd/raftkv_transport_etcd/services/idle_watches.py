@@ -1,4 +1,4 @@
-"""Keeps idle watches resumable although the store compacts its history by itself, which etcd does not.
+"""Keeps idle watches resumable under RaftKV's automatic compaction, which etcd lacks by default.
 
 A client resumes after the last revision that it received. So a watch gets an unrequested progress notification once
 that revision is halfway through the history, by revisions or by bytes. etcd sends none, so they must stay rare.
@@ -21,25 +21,29 @@ __all__ = ["IdleWatches"]
 
 POLL_INTERVAL_S: Final = 0.5
 COMPACTED_POLLS: Final = 30
-"""A full disk or a client may compact ahead of the limits, even every second. The watches behind such a compaction
-are notified only after this many polls."""
+"""The polls to wait before notifying watches that an early compaction has passed.
+
+A full disk or a client may compact ahead of the retention limits, even every second.
+"""
 _EXEMPT_AGENT: Final = b"grpc-python/"
-"""python-etcd3 never resumes a watch, and its locks and `watch_once` raise IndexError at an empty response."""
+"""The user agent that gets no unrequested notifications. python-etcd3 never resumes a watch, and its locks and
+`watch_once` raise IndexError on an empty response.
+"""
 _UNLIMITED: Final = 1 << 61
-"""With higher limits, compaction is left to the clients, as in etcd."""
+"""Retention limits this high mean that compaction is left to the clients, as in etcd."""
 
 
 class IdleWatches:
-    """Polls the history for all watches of a worker, while there are any."""
+    """Sends progress notifications to a worker's watches before their resume revision is compacted."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._stores: dict[Watch, LimitedStore] = {}
         self._task: asyncio.Task[None]
         self._oldest = 0
-        """No watch would resume before this revision."""
+        """A lower bound on the resume revisions of all watches."""
         self._safe_at = 0
-        """The store's revision when no watch was at risk."""
+        """The store's revision at the last poll that found no watch close to being compacted."""
         self._compacted_polls = 0
 
     def add(self, watch: Watch, store: LimitedStore) -> None:
@@ -82,7 +86,7 @@ class IdleWatches:
             return True
         try:
             revisions_left, bytes_left = await store.history_room(max(revision, compacted))
-        except Compacted:  # the history is moving on
+        except Compacted:  # a compaction has just happened
             return True
         revisions_left -= max(0, compacted - revision)
         return 2 * revisions_left <= limits[0] or 2 * bytes_left <= limits[1]
@@ -110,7 +114,7 @@ class IdleWatches:
         self._compacted_polls = 0
 
     def _notify(self, watch: Watch, store: LimitedStore) -> None:
-        """Send the revision up to which the client has all events. A watch that is behind waits for a later poll."""
+        """Send a progress notification. A watch that is behind is skipped until a later poll."""
         if watch.is_ended or not watch.is_in_group or watch.held is not None or watch.call.is_congested:
             return
         start, end = watch.span

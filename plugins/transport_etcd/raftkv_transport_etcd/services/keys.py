@@ -1,4 +1,4 @@
-"""The KV service, except for its ranges (`ranges.py`)."""
+"""The KV service, except for Range (see `ranges.py`)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ __all__ = ["Keys"]
 
 
 class Keys:
-    """Of the commands for one write, only the last one changes anything."""
+    """Serves Put, DeleteRange, Txn and Compact. If a call proposes several commands, only the last changes data."""
 
     def __init__(self, node: Node, operations_max: int) -> None:
         self._node = node
@@ -78,8 +78,10 @@ class Keys:
         return await self._response_to(request, outcome.payload, outcome.revision)
 
     async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
-        """Execute a transaction with long bounds in a way that needs no long keys. None means that nothing was
-        changed, and that it must be sent as it is."""
+        """Execute a transaction after shortening its overlong range bounds (see `short_bounds.py`).
+
+        Returns None if that is impossible. Nothing has changed then, and the original request must be proposed.
+        """
         if (guarded := shortened(request)) is None:
             return None
         outcome = await transactions.execute(store.propose, commands.txn(*transactions.parts_of(guarded)))
@@ -108,6 +110,6 @@ class Keys:
         if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
             raise Compacted(f"history is already compacted up to revision {compacted}")
         outcome = raise_for_status(await store.propose(commands.compact(request.revision)))
-        with suppress(RequestError):  # it is done, whether or not this read succeeds
-            await self._node.store.get_many([])  # now storage shows it, to watches and serializable reads
+        with suppress(RequestError):  # the compaction is committed even if this read fails
+            await self._node.store.get_many([])  # makes it visible to watches and serializable reads
         return pb.CompactionResponse(header=self._node.header(outcome.revision))

@@ -1,4 +1,4 @@
-"""The Lease service. etcd counts in whole seconds."""
+"""The Lease service. etcd's TTLs are whole seconds."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from raftkv_transport_etcd.services.rpc_types import Call
 __all__ = ["Leases"]
 
 TTL_S_MIN: Final = 2
-"""As in etcd with its default election timeout."""
+"""The minimum TTL, as in etcd with its default election timeout."""
 TTL_S_REFUSED: Final = 9_000_000_000
-"""etcd refuses more. Below it, a time beyond the store's limit is shortened, and the response says so."""
+"""etcd's maximum TTL. A smaller TTL that exceeds RaftKV's limit is capped, as the response shows."""
 PAGE_LEASES: Final = 2_000
 WAITING_MAX: Final = 500
-"""Keep-alives of one stream that wait for their caller's rate. With the next ones, they fit into a command."""
+"""The most keep-alives per stream that may wait for a rate limit. With the next batch, they fit in one command."""
 ID_MAX: Final = (1 << 63) - 1
 
 
@@ -49,10 +49,11 @@ class Leases:
         return pb.LeaseRevokeResponse(header=self._node.header(outcome.revision))
 
     async def keep_alive(self, store: LimitedStore, call: Call[pb.LeaseKeepAliveRequest]) -> None:
-        """Renew all leases that are waiting with one command: Go's client sends all of its own on one stream.
+        """Serve LeaseKeepAlive, with one command per batch: Go's client renews all its leases on one stream.
 
-        Over the caller's rate, they wait and go with later ones, which may be free. An error would end the stream
-        before those are read."""
+        Rate-limited renewals wait and are retried together with later ones, which may be exempt from the limit. An
+        error would close the stream before those are read.
+        """
         requests: list[pb.LeaseKeepAliveRequest] = []
         while requests := requests or await call.receive():
             ttls_ms: dict[int, int] = {}
@@ -102,5 +103,5 @@ class Leases:
 
 
 def _whole_seconds(ttl_ms: int) -> int:
-    """Round down, but not to 0, which means that the lease has ended. Other transports grant parts of seconds."""
+    """Round a TTL down to seconds, but not to 0, which means expired. Other transports allow fractional TTLs."""
     return max(1, ttl_ms // 1_000) if ttl_ms else 0

@@ -1,7 +1,8 @@
 """The Lock and Election services.
 
-A claim is the key `NAME/LEASE`, as in `raftkv_server.locks` and in the recipes of etcd's clients, so all of them
-exclude each other. The oldest claim holds the name. Here the client brings the lease, and keeps it alive itself.
+Each holder or waiter has a claim: the key `NAME/LEASE`. `raftkv_server.locks` and etcd's client recipes use the same
+layout, so all exclude each other. The oldest claim holds the lock. Here the client supplies the lease and keeps it
+alive.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ __all__ = ["Locks"]
 
 FIRST_PAGE_BYTES: Final = 1 << 20
 SESSION_S: Final = 60
-"""Time to live of the lease that a client gets if it names none, as in etcd."""
+"""The TTL of the lease granted to a client that supplies none, as in etcd."""
 
 
 class Locks:
@@ -84,7 +85,7 @@ class Locks:
                 call.send(response.SerializeToString())
 
         send_leader(after)
-        close = await store.open_watch()  # `watch` would make it take turns, as a long poll does
+        close = await store.open_watch()  # `watch` would queue it like a long poll
         try:
             with close.guard():
                 async for page in store.follow(after, start=name + b"/", end=name + b"0", is_patient=False):
@@ -104,10 +105,10 @@ class Locks:
         return pb.LeaderResponse(header=self._node.header(revision), kv=key_value(key, claims[key]))
 
     async def _acquire(self, store: LimitedStore, name: bytes, lease: int, value: bytes) -> tuple[pb.LeaderKey, int]:
-        """Claim a name and wait until the claim holds it. Returns the claim, and the revision at which it does.
+        """Create a lock key and wait until it is the oldest. Return the key and the revision of acquisition.
 
-        A claim that is given up is removed, unless a later request has put it again, or it may hold the name for an
-        earlier one.
+        On failure or cancellation the key is deleted, unless a later request has put it again or an earlier request
+        may hold the lock through it.
         """
         store.require_range("write", name + b"/", name + b"0")
         lease = lease or (await self._leases.grant(store, pb.LeaseGrantRequest(TTL=SESSION_S))).ID
@@ -133,7 +134,7 @@ class Locks:
                 await _until_deleted(store, max(older)[1], revision)
                 claims, revision = await _read_claims(store, name)
         except (RequestError, asyncio.CancelledError):
-            with suppress(RequestError):  # then the claim ends with its lease
+            with suppress(RequestError):  # the key then expires with its lease
                 outcome = raise_for_status(await put)
                 if has_waited or not _earlier_token(outcome):
                     is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
@@ -142,13 +143,13 @@ class Locks:
 
 
 def _earlier_token(outcome: Outcome) -> int:
-    """Return the token of the claim that a write found and replaced; 0 if it made a new one."""
+    """Return the create revision of the lock key that the put overwrote; 0 if the key is new."""
     _succeeded, (previous, _rows) = outcome.payload
     return 0 if previous is None else decode_record(previous).create_revision
 
 
 async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], int]:
-    """Return the claims on a name, and the revision of that state."""
+    """Return the keys of a lock's holder and waiters, and the revision of the read."""
     read = partial(store.range, name + b"/", name + b"0")
     found = await read(limit=QUICK_ROWS, bytes_max=FIRST_PAGE_BYTES)
     if found.more:
@@ -161,8 +162,10 @@ async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], 
 
 
 async def _until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
-    """Wait for the end of one claim, so that a release wakes only the next waiter. Also returns after some seconds
-    without a change, for the waiter to see whether its own claim has ended."""
+    """Wait until the predecessor's lock key is deleted, so that a release wakes only the next waiter.
+
+    Also returns after a few idle seconds, so that the waiter can check that its own key still exists.
+    """
     start, end = span_of(key, b"")
     with suppress(Compacted):
         async for page in store.follow(after, start=start, end=end, is_patient=False):

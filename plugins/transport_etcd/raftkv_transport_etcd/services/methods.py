@@ -156,5 +156,5 @@ def _methods_for_users(users: Users) -> list[Method]:
 
 
 def remedy_for(path: str) -> str:
-    """Return what to do instead of calling a method of etcd that is left out; "" for any other path."""
+    """Return advice for callers of an unsupported etcd method; "" for any other path."""
     return next((remedy for starts, remedy in _REMEDIES.items() if path.startswith(starts)), "")

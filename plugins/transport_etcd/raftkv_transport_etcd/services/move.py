@@ -21,7 +21,7 @@ _ROLES_FORMAT: Final = 9
 
 
 async def move(node: Node, txn_operations_max: int, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
-    """Apply the commands in order, and raise the first refusal. Without commands, describe the move."""
+    """Apply migration commands in order, raising the first error. Without commands, return the migration status."""
     store.require("admin")
     if request.asks_members:
         return pb.MoveResponse(silent_members=await _find_silent_members(store))

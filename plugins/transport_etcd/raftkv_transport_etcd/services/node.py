@@ -1,4 +1,4 @@
-"""Facts about the node that all services need: the header of responses, and the current revision."""
+"""Node state that all services need: the header of responses, and the current revision."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from raftkv_transport_etcd.generated.etcd_pb2 import ResponseHeader
 __all__ = ["FIRST_KEY", "Node", "id_of"]
 
 FIRST_KEY: Final = b"\0etcd"
-"""Put and deleted in one transaction, to give an empty store its first revision."""
+"""A key that is put and deleted in one transaction, to give an empty store its first revision."""
 
 
 def id_of(node_id: str) -> int:
-    """Return the number that stands for a member."""
+    """Return the numeric etcd member id for a node id."""
     return xxhash.xxh3_64_intdigest(node_id.encode())
 
 
 class Node:
-    """Reads these facts from the store, without checking a client's rights."""
+    """Provides response headers and the current revision, without permission checks."""
 
     def __init__(self, store: Store, node_id: str, metrics: SharedMetrics) -> None:
         self.store = store
@@ -38,12 +38,15 @@ class Node:
 
     @property
     def newest_sent(self) -> int:
-        """The newest revision in any response of this node's workers. Serializable reads never go back behind it."""
+        """The highest revision that any worker of this node has returned. Serializable reads are never older."""
         return self._metrics.highest("_revision")
 
     def header(self, revision: int) -> ResponseHeader:
-        """Make a response's header. The cluster's id follows the epoch, because terms start again with a new one,
-        and Patroni refuses a lower term from the same cluster."""
+        """Build a response header.
+
+        The cluster id is derived from the store's epoch, because terms restart in a new epoch, and Patroni rejects a
+        lower term from the same cluster.
+        """
         term, epoch, _compacted = self.store.standing()
         if epoch != self._epoch:
             self._epoch, self._cluster_id = epoch, xxhash.xxh3_64_intdigest(epoch)

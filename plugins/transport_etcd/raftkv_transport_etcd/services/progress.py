@@ -1,8 +1,8 @@
-"""Answers the progress requests of one watch stream, without a quorum and without reading history.
+"""Serves the progress requests of one watch stream, without a quorum and without reading history.
 
-Clients resume all watches of a stream from the revision in the answer. So every watch must have reached it, and none
-may have passed it. The stream's events are therefore held back while the node is asked for its newest revision. Then
-those up to that revision are sent, then the answer, then the rest.
+Clients resume all watches of a stream from the revision in the response, so every watch must be at exactly that
+revision. The stream's events are therefore held back while the node is queried for its newest revision. Then the
+events up to that revision are sent, then the response, then the rest.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ __all__ = ["Progress"]
 
 
 class Progress:
-    """Requests that arrive while another is being answered share the next answer."""
+    """Serves a stream's progress requests. Those that arrive while one is in flight share the next response."""
 
     def __init__(
         self,
@@ -41,11 +41,11 @@ class Progress:
         self._is_requested = False
         self._pacer = Pacer()
         self.task: asyncio.Task[None] | None = None
-        """Runs while a request is open."""
+        """The task that serves pending progress requests; None if there are none."""
         self.moved = asyncio.Event()
-        """Set when a watch joins or leaves its group, ends, or gets a page while it is held."""
+        """Set when a watch joins or leaves its group, is cancelled, or gets events while they are held back."""
         self.holding = asyncio.Lock()
-        """Locked while events are held back. New watches wait for it, so that they cannot prevent the answer."""
+        """Locked while events are held back. New watches wait for it, so that they cannot starve the response."""
 
     def request(self) -> None:
         self._is_requested = True
@@ -60,7 +60,7 @@ class Progress:
                 async with self.holding:
                     await self._catch_up()
                     await self._try_to_answer()
-        except Exception as error:  # noqa: BLE001 - the node is down or the credentials are gone, also for the watches
+        except Exception as error:  # noqa: BLE001 - the node is down or access was revoked; the watches fail too
             self._call.fail(error)
         finally:
             self.task = None
@@ -71,7 +71,7 @@ class Progress:
                 await self._wait_for_move()
 
     async def _try_to_answer(self) -> None:
-        """Leaves the request open if a watch fell behind meanwhile."""
+        """Bring all watches to one revision and report it. The request stays pending if a watch falls behind."""
         self._is_requested = False
         held = [watch for watch in self._watches if watch.is_in_group]
         for watch in held:
@@ -88,7 +88,7 @@ class Progress:
             watch.held = None
 
     async def _advance(self, watch: Watch, revision: int) -> None:
-        """Send the watch its events up to `revision`, unless it leaves its group."""
+        """Send the watch its events up to `revision`, stopping if it falls behind or is cancelled."""
         start, end = watch.span
         while watch.held is not None and watch.after < revision:
             if watch.held:

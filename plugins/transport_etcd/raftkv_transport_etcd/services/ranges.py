@@ -1,7 +1,8 @@
-"""Range and RangeStream.
+"""The Range and RangeStream methods of the KV service.
 
-gRPC states a message's length before its first byte. So Range reads all rows first, and keeps them if the worker has
-room. Otherwise it only measures them, and reads them again at the same revision as fast as the client takes them.
+A gRPC message starts with its length. So Range reads all rows first, and buffers them if the worker's memory budget
+allows. Otherwise it only measures them, and reads them again at the same revision as fast as the client receives
+them.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from raftkv_transport_etcd.services.selection import Selection, SortMemory
 __all__ = ["Ranges"]
 
 SHORT_BYTES: Final = 256 << 10
-"""Rows up to this size are always kept."""
+"""Results up to this size are always buffered, regardless of the memory budget."""
 MERGED_BYTES: Final = 32 << 10
-"""Rows up to this size are sent in one step. For more, parsing them again would cost more than that saves."""
+"""Results up to this size are merged and sent in one write. For larger ones, reparsing costs more than it saves."""
 RANGE_BYTES_MAX: Final = (2 << 30) - (1 << 10)
-"""protobuf's limit on a message, less room for the other fields."""
+"""protobuf's message size limit, minus space for the other fields."""
 FIRST_REVISION_S: Final = 1.0
 """How long a serializable read waits for the first revision of an empty store."""
 
@@ -40,7 +41,7 @@ class Ranges:
         self._node = node
         self._sort_memory = SortMemory(answers_bytes_max // 8)
         self._room_bytes = answers_bytes_max // 2
-        """What the answers of this worker may still keep."""
+        """The worker's remaining memory budget for buffered range responses."""
 
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
         check_range(request)
@@ -77,7 +78,7 @@ class Ranges:
         yield _wrapped(part + self._summary(selection).SerializeToString())
 
     async def _make_first_revision(self, request: pb.RangeRequest) -> None:
-        """That needs a majority. Without one, a serializable read is answered at revision 0."""
+        """Advance an empty store to revision 1, like etcd. Without a quorum, a serializable read uses revision 0."""
         if not request.serializable:
             self._node.header(await self._node.local_revision())
             return
@@ -145,5 +146,5 @@ async def _read_again(selection: Selection, request: pb.RangeRequest, size: int)
 
 
 def _wrapped(response: bytes) -> bytes:
-    """Make a RangeStreamResponse of a serialized RangeResponse."""
+    """Wrap a serialized RangeResponse in a RangeStreamResponse."""
     return b"\n%b%b" % (varint(len(response)), response)

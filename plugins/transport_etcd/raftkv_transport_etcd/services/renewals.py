@@ -1,4 +1,4 @@
-"""Gathers the renewals that one caller's streams send in one turn of the event loop into one command."""
+"""Batches a user's lease renewals from one event loop iteration, across streams, into one command."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Renewals"]
 LEASES_MAX: Final = 1_000
 
 _Renewed = tuple[int, dict[int, int]]
-"""The revision, and each lease's time to live in ms; 0 if it has ended."""
+"""The revision, and each lease's time to live in ms; 0 if it has expired."""
 
 
 class _Group:
@@ -29,7 +29,7 @@ class Renewals:
         self._gathering: dict[LimitedStore, _Group] = {}
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
-        """Raises RequestError. If the common command fails for any reason, each stream gets its own outcome alone."""
+        """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
         if (group := self._gathering.get(store)) is None:
             renewed = await self._lead(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:

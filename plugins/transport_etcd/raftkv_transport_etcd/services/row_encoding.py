@@ -20,12 +20,12 @@ __all__ = ["encode_rows"]
 _ROW, _KEY, _CREATED, _MODIFIED, _VERSION, _VALUE, _LEASE = b"\x12\x0a\x10\x18\x20\x2a\x30"
 """Tags of `RangeResponse.kvs`, and of the fields of `KeyValue`."""
 _SEPARATOR: Final = b"\x01\x02"
-"""In no row: a byte of 1 ends a varint, and 2 is no tag."""
+"""A row separator that cannot occur in the encoded fields: the byte 1 ends a varint, and 2 is not a tag."""
 _LOWEST_BYTE: Final = 0 if sys.byteorder == "little" else 7
 
 
 def encode_rows(rows: Sequence[Row], *, keys_only: bool = False) -> bytes:
-    """Return a serialized `RangeResponse` that has only these rows. Joined, such messages are one with all rows."""
+    """Serialize a `RangeResponse` with only these rows. Concatenating such messages merges their rows."""
     page, encoder = Columns.from_rows(rows), _Encoder(len(rows))
     created, modified, versions, leases = map(_as_integer, page.numbers)
     key = encoder.add_lengths(_KEY, page.keys)
@@ -53,10 +53,10 @@ class _Encoder:
         self._ones = _as_integer(array("Q", [1]) * count)
         self._low_7, self._low_63 = 0x7F * self._ones, (self._ones << 63) - self._ones
         self.sizes = 0
-        """The bytes of each row so far."""
+        """The encoded size of each row so far, packed at 64 bits per row."""
 
     def add(self, tag: int, numbers: int) -> list[int]:
-        """Return the planes of a field, given numbers below 2**63."""
+        """Encode a varint field for all rows, as one plane per output byte. The numbers must be below 2**63."""
         present = self._mark_nonzero(numbers)
         planes = [tag * present]
         self.sizes += present
@@ -69,13 +69,13 @@ class _Encoder:
         return planes
 
     def add_lengths(self, tag: int, strings: list[bytes]) -> list[int]:
-        """Return the planes that precede the strings."""
+        """Encode the tag and length prefix of a bytes field for all rows, as one plane per output byte."""
         lengths = _as_integer(array("Q", [*map(len, strings)]))
         self.sizes += lengths
         return self.add(tag, lengths)
 
     def split(self, planes: list[int]) -> list[bytes]:
-        """Return the bytes of each row."""
+        """Transpose byte planes into the encoded bytes of each row."""
         empty = _SEPARATOR + bytes(len(planes))
         table = bytearray(empty) * self._count
         for at, plane in enumerate(planes, len(_SEPARATOR)):

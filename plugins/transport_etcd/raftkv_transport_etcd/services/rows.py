@@ -1,4 +1,4 @@
-"""Ranges as etcd describes them, and the choice of rows from one: filters, order and limit."""
+"""Converts etcd key ranges, and applies a RangeRequest's filters, sort order and limit."""
 
 from __future__ import annotations
 
@@ -40,8 +40,11 @@ ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
 
 
 def span_of(key: bytes, range_end: bytes) -> KeyRange:
-    """Return the store's bounds. An empty `range_end` means one key, and a NUL means no end. If no key can be in the
-    range, start and end are equal."""
+    """Convert etcd's `key` and `range_end` to a half-open range.
+
+    An empty `range_end` means one key, and a NUL means no end. If no key can be in the range, start and end are
+    equal.
+    """
     start = b"" if key == b"\0" and range_end else _storable(key)
     end = None if range_end == b"\0" else _storable(range_end or key + b"\0")
     if start is None:
@@ -50,12 +53,12 @@ def span_of(key: bytes, range_end: bytes) -> KeyRange:
 
 
 def _storable(bound: bytes) -> bytes | None:
-    """Return a bound that is no longer than a key and has the same keys before it; None if all keys are before it."""
+    """Shorten a range bound to an equivalent one within the maximum key length; None if it is above all keys."""
     return bound if len(bound) <= LONG_KEY_BYTES_MAX else above_prefix(bound[:LONG_KEY_BYTES_MAX])
 
 
 def is_one_key(key: bytes, range_end: bytes) -> bool:
-    """A key that is too long to exist counts as an empty range instead, so that reading it is no error."""
+    """Return whether a request addresses a single key. An overlong key counts as an empty range, not an error."""
     return not range_end and _storable(key) == key
 
 
@@ -67,7 +70,7 @@ def check_range(request: RangeRequest) -> None:
 
 
 def is_in_key_order(request: RangeRequest) -> bool:
-    """Return whether the request wants the first or last rows of its range, so that the others need not be read."""
+    """Return whether the request is unfiltered and sorted by key, so that a scan can stop at the limit."""
     return request.sort_target == RangeRequest.KEY and not _has_filters(request)
 
 
@@ -81,8 +84,11 @@ def _has_filters(request: RangeRequest) -> bool:
 
 
 def fill(response: RangeResponse, request: RangeRequest, rows: list[Row], count: int) -> None:
-    """Put the rows that the request chooses into the response. `count` is that of the whole range. `rows` are all
-    rows in ascending order, or, if `is_in_key_order`, at least the chosen ones."""
+    """Filter, sort and limit `rows` into the response.
+
+    `count` is the number of keys in the whole range. `rows` are all rows in ascending order, or, if
+    `is_in_key_order`, at least the chosen ones.
+    """
     response.count = count
     if request.count_only:
         return

@@ -1,4 +1,4 @@
-"""The kinds of method: one request with one answer or with many, or a stream of both."""
+"""Descriptors for the RPC types: unary, server-streaming and bidirectional."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RequestT = TypeVar("RequestT", bound=Message)
 
 
 class Call(Protocol[RequestT]):
-    """A stream, over gRPC or as JSON. Its task is cancelled when the client leaves."""
+    """A bidirectional RPC stream, over gRPC or JSON. Its task is cancelled when the client disconnects."""
 
     user_agent: bytes
 
@@ -35,7 +35,7 @@ class Call(Protocol[RequestT]):
         """Wait until the stream is not congested."""
 
     def fail(self, error: Exception) -> None:
-        """End the stream from another task."""
+        """Close the stream with an error, from another task."""
 
 
 @dataclass(frozen=True)
@@ -43,11 +43,11 @@ class LongRange:
     """A RangeResponse that is sent as fast as its client reads."""
 
     summary: RangeResponse
-    """All fields but the rows."""
+    """The response without its `kvs`."""
     size_bytes: int
-    """Of all parts."""
+    """The total size of `parts`."""
     parts: AsyncIterator[bytes]
-    """Serialized responses that have only rows."""
+    """Serialized RangeResponse fragments that contain only `kvs`."""
     close: Callable[[], None]
     """Frees the parts that were not sent. Always call it."""
 
@@ -59,11 +59,11 @@ class Unary(Generic[RequestT]):
     """Paths of the JSON gateway, after `/v3/`, separated by spaces."""
     request: type[RequestT]
     answer: Callable[[LimitedStore, RequestT], Awaitable[Message | LongRange]] | None
-    """None: credentials do not matter, and every client is anonymous."""
+    """The handler for authenticated clients. If None, `answer_anonymous` serves every client."""
     kind: Literal["read", "write", "wait"] = "read"
-    """A write runs on when its client leaves. A wait may take any time."""
+    """The call type. A "write" completes even if its client disconnects; a "wait" may block indefinitely."""
     answer_anonymous: Callable[[RequestT, str], Awaitable[Message]] | None = None
-    """Answers a client without valid credentials, given its address. None: such a client is refused."""
+    """The handler for unauthenticated clients, which gets their address. If None, they are rejected."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class ServerStreaming(Generic[RequestT]):
     request: type[RequestT]
     response: type[Message]
     serve: Callable[[LimitedStore, RequestT], AsyncGenerator[bytes, None]] | None
-    """Yields serialized responses, and is resumed when the client has room. None: every client is anonymous."""
+    """The handler, which yields serialized responses as the client reads. If None, `serve_anonymous` is used."""
     serve_anonymous: Callable[[RequestT], AsyncGenerator[bytes, None]] | None = None
 
 

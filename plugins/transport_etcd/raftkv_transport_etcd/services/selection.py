@@ -1,4 +1,4 @@
-"""The rows that a range request chooses, in its order, from one revision and in bounded memory."""
+"""Reads the filtered and sorted result of a range request, at one revision and in bounded memory."""
 
 from __future__ import annotations
 
@@ -25,8 +25,11 @@ LARGE_SORTS_MAX: Final = 2
 
 
 class SortMemory:
-    """What the sorts of one worker share. A few may hold twice `large_bytes`; the others make do with two pages, and
-    scan more often. None waits, so a slow client holds up nobody."""
+    """The memory budget for a worker's sorted range requests.
+
+    A few sorts may use twice `large_bytes`; the others get two pages and scan more often. None waits for memory, so a
+    slow client blocks nobody.
+    """
 
     def __init__(self, large_bytes: int) -> None:
         self.large_bytes = large_bytes
@@ -40,13 +43,13 @@ class SortMemory:
 
 
 class Selection:
-    """Iterate for pages of rows, none of them empty. A second iteration yields the same rows.
+    """The result of a range request, as an async iterable of non-empty pages. Iterating again gives the same rows.
 
-    Iterating raises Unavailable if a compaction removes a revision that the request did not name.
+    Iteration raises Unavailable if the request specified no revision and the one being read is compacted.
     """
 
     def __init__(self, store: Store, request: RangeRequest, newest_sent: int, memory: SortMemory) -> None:
-        """A serializable read waits for the revision `newest_sent`."""
+        """Prepare the read. A serializable one first waits until the node has revision `newest_sent`."""
         self._store = store
         self._request = request
         self._newest_sent = newest_sent
@@ -57,11 +60,11 @@ class Selection:
         self._begun: tuple[paging.Pages, list[Row]] | None = None
         """A scan that `read_if_short` has begun, and its first page."""
         self._defers_values = False
-        """Scans leave the values out, which are then read one by one."""
+        """Whether scans omit values to save memory. The values are then fetched one by one."""
         self.revision = 0
         """The store's revision when the first page was read."""
         self.count = 0
-        """The rows of the whole range, whatever the limit and the filters. Known after the last page."""
+        """The number of keys in the range, ignoring the limit and the filters. Known after the last page."""
         self.more = False
         """Whether the limit left rows out. Known after the last page."""
 
@@ -84,8 +87,10 @@ class Selection:
             self.more = 0 < request.limit < self.count
 
     async def read_if_short(self) -> list[Row] | None:
-        """Return all rows if they are a few, in the order of their keys, as most are. That saves the layers of an
-        iteration. Otherwise return None, and keep what was read for the iteration."""
+        """Return all rows of a small result in key order: a fast path that avoids async iteration.
+
+        For other results, return None and keep what was read for the iteration.
+        """
         request = self._request
         if not self._is_in_key_order:
             return None
@@ -130,12 +135,12 @@ class Selection:
         return rows
 
     def _check_overtaken(self) -> None:
-        """Raise Unavailable in place of Compacted, if the revision is that of an earlier page, not the request's."""
+        """Raise Unavailable instead of Compacted if the server, not the client, chose the compacted revision."""
         if self._request.revision <= 0 and self.revision:
             raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None
 
     async def _sorted(self, limit: int) -> AsyncIterator[list[Row]]:
-        """Yield the rows in order, until one is beyond the limit. Each scan finds as many next ones as fit."""
+        """Yield sorted pages, up to one row beyond the limit. Each scan finds as many next rows as fit in memory."""
         last, total = None, 0
         while total <= limit:
             rows, is_rest = await self._next_run(last)
@@ -163,7 +168,7 @@ class Selection:
         yield page
 
     async def _next_run(self, last: Row | None) -> tuple[list[Row], bool]:
-        """Return the rows that follow `last` directly, and whether no others follow them."""
+        """Scan for the next sorted batch after `last`. Return it, and whether it is the final batch."""
         run: list[Row] = []
         size, edge = 0, None
         async for rows in self._scan():
@@ -183,11 +188,11 @@ class Selection:
         return run, edge is None
 
     def _sort(self, rows: list[Row]) -> None:
-        """Equal rows stay in the order of their keys, also when descending."""
+        """Sort by the request's target. Ties stay in ascending key order, even in a descending sort."""
         rows.sort(key=ORDERS[self._request.sort_target], reverse=self._is_descending)
 
     def _shorten(self, rows: list[Row], sort_bytes: int) -> int:
-        """Keep the first rows, and at least one. Returns their size."""
+        """Sort `rows` and truncate them to about `sort_bytes`, keeping at least one. Return their size."""
         self._sort(rows)
         sizes = [*accumulate(map(_size_of, rows))]
         del rows[bisect_left(sizes, sort_bytes) + 1 :]

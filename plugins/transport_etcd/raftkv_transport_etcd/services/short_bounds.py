@@ -1,8 +1,10 @@
-"""Lets a write name long keys and bounds without raising the store's limits, as long as it puts no long key.
+"""Rewrites transactions with range bounds over `KEY_BYTES_MAX` so that they run under the default key limit.
+
+This works as long as the transaction puts no long key.
 
 Among short keys, a long bound can be replaced by a short one. The two differ only in the long keys that begin like
 the bound. So the shortened request is nested in a transaction which first compares that there are none. That is right
-also if the limits are raised meanwhile, and released members can execute it.
+also if the limits are raised meanwhile, and members on older releases can execute it.
 """
 
 from __future__ import annotations
@@ -19,13 +21,15 @@ _Place = pb.Compare | pb.RangeRequest | pb.DeleteRangeRequest
 
 
 def is_long(place: _Place) -> bool:
-    """Every store takes an end that directly follows a short key."""
+    """Return whether a key or range end exceeds `KEY_BYTES_MAX`. A range end may have one extra NUL."""
     return len(place.key) > KEY_BYTES_MAX or place.range_end[KEY_BYTES_MAX:] not in (b"", b"\0")
 
 
 def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
-    """Return a transaction whose only operation does what `request` does; if its compares fail, it does nothing.
-    Returns None if the request has no long bound, or needs long keys all the same."""
+    """Return `request` with short bounds, nested in a guard transaction that does nothing if they are not equivalent.
+
+    Returns None if the request has no long bound, or needs long keys all the same.
+    """
     if not any(map(is_long, _places(request))) or any(map(_needs_long_keys, _operations(request))):
         return None
     guarded = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
@@ -36,7 +40,7 @@ def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
 
 
 def _shorten(place: _Place) -> list[bytes]:
-    """Make it a range with short bounds and the same short keys. Returns the beginnings of the bounds it replaced."""
+    """Shorten the bounds in place, covering the same short keys. Return the truncated prefixes of the old bounds."""
     key, end = place.key, place.range_end
     start = _above(key)
     if start is None or not end:
@@ -51,7 +55,10 @@ def _above(bound: bytes) -> bytes | None:
 
 
 def _needs_long_keys(operation: pb.RequestOp) -> bool:
-    """No compare can tell which keys an earlier revision had."""
+    """Return whether an operation puts a long key, or reads a past revision with a long bound.
+
+    A compare cannot guard the latter, because it only sees the current keys.
+    """
     read = operation.request_range
     return len(operation.request_put.key) > KEY_BYTES_MAX or (read.revision > 0 and is_long(read))
 

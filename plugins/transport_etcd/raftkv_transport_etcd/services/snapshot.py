@@ -1,4 +1,4 @@
-"""Maintenance's Snapshot: a backup of RaftKV, in the envelope that etcdctl demands."""
+"""The Maintenance Snapshot method: streams a RaftKV backup in the framing that etcdctl requires."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ SECTOR_BYTES: Final = 512
 
 
 async def snapshot(store: LimitedStore, _request: SnapshotRequest) -> AsyncGenerator[bytes, None]:
-    """etcdctl keeps only a file of whole sectors that its SHA-256 follows. `raftkv restore` allows for that end."""
+    """Stream a backup, padded to whole sectors and followed by its SHA-256.
+
+    etcdctl discards any other file. `raftkv restore` accepts this trailer.
+    """
     store.require("backup")
     checksum = sha256()
     async with open_backup(store) as backup:

@@ -1,4 +1,4 @@
-"""Translates etcd's transactions into commands, and their outcomes back. It refuses what etcd refuses."""
+"""Translates etcd transactions to RaftKV commands and their results back, with etcd's validation."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from raftkv_transport_etcd.services.rows import (
 __all__ = ["command_of", "delete", "execute", "parts_of", "plain_gets", "put", "response_to"]
 
 PLAIN_GETS_MAX: Final = 8
-"""So few values can be read and encoded on the event loop, however large they are."""
+"""The most gets in a fast-path transaction. So few values of any size can be encoded on the event loop."""
 
 _TARGETS: Final = {
     pb.Compare.VERSION: (Target.VERSION, "version"),
@@ -50,7 +50,7 @@ def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
     if request.compare or request.failure or len(request.success) > PLAIN_GETS_MAX:
         return []
     gets = [each.request_range for each in request.success]
-    if not all(each.key and _is_one_key(each) for each in gets):  # other operations show an empty range
+    if not all(each.key and _is_one_key(each) for each in gets):  # for other operations, `request_range` is empty
         return []
     for each in gets:
         check_range(each)
@@ -58,7 +58,10 @@ def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
 
 
 def command_of(request: pb.TxnRequest, operations_max: int) -> bytes:
-    """Nested transactions get what the enclosing ones leave of `operations_max`. Raises InvalidRequest."""
+    """Validate a TxnRequest and encode it as a command. Raises InvalidRequest.
+
+    Nested transactions share `operations_max` with the enclosing ones.
+    """
     _count(request, operations_max)
     parts = parts_of(request)
     _check_writes(request.success)
@@ -69,8 +72,8 @@ def command_of(request: pb.TxnRequest, operations_max: int) -> bytes:
 async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -> Outcome:
     """Send a transaction and return its outcome. Raises RequestError.
 
-    An ordinary transaction is quicker, but has lower limits than a wide one. Only the data decides whether it exceeds
-    them. A refusal changes nothing, so it is then sent again as a wide one.
+    It is first sent as an ordinary transaction, which is faster but has lower size limits than `TXN_WIDE`. Whether it
+    exceeds them depends on the data. A rejection changes nothing, so it is then retried as `TXN_WIDE`.
     """
     outcome = await send(command)
     if outcome.status == Status.TOO_LARGE and command[1] != Op.TXN_WIDE:
@@ -172,7 +175,7 @@ def _is_one_key(request: pb.RangeRequest) -> bool:
 
 
 def _bounds(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
-    """Return key and end as commands take them: None for one key, b"" for no end."""
+    """Convert an etcd key range for a command. The end is None for a single key, and b"" if unbounded."""
     if is_one_key(key, range_end):
         return _key(key), None
     start, end = span_of(_key(key), range_end)
@@ -221,7 +224,7 @@ def _check_writes(branch: Sequence[pb.RequestOp]) -> tuple[set[bytes], list[tupl
 
 
 def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader) -> pb.TxnResponse:
-    """Operations before the first change report the revision before the transaction, as in etcd."""
+    """Build the TxnResponse. As in etcd, operations before the first write report the previous revision."""
     succeeded, results = payload
     if results.count(None) == len(results):  # only puts that return nothing, whose responses are all the same
         same = pb.ResponseOp()

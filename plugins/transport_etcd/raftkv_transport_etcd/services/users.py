@@ -1,7 +1,7 @@
 """The calls of the Auth service that manage users and roles.
 
-As in etcd, a caller that is no admin may only read its own record and its own roles, and learns nothing else from an
-error. A change waits only for the members in reach, because etcd's tools give up after five seconds.
+As in etcd, a non-admin may only read its own user and roles, and errors reveal nothing else. A change waits only for
+reachable members, because etcd's tools time out after five seconds.
 
 etcd gives permissions only through roles, so those from `raftkv token add` appear as read-only *virtual* roles.
 """
@@ -38,7 +38,7 @@ class Users:
         return self._node.header(await self._node.local_revision())
 
     async def _change(self, store: LimitedStore, command: bytes) -> pb.AuthChangeResponse:
-        header = await self._header()  # first, as nothing may fail after the change
+        header = await self._header()  # first, because nothing may fail after the change
         await Administration(store).change(command)
         return pb.AuthChangeResponse(header=header)
 
@@ -154,7 +154,7 @@ class Users:
 
 
 def _virtual_roles(visible: VisibleRoles, name: str) -> dict[str, list[Permission]]:
-    """Return the roles that stand for a user's own permissions."""
+    """Return read-only pseudo-roles that show a user's directly granted permissions to etcd clients."""
     if (own := visible.own.get(name)) is None:
         return {}
     rules = [Permission.of_rule(rule, writes=rule in own.write) for rule in sorted({*own.read, *own.write})]

@@ -1,7 +1,7 @@
-"""Serves all watches of one range that are up to date with one `Store.watch`, without waking a task for each.
+"""Serves all synced watches on one key range from a single store subscription, without a task wakeup each.
 
-A watch whose client is far behind leaves its group, so nothing piles up for it. It then reads the history by itself,
-as fast as its client takes it, and joins again (`watches.py`).
+A watch whose client reads too slowly leaves its group, so no events pile up for it. It then catches up from the
+history at its client's pace, and rejoins (`watches.py`).
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _revision_of: Final = attrgetter("revision")
 
 
 class Watch:
-    """One watch of a client."""
+    """The state of one watch on a client's watch stream."""
 
     __slots__ = (
         "after",
@@ -62,7 +62,7 @@ class Watch:
         revision: int,
         moved: asyncio.Event,
     ) -> None:
-        """`revision` is the store's. `moved` is the stream's `Progress.moved`."""
+        """Create a watch at the store's current `revision`. `moved` is the stream's `Progress.moved` event."""
         self.call = call
         self.span = span
         self.moved = moved
@@ -70,19 +70,19 @@ class Watch:
         self.wants_progress = request.progress_notify
         self.encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self.skips = request.start_revision - 1
-        """The client wants no event up to this revision, which may lie in the future."""
+        """Events up to this revision (`start_revision - 1`) are not sent. It may be in the future."""
         self.after = self.skips if request.start_revision > 0 else revision
-        """The client has every event that it wants up to this revision, which this node may not have yet."""
+        """The revision up to which all matching events were sent. This node may not have reached it yet."""
         self.began_after = self.after
         self.sent = 0
         """The revision of the last event or progress notification."""
         self.quiet_since = monotonic()
         self.held: deque[ChangesPage] | None = None
-        """While a progress request is answered, the group puts its pages here instead of sending them."""
+        """Event pages held back while a progress request is being served; otherwise None."""
         self.is_in_group = False
         self.is_ended = False
         self.left: asyncio.Future[None]
-        """Done when it has left its group."""
+        """Resolves when the watch leaves its group of synced watches."""
 
     @property
     def resumes_after(self) -> int:
@@ -90,13 +90,12 @@ class Watch:
         return self.sent or self.began_after
 
     def skip_quiet_part(self, page: ChangesPage) -> None:
-        """Move up to the first change in the next page that the watch lacks, so that a compaction below that does not
-        end it."""
+        """Advance to just before the first unsent change in `page`, so that compacting up to there is harmless."""
         first = bisect_right(page.changes, self.after, key=_revision_of)
         self.after = max(self.after, page.changes[first].revision - 1 if first < len(page.changes) else page.revision)
 
     def leave(self, error: Exception | None = None) -> None:
-        """Leave the group, and read the history or fail with `error`."""
+        """Leave the group of synced watches, either to catch up from the history or to fail with `error`."""
         if self.held:
             self.skip_quiet_part(self.held[0])
         self.is_in_group, self.held = False, None
@@ -119,7 +118,7 @@ class _Group:
 
 
 class WatchGroups:
-    """Clients with different credentials never share a group, so the store checks the rights of each."""
+    """Groups synced watches by key range and by credentials, so that each client's permissions are checked."""
 
     def __init__(self, node: Node, progress_s: float) -> None:
         self._node = node
@@ -128,14 +127,16 @@ class WatchGroups:
         self._groups: dict[tuple[LimitedStore, KeyRange], _Group] = {}
 
     async def join(self, store: LimitedStore, watch: Watch, revision: int) -> None:
-        """Deliver changes as they happen. Returns when the watch must read by itself; raises the store's errors.
+        """Add a watch to its group for live events. Returns when it falls behind; raises the store's errors.
 
-        `revision` is a recent one of this node. A watch that starts beyond it gets a group of its own, which the
-        changes before its start do not concern."""
+        `revision` is a recent revision of this node. A watch that starts after it gets its own group, which skips the
+        changes before its start.
+        """
         name = store, watch.span
         group = self._groups.get(name)
         is_ahead = watch.after > revision and watch.after == watch.skips
-        # Under steady writes, a watch that reads never overtakes a group with early pages, so it begins a new one.
+        # Under steady writes, a watch reading from storage never catches up with a group that gets its pages before
+        # the storage commit, so it starts a new group.
         if is_ahead or group is None or watch.after < group.revision:
             group = _Group(watch.after)
             group.task = asyncio.ensure_future(self._run_group(store, watch.span, group, is_ahead=is_ahead))
@@ -153,7 +154,7 @@ class WatchGroups:
             if not group.watches:
                 self._dissolve(store, watch.span, group)
                 group.task.cancel()
-                del group.task  # one that has not begun keeps its cancellation, and with that the group
+                del group.task  # a task cancelled before it starts would keep the group alive
 
     async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
         """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
@@ -162,7 +163,7 @@ class WatchGroups:
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
         shared: dict[tuple[EventOptions, int], list[bytes]] = {}
         for watch in watches:
-            while True:  # the watch may move on while its events are encoded
+            while True:  # the watch may advance while its events are encoded
                 known = 0
                 if watch.after >= first:
                     known = bisect_right(changes, watch.after, key=_revision_of)
@@ -184,7 +185,7 @@ class WatchGroups:
             ):
                 watch.sent, watch.quiet_since = page.revision, now
                 watch.call.send(header + watch.encoded_id)
-            if page.revision > watch.after:  # noqa: PLR1730 - each event passes here, and `max` is slower
+            if page.revision > watch.after:  # noqa: PLR1730 - hot path; `max` is slower
                 watch.after = page.revision
             if watch.held is not None:
                 watch.moved.set()
@@ -192,7 +193,7 @@ class WatchGroups:
                 await asyncio.sleep(0)
 
     async def replay(self, watch: Watch, revision: int, pacer: Pacer) -> None:
-        """Deliver the pages that were held for the watch, up to `revision`."""
+        """Deliver the events held back during a progress request, up to `revision`."""
         while (held := watch.held) and watch.after < revision:
             if watch.call.is_congested:
                 watch.leave()
@@ -215,7 +216,7 @@ class WatchGroups:
                     continue
                 group.revision = page.revision
                 await self.deliver(page, _synced_watches(group, page), pacer)
-        except asyncio.CancelledError:  # the task would keep it, and its frames the task: a cycle for each range
+        except asyncio.CancelledError:  # re-raising would leave a reference cycle through the task
             return
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
             self._dissolve(store, span, group)
@@ -228,8 +229,10 @@ class WatchGroups:
 
 
 def _synced_watches(group: _Group, page: ChangesPage) -> Iterator[Watch]:
-    """Yield the watches that take the page at that moment. Hold it for others, or dismiss them if their clients have
-    no room."""
+    """Yield the watches that can receive `page` now.
+
+    Watches paused by a progress request buffer it. Those with congested clients leave the group.
+    """
     for watch in [*group.watches]:
         if not watch.is_in_group or watch not in group.watches:
             continue

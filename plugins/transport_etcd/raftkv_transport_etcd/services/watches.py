@@ -1,4 +1,4 @@
-"""The Watch service: many watches on one stream. Each first catches up by itself, then joins its group."""
+"""The Watch service. Each watch first catches up from the history, then joins a group for live events."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from raftkv_transport_etcd.services.watch_groups import Watch, WatchGroups
 __all__ = ["Watches"]
 
 NO_WATCH: Final = -1
-"""The id in a response that is for the whole stream, or that refuses a watch."""
+"""The watch id in responses that address the whole stream or reject a create request."""
 REQUEST_COST: Final = 100
 """The work of beginning or ending a watch, in the units of `Pacer`."""
 
 _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 _TOO_MANY: Final = "etcdserver: too many requests"
 _ENDINGS: Final = {"forbidden": _DENIED, "too_many_watches": _TOO_MANY}
-"""The errors that end only one watch."""
+"""The cancel reason for each error code that cancels one watch rather than the whole stream."""
 
 
 class Watches:
-    """The state that the streams of one process share."""
+    """The Watch service, with the state that all watch streams of a worker share."""
 
     def __init__(self, node: Node, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.node = node
@@ -55,12 +55,12 @@ class _Stream:
         self._watches: dict[int, Watch] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._closers: dict[int, OpenWatch] = {}
-        """For each watch, what takes it off its caller's count."""
+        """For each watch id, the callback that releases its slot in the user's watch limit."""
         self._progress = Progress(store, shared.groups, call, self._watches.values(), self._send_progress)
         self._pacer = Pacer()
         self._next_id = 0
         self._reading = asyncio.Lock()
-        """One watch reads the history at a time, so that the stream holds one page and not one for each."""
+        """Lets one watch at a time read the history, so that the stream buffers only one page."""
 
     async def serve(self) -> None:
         try:
@@ -166,12 +166,12 @@ class _Stream:
     # ---------------------------------------------------------------- one watch
 
     async def _run(self, watch_id: int, watch: Watch, revision: int) -> None:
-        """`revision` is the store's when the watch began."""
+        """Serve one watch, alternating between catching up and live delivery. It was created at `revision`."""
         try:
             with self._closers[watch_id].guard():
                 while True:
                     while await self._read(watch) and watch.after < revision:  # noqa: ASYNC110 - no polling
-                        await asyncio.sleep(0)  # reading may never have had to wait
+                        await asyncio.sleep(0)  # `_read` may not have yielded
                     await self._shared.groups.join(self._store.common, watch, revision)
                     revision = await self._node.local_revision()
         except Compacted as error:

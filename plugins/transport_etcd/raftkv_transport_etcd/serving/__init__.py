@@ -1,1 +1,1 @@
-"""The worker process, which joins connections, calls and services."""
+"""The worker process, which wires together the connection, call and service layers."""

@@ -1,4 +1,4 @@
-"""One worker of the transport: accepts connections, checks their deadlines, reports to the node, and stops."""
+"""A worker of the etcd transport: accepts connections, enforces timeouts, reports metrics, and shuts down."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ CHECK_INTERVAL_S: Final = 1.0
 """Maximum time between checks of the deadlines."""
 REPORT_INTERVAL_S: Final = 1.0
 DRAIN_S: Final = 1.0
-"""Time that clients get at a stop to read the last answers, once no request is running."""
+"""The grace period at shutdown for clients to read their last responses, after all requests have finished."""
 
 
 class EtcdTransport(InProcessTransport):
     listener: socket.socket | None = None
     """The socket to listen on; a worker sets it, and `figures`, before `start`."""
     node_id = ""
-    """Empty: that in the resolved configuration."""
+    """This node's id. If empty, it is taken from the configuration."""
 
     def __init__(self, store: Store, settings: Any) -> None:
         self._store = store
@@ -54,7 +54,7 @@ class EtcdTransport(InProcessTransport):
         router = Router(methods_of(node, authenticator, settings, self.figures), node, authenticator)
         self._worker = Worker(settings, self.figures)
         connect = partial(ClientSocket, self._worker, partial(Http1, router.route), partial(Http2, router.route))
-        self.figures["connections"] = self.figures["watches"] = 0  # a killed worker left its own
+        self.figures["connections"] = self.figures["watches"] = 0  # reset gauges left by a killed worker
         for counters in CALL_COUNTERS.values():
             counters.cancel_open_calls(self.figures)
         await self._access.start()
@@ -81,7 +81,7 @@ class EtcdTransport(InProcessTransport):
         if worker.running:
             await asyncio.wait(worker.running.values(), timeout=deadline_s)
         until = min(until, clock() + DRAIN_S)
-        while worker.connections and clock() < until:  # noqa: ASYNC110 - once in a process's life
+        while worker.connections and clock() < until:  # noqa: ASYNC110 - only at shutdown
             await asyncio.sleep(DISCONNECT_DELAY_S)
         for connection in [*worker.connections]:
             connection.abort()
@@ -104,7 +104,7 @@ class EtcdTransport(InProcessTransport):
             with suppress(RequestError):  # the node is down
                 await self._store.tell_figures(self._settings.transport, self.figures.totals())
                 await self._store.advertise(self._settings.transport, urls)
-            if not self.figures.is_reporter:  # it may have started before that worker
+            if not self.figures.is_reporter:  # only one worker keeps reporting; this one may have started first
                 return
             await asyncio.sleep(REPORT_INTERVAL_S)
 
