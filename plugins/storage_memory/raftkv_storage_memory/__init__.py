@@ -1,1 +1,1 @@
-"""Storage in memory for RaftKV. The core first imports `plugin`; `memory_storage` is the storage itself."""
+"""An in-memory storage engine for RaftKV. `plugin` registers it, and `memory_storage` implements it."""

@@ -4,8 +4,8 @@ Nothing survives the process. That is still safe with a durable log, because the
 synced file and replays the log on top of it. This is also the smallest complete engine, so read it as an example:
 `tables.py` holds the rows and snapshots, this file the interface around them.
 
-The limits are those of the format. `space` reports the memory that the kernel, or the container's limit, still
-allows: the node must refuse growth before the kernel kills it.
+Key and value sizes are limited only by RaftKV's data format. `space` reports the memory that the kernel, or the
+container's limit, still allows: the node must refuse growth before the kernel kills it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["MemoryStorage"]
 
 _CGROUP: Final = Path("/sys/fs/cgroup")
 _UNLIMITED_BYTES: Final = 1 << 40
-"""macOS and Windows enlarge their swap files as needed."""
+"""The free memory reported on macOS and Windows, which grow their swap files as needed."""
 _MEMINFO: Final = Path("/proc/meminfo")
 
 
@@ -114,7 +114,7 @@ class _MemoryRestore(Restore):
 
 
 class _MemoryRead(ReadTransaction):
-    """A snapshot: the current tables, combined with the rows that later commits replaced (see `memory_tables`)."""
+    """A snapshot: the current tables, combined with the rows that later commits replaced (see `tables.py`)."""
 
     __slots__ = ("_pin", "_tables")
 

@@ -26,7 +26,7 @@ class SortedKeys:
 
     def __init__(self) -> None:
         self._blocks: list[list[bytes]] = []
-        """No block is ever empty."""
+        """The keys, in sorted blocks. No block is ever empty."""
         self._lasts: list[bytes] = []
         """The last key of each block, for finding a key's block."""
 

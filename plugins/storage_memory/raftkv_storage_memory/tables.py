@@ -1,10 +1,10 @@
-"""Rows of the memory engine: the newest in plain dictionaries, older ones in the snapshots that need them.
+"""Multi-version tables for the memory engine: current rows in dicts, older versions in per-snapshot undo logs.
 
 Each table has a dictionary with the newest rows, and a sorted index of its keys. A snapshot copies nothing: it is a
-*pin* on a commit. While pins are open, each commit saves the rows that it replaces in the notes of the newest pin
-(None: there was no row), unless that pin already has an older state. A snapshot therefore reads its own pin's notes,
-then those of each newer pin, then the newest rows. A pin that closes passes its notes to the next older one. As a
-result,
+*pin* on a commit. While pins are open, each commit saves the rows that it replaces in the *notes* (the undo log) of
+the newest pin (None: there was no row), unless that pin already has an older state. A snapshot therefore reads its
+own pin's notes, then those of each newer pin, then the newest rows. A pin that closes passes its notes to the next
+older one. As a result,
 
 - a commit costs as much as the rows it writes, regardless of the number and age of snapshots;
 - a read costs one more look-up per pin between it and the newest rows (usually two: apply's and a backup's);
@@ -12,7 +12,7 @@ result,
 
 A key that exists only in some pin's notes stays in the index as a *tombstone*, so that all snapshots share one index.
 
-Threads: one writer, any number of readers. The lock is held for one look-up, one piece of a scan or one slice of a
+Threads: one writer, any number of readers. The lock is held for one look-up, one chunk of a scan or one slice of a
 commit, never for a whole scan or commit.
 """
 
@@ -39,7 +39,7 @@ _Rows = dict[bytes, "bytes | None"]
 
 
 class Pin:
-    """A commit with open snapshots. `notes`: the rows that later commits replaced, by table."""
+    """A commit that open snapshots read from. `notes` is its undo log: the rows replaced since, by table."""
 
     __slots__ = ("commit", "newer", "notes", "older", "open")
 
@@ -62,7 +62,7 @@ class _Table:
 
 
 class Lifetime:
-    """Whether the storage is open. All of its stores share this, including those that only old snapshots use."""
+    """The storage's closed flag, shared by all its `MemoryTables`, including those that a restore has replaced."""
 
     __slots__ = ("ended",)
 
@@ -71,7 +71,7 @@ class Lifetime:
 
 
 class MemoryTables:
-    """One store: its tables, its snapshots and its writer."""
+    """A set of in-memory tables with snapshot reads and a single writer."""
 
     def __init__(self, lifetime: Lifetime) -> None:
         self._lifetime = lifetime
@@ -86,7 +86,7 @@ class MemoryTables:
     # ---------------------------------------------------------------- reading
 
     def get(self, table: str, key: bytes, pin: Pin) -> bytes | None:
-        """Return a row as seen by `pin`."""
+        """Return a row as of the snapshot `pin`."""
         found = self._tables[table]
         self.check_open()
         with self._lock:
@@ -95,7 +95,7 @@ class MemoryTables:
     def scan(
         self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield rows in order, read in pieces. `pin_now` raises if the transaction has ended meanwhile."""
+        """Yield rows in order, read in chunks. `pin_now` raises if the transaction has ended meanwhile."""
         found = self._tables[table]
         pin_now()
         return self._scan(found, start, end, reverse, pin_now)
@@ -140,7 +140,7 @@ class MemoryTables:
             return pin
 
     def unpin(self, pin: Pin) -> None:
-        """Close one snapshot. After the last one, pass the pin's notes to the next older pin."""
+        """Close a snapshot. If it was the pin's last, merge the pin's undo log into the next older pin."""
         with self._lock:
             pin.open -= 1
             if pin.open:
@@ -261,7 +261,7 @@ def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
 
 
 def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
-    """Merge a closing pin's notes into those of the next older pin, which take precedence."""
+    """Merge a closing pin's undo log into that of the next older pin, whose entries take precedence."""
     for name, rows in notes.items():
         mine = older.get(name)
         if mine is None:
