@@ -1,1 +1,1 @@
-"""Consensus for a single RaftKV node. The core first imports `plugin`; `solo_consensus` is the engine itself."""
+"""A single-node consensus engine for RaftKV. `plugin` registers it, and `solo_consensus` implements it."""

@@ -30,7 +30,7 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 __all__ = ["SoloConsensus"]
 
 APPLY_BATCH_BYTES: Final = 256 << 10
-"""Bytes of entries to apply in one turn of the loop."""
+"""The bytes of log entries to apply per event loop iteration."""
 
 
 class SoloConsensus(Consensus):
@@ -47,7 +47,7 @@ class SoloConsensus(Consensus):
         self._unapplied: deque[Entry] = deque()
         """Entries appended since the start and not applied yet."""
         self._applying = False
-        """Whether a task will apply more entries."""
+        """Whether a task is already scheduled to apply the remaining entries."""
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         """Create the log, unless it already exists."""
@@ -157,8 +157,7 @@ class SoloConsensus(Consensus):
             await self._context.clock.sleep(0)
 
     def _synced(self, index: int) -> None:
-        """Apply one run of committed entries. Called by the log: everything up to `index` is synced, and so
-        committed."""
+        """Apply a batch of committed entries. The log calls this once everything up to `index` is fsynced."""
         if self._applying:
             return
         assert self._machine is not None
@@ -176,7 +175,7 @@ class SoloConsensus(Consensus):
             self._context.spawn(self._apply_rest(), "apply")
 
     async def _apply_rest(self) -> None:
-        """Apply more entries in another turn of the loop, once there is room."""
+        """Apply more entries in a later loop iteration, once the state machine can accept them."""
         assert self._machine is not None
         if not self._machine.room:
             await self._machine.wait_for_room()
