@@ -1,1 +1,1 @@
-"""The service `backup` and the command `raftkv backups`. README.md has the layout of a target, and the reasons."""
+"""Continuous backups: the `backup` service and the `raftkv backups` command. See README.md for the design."""

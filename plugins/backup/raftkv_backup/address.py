@@ -1,4 +1,4 @@
-"""The address of a target, and the file with its credentials."""
+"""Parses the address of a backup target (a directory or bucket) and its credentials file."""
 
 from __future__ import annotations
 
@@ -25,15 +25,17 @@ _VARIABLES: Final = {
     "gs": ("GOOGLE_SERVICE_ACCOUNT_PATH=/etc/raftkv/google.json",),
     "az": ("AZURE_STORAGE_ACCOUNT_NAME=", "AZURE_STORAGE_ACCOUNT_KEY="),
 }
-"""The most common variables for each scheme."""
+"""The most common credential variables for each URL scheme."""
 _BUCKET: Final = re.compile(rf"({'|'.join(_VARIABLES)})://[A-Za-z0-9][\w.-]*(/(?!\.\.?(/|$))[\w.=-]+)*", re.ASCII)
 
 
 def check_address(address: str) -> str:
-    """Return a bucket's URL without its last slash, or a folder's absolute path. The ConfigError for anything else
-    does not quote the address, which may hold a password."""
+    """Validate and normalize a target: a bucket URL without trailing slash, or an absolute directory path.
+
+    Raises ConfigError without quoting the address, which may contain a password.
+    """
     if address and address.isprintable() and not re.match(r"[\w+.-]+:", address):
-        return os.path.abspath(Path(address).expanduser())  # noqa: PTH100 - a link may differ between the hosts
+        return os.path.abspath(Path(address).expanduser())  # noqa: PTH100 - symlinks may differ between hosts
     if _BUCKET.fullmatch(address := address.rstrip("/")):
         return address
     raise ConfigError(
@@ -43,12 +45,12 @@ def check_address(address: str) -> str:
 
 
 def is_folder(address: str) -> bool:
-    """Whether a checked address is that of a folder."""
+    """Return whether a normalized target address is a directory rather than a bucket."""
     return address.startswith("/")
 
 
 def credentials_template(address: str) -> str:
-    """Return the first text of a credentials file; "" for a folder."""
+    """Return a commented template for a bucket's credentials file; "" for a directory."""
     if is_folder(address):
         return ""
     lines = (
@@ -60,7 +62,7 @@ def credentials_template(address: str) -> str:
 
 
 def variable_prefix(address: str) -> str:
-    """Return how the variables for a bucket begin, such as `AWS_`."""
+    """Return the prefix of the cloud provider's environment variables, such as `AWS_`."""
     return _VARIABLES[address[:2]][0].partition("_")[0] + "_"
 
 
@@ -71,12 +73,12 @@ def read_secret(file: Path) -> bytes:
 
 @cache
 def _read_pipe(file: Path, _inode: int) -> bytes:
-    """A command may need a secret twice, but a pipe, as from a password manager, gives it only once."""
+    """Read a secret from a pipe and cache it: it may be needed twice, but a pipe can be read only once."""
     return file.read_bytes()
 
 
 def read_credentials(address: str, file: Path | None) -> dict[str, str]:
-    """Return the file's variables for this kind of store. Raises ConfigError."""
+    """Parse a dotenv credentials file for the target's cloud provider. Raises ConfigError."""
     from dotenv.parser import parse_stream  # noqa: PLC0415 - every command imports this module
 
     if file is None or is_folder(address):

@@ -1,6 +1,6 @@
-"""What the commands `backups`, `init` and `up` do with a target. This module imports without the extra's libraries.
+"""Backup operations for the commands `backups`, `init` and `up`. Importable without the optional dependencies.
 
-Each function raises a RaftkvError that names its remedy and no credential.
+Failures raise a RaftkvError that suggests a fix and never contains credentials.
 """
 
 # ruff: noqa: PLC0415
@@ -47,7 +47,7 @@ def require_libraries() -> None:
 
 
 def make_key() -> tuple[str, str]:
-    """Return the text of a new private key's file, and its public key."""
+    """Generate an age key pair. Return the contents of the private key file, and the public key."""
     require_libraries()
     from raftkv_backup import encryption
 
@@ -63,7 +63,7 @@ def public_keys(key_file: Path) -> list[str]:
 
 
 def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoch]:
-    """Return the epochs at an address, newest first; at least one."""
+    """Return the backup series (epochs) in a target, newest first. Raises BackupError if there is none."""
     require_libraries()
     from raftkv_backup.epochs import read_epochs
     from raftkv_backup.target import Target
@@ -72,7 +72,7 @@ def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoc
 
 
 def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[str]:
-    """Return the ids of the epochs at an address, also of those without a complete backup; there may be none."""
+    """Return the ids of all epochs in a target, including those without a complete backup."""
     require_libraries()
     from raftkv_backup.epochs import epoch_ids
     from raftkv_backup.target import Target
@@ -83,7 +83,7 @@ def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[s
 def find_unreadable(
     address: str, cluster: str, key_file: Path, credentials_file: Path | None, *, silence_s: float = 0
 ) -> dict[str, str]:
-    """Say by epoch which kept backups of the named cluster the key file cannot read. See `Target` for `silence_s`."""
+    """Describe, per epoch, the cluster's backups that the key file cannot decrypt. `silence_s` is a read timeout."""
     require_libraries()
     from raftkv_backup.target import Target
     from raftkv_backup.unreadable import describe_unreadable
@@ -92,7 +92,7 @@ def find_unreadable(
 
 
 def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path | None) -> list[str]:
-    """Return those of these public keys that the backups have given up."""
+    """Return those of the given public keys that have been rotated out of the backups."""
     from raftkv_backup.target import Target
     from raftkv_backup.unreadable import replaced_keys
 
@@ -123,10 +123,10 @@ def fetch(
     epoch: str | None = None,
     choose: Callable[[Sequence[Epoch]], Epoch] | None = None,
 ) -> Fetched:
-    """Write the newest moment up to `at` as an ordinary backup. A path appears whole or not at all.
+    """Download the newest restore point up to `at` as an ordinary backup file. A path is written atomically.
 
-    `epoch` is the beginning of an id. If several epochs match, `choose` is called, or an error lists them. Damage
-    that does not prevent the restore, and a gap at that time, are printed on standard error.
+    `epoch` is an id prefix. If several epochs match, `choose` is called, or an error lists them. Corruption that does
+    not prevent the restore, and a gap at that time, are reported on standard error.
     """
     require_libraries()
     from raftkv_backup import restore

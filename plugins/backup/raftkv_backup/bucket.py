@@ -21,13 +21,13 @@ __all__ = ["open_bucket"]
 
 _RETRIES: Final[Any] = {"max_retries": 3, "retry_timeout": timedelta(seconds=30)}
 _CLIENT_DEFAULTS: Final = {"connect_timeout": "5s", "timeout": "120s"}
-"""A part of 8 MiB may take that long."""
+"""Default HTTP timeouts, long enough to transfer an 8 MiB part."""
 _CLIENT_OPTION: Final = re.compile(
     r"allow_(http|invalid_certificates)|(connect_|read_|pool_idle_)?timeout|default_content_type|http[12]_only|"
     r"http2_(keep_alive_(interval|timeout|while_idle)|max_frame_size)|pool_max_idle_per_host|randomize_addresses|"
     r"proxy_(url|ca_certificate|excludes)|user_agent|ca_bundle"
 )
-"""obstore panics if one of these is among the store's options."""
+"""Matches HTTP client options. obstore panics if they are passed as store options."""
 _IDENTITY: Final = r"(ACCESS|ACCOUNT|MASTER|SAS)_KEY|_TOKEN|CLIENT_SECRET|SERVICE_ACCOUNT|APPLICATION_CREDENTIALS"
 _ENDPOINT: Final = r"^(AWS|AZURE|AZURE_STORAGE)_ENDPOINT"
 _RIVALS: Final = {
@@ -36,7 +36,7 @@ _RIVALS: Final = {
     _ENDPOINT: _ENDPOINT,
     r"_REGION$": r"_REGION$",
 }
-"""Variables of a file, and those of the environment that would override or spoil them."""
+"""Maps variables in a credentials file to the environment variables that would conflict with them."""
 _FORMS: Final = {
     r"(?<!USE_FABRIC)_(ENDPOINT|URL|URL_S3)$": (r"(https?|socks5h?)://[!-~]+", "a URL, such as https://host:9000"),
     r"_(TIMEOUT|INTERVAL)$": (r"(\d+ ?[a-z]+ ?)+", "a time with its unit, such as 30s"),
@@ -45,8 +45,10 @@ _environment_lock: Final = threading.Lock()
 
 
 def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
-    """Makes no request. The environment gives what the `variables` lack, except their rivals: those may be for
-    another account. Raises TargetError, and obstore's errors."""
+    """Create an object store client without making a request. Raises TargetError or obstore's errors.
+
+    The environment supplies what `variables` lack, except conflicting variables, which may be for another account.
+    """
     prefix = variable_prefix(address)
     for name, value in variables.items():
         for ending, (form, wanted) in _FORMS.items():
@@ -72,7 +74,7 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
 
 def _open(address: str, variables: Mapping[str, str], prefix: str) -> ObjectStore:
     client: Any = dict(_CLIENT_DEFAULTS)
-    config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # some look-alikes lack that call
+    config: Any = {"aws_disable_bulk_delete": "true"} if prefix == "AWS_" else {}  # not in every S3 clone
     client["allow_http"] = os.environ.get("AWS_ALLOW_HTTP", "").lower() in ("true", "1")
     for name, value in variables.items():  # the environment's timeouts and proxies are for other programs
         if _CLIENT_OPTION.fullmatch(option := name[len(prefix) :].lower()):

@@ -1,4 +1,4 @@
-"""What one epoch has in a target, and which of it can be restored."""
+"""Lists an epoch's backups, and works out which can be restored. A *cut* is a full or incremental backup."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ Links = Mapping[Cut, Cut | None]
 
 
 def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
-    """Return the cuts that can be restored, oldest first, each with the one that it builds on, if any.
+    """Map each restorable backup, oldest first, to the backup that it builds on; None for a full backup.
 
-    An increment builds on the newest full backup that was cut while it ran, or else on the increment before it. Two
-    leaders may both continue from one cut, and the increments of one need not fit the other's full backup.
-    `twins` maps the index of a lost full backup to that of an earlier cut with the same data.
+    An increment builds on the newest full backup that was taken while it ran, or else on the increment before it. Two
+    leaders may both continue from one cut, and the increments of one need not fit the other's full backup. `twins`
+    maps the index of a lost full backup to that of an earlier cut with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
@@ -40,7 +40,7 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
 
 
 def path_to(cut: Cut, links: Links) -> list[Cut]:
-    """Return the full backup and the increments that restore a cut, in that order."""
+    """Return the chain needed to restore `cut`: a full backup, then its increments in order."""
     path = [cut]
     while before := links[path[-1]]:
         path.append(before)
@@ -48,8 +48,10 @@ def path_to(cut: Cut, links: Links) -> list[Cut]:
 
 
 def newest_cuts(target: Target, epoch: str, without: Collection[Cut] = ()) -> list[Cut]:
-    """Return the path to the newest cut; empty if there is no full backup. It lists only what follows the newest
-    full backup, and no parts, so that a new leader continues before the history is compacted."""
+    """Return the restore chain of the newest backup; empty if there is no full backup.
+
+    Only manifests after the newest full backup are listed, so that a new leader resumes before history is compacted.
+    """
     fulls = [cut for cut in full_cuts(target, epoch) if cut not in without]
     if not fulls:
         return []
@@ -69,17 +71,19 @@ def _cuts(names: Iterable[str]) -> list[Cut]:
 
 @dataclass(frozen=True)
 class Catalog:
-    """All objects of an epoch."""
+    """A listing of one epoch's backups and data objects in the target."""
 
     cuts: list[Cut]
-    """Oldest first."""
+    """All full and incremental backups, oldest first."""
     parts: Mapping[str, int]
-    """The bytes of each part, by name."""
+    """The size of each data object, by name."""
 
     @classmethod
     def read(cls, target: Target, epoch: str) -> Catalog:
-        """A cut that is being uploaded or deleted does not look incomplete: its manifest comes last, and goes
-        first."""
+        """List an epoch's objects.
+
+        A backup being uploaded or deleted never looks incomplete: its manifest is written last and deleted first.
+        """
 
         def list_cuts() -> list[Cut]:
             return _cuts([*target.sizes(f"{epoch}/changes"), *target.sizes(f"{epoch}/full")])
@@ -88,11 +92,11 @@ class Catalog:
         return cls(sorted({*catalog.cuts} & {*list_cuts()}), catalog.parts) if catalog.missing() else catalog
 
     def missing(self) -> dict[Cut, str]:
-        """Return the cuts that lack a part, and say which."""
+        """Map each backup with a missing data object to a message that names the object."""
         lacking = ((cut, name) for cut in self.cuts for name in cut.part_names if name not in self.parts)
         return {cut: f"{name} is missing" for cut, name in lacking}
 
     def links(self, without: Collection[Cut] = (), twins: Mapping[int, int] | None = None) -> Links:
-        """Link the cuts that have all their parts."""
+        """Map each restorable backup to its predecessor (see `link`), ignoring those with missing objects."""
         unusable = {*without, *self.missing()}
         return link((cut for cut in self.cuts if cut not in unusable), twins)

@@ -1,4 +1,4 @@
-"""`raftkv backups`. Only `now` needs the cluster; the others read the target, so they work when no node is left."""
+"""The `raftkv backups` commands. All but `now` read the target directly, and so work without a cluster."""
 
 # ruff: noqa: PLC0415 - `now` and the help work without the extra's libraries
 
@@ -38,7 +38,7 @@ __all__ = ["app"]
 MAX_AGE: Final = "5min"
 POLL_INTERVAL_S: Final = 0.25
 PATIENCE_S: Final = 30.0
-"""For a leader to begin the backup that `now` asks for."""
+"""How long `raftkv backups now` waits for the leader to start the backup."""
 
 app = typer.Typer(help="List, verify and fetch the backups of the service `backup`.", no_args_is_help=True)
 
@@ -59,7 +59,7 @@ At = Annotated[str | None, _option("--at", 'Not the newest moment, but "14:02", 
 
 @app.callback()
 def _clean_up_on_signals(context: typer.Context) -> None:
-    """Let SIGTERM and a closed terminal unwind the stack: temporary folders hold decrypted data."""
+    """Let SIGTERM and a closed terminal unwind the stack: temporary directories hold decrypted data."""
     for each in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(each) != signal.SIG_IGN:
             before = signal.signal(each, lambda number, _frame: sys.exit(128 + number))
@@ -70,7 +70,7 @@ def _clean_up_on_signals(context: typer.Context) -> None:
 def list_backups(
     target: Address = None, credentials_file: Credentials = None, epoch: EpochId = None, as_json: Json = False
 ) -> None:
-    """List the full backups, and how far the changes after each reach. Needs no key."""
+    """List the full backups, and the time that each one's increments cover. Needs no key."""
     api.require_libraries()
     from raftkv_backup.epochs import describe_fulls, read_epochs
     from raftkv_backup.target import Target
@@ -114,13 +114,13 @@ def verify(
     max_age: Annotated[str | None, _option("--max-age", "Fail if older changes may be missing, such as 1h.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Restore the newest moment into a temporary folder, and compare it with the digest that the cluster recorded.
+    """Test-restore the newest backup in a temporary directory, and check the digest that the cluster recorded.
 
-    Exits with 1 if an object is damaged or missing. Warns of kept backups that the key cannot read.
-    TMPDIR needs room for about three times the data.
+    Exits with 1 if an object is corrupt or missing. Warns of retained backups that the key cannot decrypt. TMPDIR
+    needs space for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
-    --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest moment.
+    --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest backup.
     """
     from raftkv_server.backups import scratch_folder, verify_backup
 
@@ -165,7 +165,7 @@ def verify(
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
-    """Return "" if no cluster was named, or none answers."""
+    """Return the running cluster's epoch id; "" if no URL was given or the cluster is unreachable."""
     if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
         try:
             with connect() as db:
@@ -188,7 +188,7 @@ def fetch(
     force: Annotated[bool, typer.Option("--force", help="Replace FILE if it exists.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Save the newest moment as a file for `raftkv restore`. The file is not encrypted."""
+    """Download the newest backup as a file for `raftkv restore`. The file is not encrypted."""
     if file.exists() and not force:
         raise ConfigError(f"{file} exists; choose another file, or pass --force")
     fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch, choose=api.ask_epoch)
@@ -234,7 +234,7 @@ def now(connect: Connect, as_json: Json = False) -> None:
 
 
 def _leaders_figures(survey: Survey) -> dict[str, float]:
-    """Empty during an election."""
+    """Return the metrics of the leader's backup service; empty during an election."""
     if not (status := survey.statuses.get(survey.leader or "")):
         return {}
     if (figures := status["figures"].get("services", {}).get(BACKUP.name)) is None:

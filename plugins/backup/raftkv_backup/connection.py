@@ -1,4 +1,4 @@
-"""The service's use of its target: in threads, with retries, and with each failure on record."""
+"""Async access to the backup target: runs requests in threads, retries them, and records failures."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _logger = logging.getLogger("raftkv.backup")
 
 
 class Backoff:
-    """Pauses that double."""
+    """Exponential backoff: each delay is twice the last, up to a maximum."""
 
     def __init__(self, first_s: float, max_s: float) -> None:
         self._first_s = self._next_s = min(first_s, max_s)
@@ -36,7 +36,7 @@ class Backoff:
 
 
 class Connection:
-    """After a failure it reads the credentials again, so that they can be corrected without a restart."""
+    """An async wrapper around `Target`. It rereads the credentials after a failure, so a fix needs no restart."""
 
     def __init__(self, settings: BackupSettings) -> None:
         self._settings = settings
@@ -47,7 +47,7 @@ class Connection:
         self.failures_total = 0
 
     async def call(self, request: Callable[[Target], T]) -> T:
-        """Raises TargetError or ConfigError, and what `request` raises."""
+        """Run `request` on the target in a thread. Raises TargetError, ConfigError, or what `request` raises."""
 
         def run() -> T:
             target = self._target = self._target or Target(self._settings.target, self._settings.credentials)
@@ -61,7 +61,7 @@ class Connection:
         return await asyncio.to_thread(run)
 
     async def insist(self, activity: str, request: Callable[[Target], T]) -> T:
-        """Repeat a request until the target takes it."""
+        """Retry a request with backoff until it succeeds, recording failures under `activity`."""
         backoff = Backoff(self._settings.interval_s / 10, RETRY_MAX_S)
         try:
             while True:

@@ -1,4 +1,4 @@
-"""Keys in the format of `age`, and the bytes of one part: a zstd frame in an age file."""
+"""Backup encryption with `age` keys. Each part of a backup is a zstd frame inside an age file."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from raftkv_core.errors import ConfigError
 __all__ = ["PART_BYTES", "decrypt", "encrypt", "make_key", "parse_recipients", "read_identities"]
 
 PART_BYTES: Final = 8 << 20
-"""The most that a part holds, before compression."""
+"""The maximum uncompressed size of one backup part."""
 
 
 def make_key() -> tuple[str, str]:
-    """Return the text of a new private key's file, and its public key."""
+    """Generate an age key pair. Return the contents of the private key file, and the public key."""
     identity = pyrage.x25519.Identity.generate()
     return f"# public key: {identity.to_public()}\n{identity}\n", str(identity.to_public())
 
 
 def parse_recipients(public_keys: Sequence[str]) -> list[Any]:
-    """Raises ConfigError, without the text, which may be a private key."""
+    """Parse age public keys. The ConfigError omits the input, which might be a private key."""
     try:
         return [pyrage.x25519.Recipient.from_str(each) for each in public_keys]
     except pyrage.RecipientError:
@@ -57,7 +57,7 @@ def encrypt(data: bytes | bytearray, recipients: Sequence[Any]) -> bytes:
 
 
 def decrypt(name: str, part: bytes, identities: Sequence[Any]) -> bytes:
-    """Raises Damaged, or ConfigError if the part is for another key."""
+    """Decrypt and decompress a backup part. Raises Damaged, or ConfigError if no key matches."""
     try:
         frame = pyrage.decrypt(part, identities)
         if not 0 <= zstandard.frame_content_size(frame) <= PART_BYTES:

@@ -27,11 +27,11 @@ def time_of(cut: Cut) -> datetime:
 
 @dataclass(frozen=True)
 class Epoch:
-    """The backups of one cluster, from its start, restore, rollback or change of engine until the next."""
+    """One cluster's backup series. A bootstrap, restore, rollback or engine change starts a new epoch."""
 
     id: str
     cluster: str
-    """Its name; "?" if the newest manifests are damaged."""
+    """The cluster's name; "?" if the newest manifests are corrupt."""
     oldest: datetime
     newest: datetime
     revision: int
@@ -43,7 +43,7 @@ class Epoch:
 
 
 def find_manifest(target: Target, cut: Cut) -> Manifest | None:
-    """Return None if it is damaged or missing."""
+    """Download a backup's manifest; None if it is corrupt or missing."""
     try:
         return Manifest.decode(cut, target.get(cut.name))
     except Damaged:
@@ -72,7 +72,10 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
 
 
 def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch] | None = None) -> Epoch:
-    """Never guesses among several: without `ask`, it raises a ConfigError that lists them."""
+    """Return the only epoch, or let `ask` choose among several.
+
+    Without `ask`, raise a ConfigError that lists them.
+    """
     if len(epochs) == 1:
         return epochs[0]
     if ask is None:
@@ -81,7 +84,7 @@ def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch
 
 
 def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], list[str]]:
-    """Return each usable full backup with the changes that continue it, oldest first, and what is visibly wrong."""
+    """Return a summary row per usable full backup and its increments, oldest first, and a list of problems."""
     catalog, links = epoch.catalog, epoch.catalog.links()
     fulls: dict[Cut, Cut] = {}
     for cut, before in links.items():

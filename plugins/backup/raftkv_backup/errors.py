@@ -8,11 +8,11 @@ __all__ = ["BackupError", "Damaged", "TargetError"]
 
 
 class BackupError(RaftkvError):
-    """The backups cannot give what was asked for."""
+    """A backup operation failed, or no backup matches the request."""
 
 
 class TargetError(BackupError):
-    """The target is away, full, or refuses a request. This says nothing about the backups in it."""
+    """The target is unreachable, full, or rejects a request. Its backups may still be intact."""
 
 
 class Damaged(BackupError):

@@ -1,4 +1,4 @@
-"""The leader's work: an unbroken chain of increments, full backups beside it, and retention."""
+"""The backup work done on the Raft leader: continuous increments, periodic full backups, and retention."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _logger = logging.getLogger("raftkv.backup")
 
 
 class Leader:
-    """One term of leadership. It learns from the target where the last leader stopped."""
+    """Takes backups during one leadership term, resuming from the previous leader's last backup in the target."""
 
     def __init__(
         self,
@@ -52,46 +52,46 @@ class Leader:
         epoch: str,
         unsaved_since_s: float,
     ) -> None:
-        """`unsaved_since_s` counts until the target says what it has."""
+        """`unsaved_since_s` is the assumed time of the last backup until the target has been read."""
         self._store, self._settings, self._connection = store, settings, connection
         self._cluster, self._epoch = cluster, epoch
         self._recipients = parse_recipients(settings.recipients)
         self._fingerprints = frozenset(map(fingerprint, settings.recipients))
         self._chain = epoch
-        """The folder in the target."""
+        """The id of the backup chain being written, which is its directory in the target."""
         self._has_new_key = False
-        """The newest cut needs the key of other recipients."""
+        """Whether the encryption keys have changed since the newest backup, which forces a full one."""
         self._inspect_at = inf
-        """A new chain is first inspected after the attempt at its full backup."""
+        """When to next check the target and apply retention. A new chain first attempts its full backup."""
         self._queue = UploadQueue(connection)
         self._follower = Follower(store)
         self._has_begun = asyncio.Event()
-        """Set once the follower has a position."""
+        """Set once there is a position from which to take increments."""
         self._uploaded: BackupPosition | None = None
-        """The end of this follower's increments in the target."""
+        """The position of the last increment uploaded from the current `_follower`."""
         self._needs_full = True
-        """No full backup leads to these increments."""
+        """Whether the current increments still lack a full backup to build on."""
         self._is_broken = False
-        """The follower has met a gap."""
+        """Whether the increments have a gap and must restart from a full backup."""
         self._seen_revision = self._requested_revision = 0
         self._began_s = self._full_began_s = time.time()
         self._unsaved_since_s = unsaved_since_s
         self.retention = Retention(connection, settings.keep)
         self.divergence = ""
-        """Why this leader has begun a new chain, if it has."""
+        """Why this leader started a new backup chain; "" if it continued the old one."""
         self.revision = 0
-        """The store's; the caller keeps it current."""
+        """The store's current revision, which the caller keeps up to date."""
         self.saved: BackupPosition | None = None
-        """The newest cut that can be restored."""
+        """The position of the newest restorable backup."""
         self.full: BackupPosition | None = None
         """The newest full backup."""
         self.is_making_full = False
         self.gap = ""
-        """Why changes are missing, until a full backup has them."""
+        """Why changes are missing from the backups; "" once a full backup covers them."""
         self.gaps_total = 0
 
     def unsaved_s(self) -> float:
-        """Return how old the oldest change that cannot be restored is, at most; 0 if there is none."""
+        """Return an upper bound on the age of the oldest change not yet backed up; 0 if there is none."""
         if self.saved is None:
             return max(0.0, time.time() - self._unsaved_since_s)
         age_s = max(0.0, time.time() - self.saved.complete_s)
@@ -99,7 +99,7 @@ class Leader:
         return 0.0 if is_quiet else age_s
 
     async def run(self) -> None:
-        """Work until cancelled, or until the chain gets a cut that is not this store's."""
+        """Take backups until cancelled, or until the target's newest backup diverges from this store."""
         try:
             await self._choose_chain()
             await race(self._queue.run(), self._run_backups(), self._run_inspections())
@@ -108,7 +108,7 @@ class Leader:
                 self._connection.failures.pop(activity, None)
 
     async def _choose_chain(self) -> None:
-        """Continue the epoch's newest chain if that is the store's past, and otherwise begin the next."""
+        """Continue the newest backup chain if it matches this store's history; otherwise start a new chain."""
         activity = "a look for earlier backups"
         self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
         if not (found := await self._connection.insist(activity, self._find_newest)):
@@ -129,12 +129,12 @@ class Leader:
 
     async def _has_diverged(self, position: BackupPosition) -> bool:
         while True:
-            with suppress(RequestError):  # the node is away or has no quorum, which have findings of their own
+            with suppress(RequestError):  # the node is down or has no quorum; both are reported elsewhere
                 return await self._follower.has_diverged(position)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     def _find_newest(self, target: Target) -> tuple[Manifest, Manifest] | None:
-        """Return the newest full backup and the newest cut. Passes over damaged manifests."""
+        """Return the manifests of the newest full backup and the newest backup of any kind, skipping corrupt ones."""
         damaged: set[Cut] = set()
         while path := newest_cuts(target, self._chain, damaged):
             found = []
@@ -148,7 +148,7 @@ class Leader:
         return None
 
     async def _run_backups(self) -> None:
-        """After a gap, finish what is under way, and begin again with a full backup."""
+        """Take increments and full backups. After a gap, finish pending uploads and restart with a full backup."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         while True:
             began = time.monotonic()
@@ -207,12 +207,15 @@ class Leader:
             self._note_saved(position)
 
     def _note_saved(self, position: BackupPosition | None) -> None:
-        """A full backup may overtake increments. Times cannot order them: the last leader had another clock."""
+        """Record a restorable position if it is the newest.
+
+        A full backup may overtake increments. Revisions order them, because the previous leader's clock may differ.
+        """
         if position and (self.saved is None or position.revision >= self.saved.revision):
             self.saved = position
 
     async def _schedule(self) -> None:
-        """Make full backups, until the chain is broken and the last of it is uploaded."""
+        """Take full backups when due. Return once the increments have a gap and the upload queue is empty."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         full_at = 0.0
         while self._queue or not self._is_broken:
@@ -226,10 +229,10 @@ class Leader:
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:
-        """Look for `raftkv backups now`, which also ends the pause after a failure."""
+        """Return whether `raftkv backups now` was run since the last poll. That also cuts a backoff short."""
         before = self._requested_revision
         if (revision := self.revision) != self._seen_revision:
-            with suppress(RequestError):  # the next look finds the request
+            with suppress(RequestError):  # the next poll finds the request
                 versions = (await self._store.history(REQUEST_KEY.encode(), limit=1)).versions
                 if versions and versions[0].record is None:
                     self._requested_revision = versions[0].revision
@@ -245,7 +248,10 @@ class Leader:
         return self._requested_revision > full.revision or (has_changed and is_old)
 
     async def _try_full(self) -> bool:
-        """It gives up when the target fails, because the node must hold the data's state meanwhile."""
+        """Attempt a full backup, and return whether it succeeded.
+
+        Uploads are not retried: the node holds a snapshot open.
+        """
         upload, gap, gaps_before, names = new_upload(), self.gap, self.gaps_total, []
 
         async def put(number: int, data: bytes) -> None:
@@ -285,7 +291,10 @@ class Leader:
         return True
 
     async def _run_inspections(self) -> None:
-        """Return if the newest cut is not this store's, as when a machine went back in time with its memory."""
+        """Periodically check the target and apply retention.
+
+        Returns if the newest backup has diverged from this store, as after a rollback to a live VM snapshot.
+        """
         retries = Backoff(self._settings.interval_s, BACKOFF_MAX_S)
         while True:
             await asyncio.sleep(min(1.0, self._settings.interval_s))

@@ -1,6 +1,6 @@
-"""The backups next to their running cluster: for `raftkv backups verify`, `doctor` and `revert --from-backups`.
+"""Backup checks and reads against a running cluster, for `backups verify`, `doctor` and `revert --from-backups`.
 
-The client's commands find this module by an entry point. It imports without the extra's libraries.
+The client's commands load this module through an entry point. It is importable without the optional dependencies.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ __all__ = ["FIND_KEY", "check_current", "choose_own", "findings", "read_entries"
 
 FIND_KEY: Final = "Append their key from another copy of that file. If it is lost, so are they; they expire as usual"
 SILENCE_S: Final = 3.0
-"""For each of the doctor's four attempts at a bucket. A bucket that hangs must not hold back the other findings."""
+"""The read timeout for each of `raftkv doctor`'s four attempts, so that a hanging bucket cannot stall it."""
 
 
 def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
-    """Return the chain of the cluster with this epoch. Asks if there is none, or if it began after `at`."""
+    """Return the running cluster's backup series. Prompt the user if there is none, or it starts after `at`."""
     chain = newest_chain(epoch, (each.id for each in epochs))
     for each in epochs:
         if each.id == chain and (at is None or each.oldest <= parse_time(at, datetime.now(timezone.utc))):
@@ -61,7 +61,7 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
 
 
 def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
-    """Report the members whose backups the key cannot read, or else the kept backups that it cannot."""
+    """Yield `raftkv doctor` findings if the key file cannot decrypt new or retained backups."""
     recipients = {
         node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
         for node_id, status in survey.answers.items()
@@ -90,7 +90,10 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
 
 
 def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
-    """Another epoch may be that of another cluster with the same name, so it gets only a note."""
+    """Yield findings for retained backups that the key cannot decrypt.
+
+    Other epochs get only a note, because they may belong to another cluster with the same name.
+    """
     try:
         unreadable = api.find_unreadable(
             address, survey.own["cluster_name"], key_file, _credentials_file(), silence_s=SILENCE_S
@@ -109,7 +112,7 @@ def _credentials_file() -> Path | None:
 
 
 def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
-    """Yield the keys with a prefix in order, as the backups have them for a time. Raises RaftkvError."""
+    """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
     address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
     if not (address and key_file):
         raise ConfigError("set RAFTKV_BACKUP_TARGET and RAFTKV_BACKUP_KEY_FILE, or source the cluster's admin.env")

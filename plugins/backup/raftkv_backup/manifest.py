@@ -1,4 +1,4 @@
-"""The names of objects in a target, and the clear manifest of each full backup and increment.
+"""Object names in a backup target, and the unencrypted manifest of each full or incremental backup.
 
     EPOCH/full/INDEX-SINCE-TIME-UPLOAD-PARTS-CHECKSUM.json      a manifest; the same under EPOCH/changes/
     EPOCH/parts/UPLOAD-00000.zst.age                            the first of its parts
@@ -7,8 +7,8 @@ A manifest's name has all that is needed to plan a restore, so a listing replace
 time at which the upload began and a random number, so no two writers choose one name. An `r` after `SINCE` marks an
 increment that can continue a full backup.
 
-If a store goes back in time, its epoch gets another *chain*: a folder whose id is the epoch's, with the number of the
-chain added to the first eight digits. Every release reads it as an epoch of its own.
+If a store is rolled back, as by a VM snapshot, its epoch gets another *chain*: a directory whose id is the epoch's,
+with the number of the chain added to the first eight digits. Every release reads it as an epoch of its own.
 """
 
 from __future__ import annotations
@@ -46,18 +46,18 @@ def chain_id(epoch: str, number: int) -> str:
 
 
 def newest_chain(epoch: str, folders: Iterable[str]) -> str:
-    """Return the folder into which a cluster of this epoch writes."""
+    """Return the id of the epoch's newest backup chain, the directory that new backups go to."""
     own = (int(each[:8], 16) for each in folders if re.fullmatch(f"[0-9a-f]{{8}}{epoch[8:]}", each))
     return chain_id(epoch, max(((each - int(epoch[:8], 16)) % 16**8 for each in own), default=0))
 
 
 def fingerprint(public_key: str) -> int:
-    """Return a number that stands for a recipient, and fits into a metric."""
+    """Return a numeric fingerprint of an age public key, small enough to be a metric value."""
     return int(_checksum(public_key.lower().encode()), 16)
 
 
 def upload_prefix(time_s: float) -> str:
-    """Uploads that began earlier sort before this text."""
+    """Return the timestamp that starts an upload id. Ids of earlier uploads sort before it."""
     return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(time_s))
 
 
@@ -70,7 +70,7 @@ def part_name(epoch: str, upload: str, number: int) -> str:
 
 
 class Cut(NamedTuple):
-    """A full backup or an increment, as its manifest's name describes it. Cuts sort from old to new."""
+    """One full or incremental backup, parsed from its manifest's name. Instances sort oldest first."""
 
     log_index: int
     time_ms: int
@@ -81,13 +81,13 @@ class Cut(NamedTuple):
     upload: str
     parts: int
     checksum: str
-    """Of the manifest."""
+    """The checksum of the manifest."""
     has_reset: bool
-    """See `Follower.has_reset`."""
+    """Whether this increment can be applied on top of a full backup; see `Follower.has_reset`."""
 
     @classmethod
     def parse(cls, name: str) -> Cut | None:
-        """Return None if the object is no manifest."""
+        """Parse a manifest's object name; None for any other name."""
         if not (found := _NAME.fullmatch(name)):
             return None
         epoch, kind, index, since, reset, time_ms, upload, parts, checksum = found.groups()
@@ -106,7 +106,7 @@ class Cut(NamedTuple):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """An object as it is stored."""
+    """The size and checksum of one encrypted data object of a backup."""
 
     length_bytes: int
     sha256: str
@@ -117,7 +117,7 @@ class Part(msgspec.Struct, frozen=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """Describes a cut, without any key's name or value."""
+    """The unencrypted metadata of a full or incremental backup. It contains no keys or values."""
 
     format: int = FORMAT
     kind: Literal["full", "changes"]
@@ -125,12 +125,12 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's name."""
     position: BackupPosition
     after: BackupPosition | None = None
-    """Where an increment begins."""
+    """The position after which an increment starts; None for a full backup."""
     has_reset: bool = False
     gap: str = ""
-    """Why no increments lead up to a full backup, if some should."""
+    """Why the increments before this full backup have a gap; "" if they have none."""
     recipients: frozenset[int] = frozenset()
-    """Their fingerprints; empty before release 0.1.5."""
+    """Fingerprints of the public keys that the backup is encrypted for; empty before release 0.1.5."""
     upload: str
     parts: list[Part]
 
@@ -142,7 +142,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def decode(cls, cut: Cut, data: bytes | None) -> Manifest:
-        """Raises Damaged, or BackupError if a newer release wrote it."""
+        """Verify and parse a manifest. Raises Damaged, or BackupError if a newer release wrote it."""
         if data is None:
             raise Damaged(f"{cut.name} is missing")
         if _checksum(data) != cut.checksum:

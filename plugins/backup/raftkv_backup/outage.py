@@ -1,4 +1,4 @@
-"""Remembers across a restart since when backups are behind, because a target that is away cannot tell."""
+"""Persists the time at which backups fell behind, for restarts while the target is unreachable."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["Outage"]
 
 
 class Outage:
-    """The time is that of an empty file in the node's data directory, which exists only during an outage."""
+    """The start of a backup outage, stored as the mtime of an empty file that exists only while it lasts."""
 
     def __init__(self) -> None:
         self._file: Path | None = None
@@ -25,7 +25,7 @@ class Outage:
             self.since_s = self._file.stat().st_mtime
 
     def note(self, age_s: float | None) -> None:
-        """Begin an outage with that age, unless one has begun; None ends it."""
+        """Record an outage that began `age_s` ago, unless one is already recorded. None clears it."""
         if (age_s is None) == (self.since_s is None):
             return
         self.since_s = None if age_s is None else time.time() - age_s

@@ -1,4 +1,4 @@
-"""Registers the service `backup` and its command. This module must import without the extra's libraries."""
+"""Registers the service `backup` and its command. This module must import without the optional dependencies."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ REQUEST_KEY: Final = "raftkv/backups/now"
 
 
 def _check(settings: BackupSettings) -> None:
-    """Leaves the target alone: a node must start while that is away."""
+    """Validate keys and credentials without contacting the target: a node must start while it is down."""
     from raftkv_backup.encryption import parse_recipients  # noqa: PLC0415 - needs the extra
 
     parse_recipients(settings.recipients)

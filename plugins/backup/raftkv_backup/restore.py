@@ -1,4 +1,4 @@
-"""Downloads, checks, decrypts and merges what restores one moment."""
+"""Point-in-time restore: downloads, verifies, decrypts and merges a full backup and its increments."""
 
 from __future__ import annotations
 
@@ -24,23 +24,23 @@ __all__ = ["Fetched", "check_position", "fetch"]
 
 PARTS_AHEAD: Final = 3
 USUAL_LAG_S: Final = 15.0
-"""A moment may be this much older than was asked for, without a warning."""
+"""How much older than the requested time a restore point may be without a warning."""
 
 Progress = Callable[[int, int], None]
 
 
 @dataclass(frozen=True)
 class Fetched:
-    """The moment that a merged file holds."""
+    """The result of `fetch`: the restore point that the merged backup file contains."""
 
     epoch: Epoch
     time: datetime
     position: BackupPosition
-    """As the cluster recorded it."""
+    """The revision, key count and digests that the cluster recorded for this backup."""
     faults: list[str]
-    """Damaged or missing objects that were not needed after all."""
+    """Messages about corrupt or missing objects that the restore did not need."""
     gap: str
-    """Why the store may have had another state at the time that was asked for; otherwise ""."""
+    """A warning if the backups do not cover the requested time; otherwise ""."""
 
     @property
     def revision(self) -> int:
@@ -69,9 +69,9 @@ def fetch(
     *,
     at: datetime | None,
 ) -> Fetched:
-    """Write the newest cut up to `at` as a backup file. If objects are damaged, it tries older full backups.
+    """Write the newest restore point up to `at` to `file`, building on older full backups if objects are corrupt.
 
-    If only an older moment can be restored, it raises Damaged and names that one; `file` then holds it.
+    If only an earlier point can be restored, raises Damaged with its time; `file` then contains that point.
     """
     catalog = epoch.catalog
     cuts = [cut for cut in catalog.cuts if at is None or time_of(cut) <= at]
@@ -102,7 +102,10 @@ def fetch(
 
 
 def _find_twins(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) -> dict[int, int]:
-    """See `link`. A quiet store's full backup follows the last increment by log entries that changed nothing."""
+    """Map the log index of each unusable full backup to that of an earlier backup with identical data.
+
+    In an idle store, only no-op entries separate a full backup from the last increment. See `link`.
+    """
     twins = {}
     for full in (cut for cut in faults if cut.is_full):
         earlier = (cut for cut in reversed(cuts) if cut.log_index <= full.log_index and cut not in faults)
@@ -114,7 +117,10 @@ def _find_twins(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) ->
 
 
 def _gap(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str:
-    """While the store is idle there are no cuts either, but then the next increment says until when it was."""
+    """Return a warning if the backups do not cover the time `at`; otherwise "".
+
+    An idle store has no backups either, but the next increment records until when it was idle.
+    """
     later = [cut for cut in cuts if cut.log_index > reached.log_index]
     following = next((cut for cut in later if not cut.is_full and cut.since <= reached.log_index), None)
     manifest = find_manifest(target, following) if following else None
@@ -133,7 +139,7 @@ def _gap(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str
 def _merge(
     target: Target, path: Sequence[Cut], identities: Sequence[Any], file: Path | BinaryIO, progress: Progress
 ) -> BackupPosition:
-    """Raises _Unusable."""
+    """Download a full backup and its increments, and merge them into `file`. Raises _Unusable for a corrupt one."""
     cuts = [*path[1:], path[0]]  # the order in which the merge reads them
 
     def read_manifest(cut: Cut) -> Manifest:
@@ -181,7 +187,7 @@ def _merge(
 
 
 def check_position(found: BackupPosition, recorded: BackupPosition) -> None:
-    """Raise Damaged unless restored data is what the cluster had at its cut."""
+    """Raise Damaged unless the restored revision, key count and digest match those recorded at backup time."""
     has, had = (f"{each.keys:,} keys with the digest {each.keys_digest}" for each in (found, recorded))
     if has != had or found.revision != recorded.revision:
         raise Damaged(

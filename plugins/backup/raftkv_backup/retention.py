@@ -1,4 +1,4 @@
-"""Chooses the objects of a chain that are no longer needed, and deletes them unless there is a doubt."""
+"""Backup retention: deletes expired backups, but holds back after clock jumps or if members disagree on `keep`."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ CATCH_UP: Final = 2
 """After a jump of the clock, backups age this many times as fast as time passes."""
 PATIENCE_S: Final = 86_400
 DELETES_AT_ONCE: Final = 16
-"""A thread cannot be cancelled, so a former leader finishes as many."""
+"""Objects deleted per thread call. It cannot be cancelled, so a deposed leader may still delete this many."""
 
 _logger = logging.getLogger("raftkv.backup")
 
 
 def marker_of(keep: str) -> bytes:
-    """Return the content of a member's marker, which is the same for the same rules."""
+    """Return the retention rules in canonical form, which each member publishes in its marker object."""
     return ", ".join(f"{period_s} {age_s}" for period_s, age_s in sorted({*parse_rules(keep)})).encode()
 
 
 class Retention:
-    """For one term of leadership."""
+    """Applies the retention rules during one leadership term."""
 
     def __init__(self, connection: Connection, keep: str) -> None:
         self._connection, self._rules = connection, parse_rules(keep)
@@ -40,7 +40,10 @@ class Retention:
         self.finding: Finding | None = None
 
     def now_s(self, catalog: Catalog) -> float:
-        """Return the time by which backups expire. Before this term, a jump shows only as a pause between cuts."""
+        """Return the current time for expiry, damped so that a clock jump cannot expire backups at once.
+
+        A jump before this term is visible only as a long interval between two backups.
+        """
         if self._trusted_s:
             limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
         else:
@@ -51,7 +54,10 @@ class Retention:
         return now_s
 
     async def delete_expired(self, catalog: Catalog, dissenters: Sequence[str], abandoned_s: float) -> None:
-        """`dissenters` are the members that may have other rules. Raises TargetError or ConfigError."""
+        """Delete expired backups, unless there are `dissenters`: members whose retention rules may differ.
+
+        Raises TargetError or ConfigError.
+        """
         now_s = self.now_s(catalog)
         names = [] if dissenters else expired(catalog, self._rules, now_s, min(now_s, abandoned_s))
         self.finding = self._find_overdue(catalog, names, dissenters)

@@ -1,7 +1,7 @@
-"""The service. It runs on every member: the leader makes the backups, and each member checks that it could take over.
+"""The backup service. It runs on every member: the leader takes backups, and the others check that they could.
 
-Each one leaves a marker with its rules of retention in the target. A member that does not find the leader's uses
-another target, such as a local folder of the same name.
+Each member writes a marker object with its retention rules to the target. A member that cannot find the leader's
+marker must be using a different target, such as a local directory with the same path.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ __all__ = ["run"]
 
 POLL_INTERVAL_S: Final = 0.5
 MARKER_PATIENCE: Final = 6
-"""In upload intervals: by default a minute, for which NFS may remember that a file does not exist."""
+"""Upload intervals to wait for the leader's marker: by default a minute, as long as NFS may cache its absence."""
 DIVERGENCE_SHOWN_S: Final = 3_600.0
 RESERVE: Final = 3
-"""A folder keeps this many times the space free at which a node refuses writes."""
+"""The space to keep free in a directory target, as a multiple of the node's low-space threshold."""
 
 
 async def run(store: Store, settings: BackupSettings) -> None:
@@ -46,12 +46,12 @@ class _Member:
         self._connection = Connection(settings)
         self._poll_s = min(POLL_INTERVAL_S, settings.interval_s)
         self._status: dict[str, Any] = {}
-        """The last that the node gave."""
+        """The node's most recent status."""
         self._leader: Leader | None = None
         self._leads_since = 0.0
         self._outage = Outage()
         self._stranger = ""
-        """The leader whose marker is not in the target."""
+        """The leader's id if its marker object is missing from this member's target; otherwise ""."""
 
     async def run(self) -> None:
         await race(self._report(), self._lead(), self._compare_markers())
@@ -72,12 +72,12 @@ class _Member:
             await asyncio.sleep(self._poll_s)
 
     def _led_epoch(self) -> str:
-        """Return the epoch if this node is its leader; otherwise ""."""
+        """Return the store's epoch id if this node is the leader; otherwise ""."""
         return str(self._status["history_id"]) if self._status.get("role") == "leader" else ""
 
     async def _lead(self) -> None:
         async def watch(epoch: str) -> None:
-            while self._led_epoch() == epoch:  # noqa: ASYNC110 - another process knows
+            while self._led_epoch() == epoch:  # noqa: ASYNC110 - polls another process
                 await asyncio.sleep(self._poll_s / 5)
 
         while True:
@@ -92,7 +92,7 @@ class _Member:
             self._leader = None
 
     async def _compare_markers(self) -> None:
-        """Looks again soon while the leader's marker is missing, and otherwise only now and then."""
+        """Periodically check that this member and the leader share a target; more often while they seem not to."""
         interval_s, missing_since = self._settings.interval_s, None
         while True:
             if not (self._status.get("history_id") and (leader := self._status["leader"])):
@@ -160,7 +160,7 @@ class _Member:
 
 
 def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) -> bool:
-    """Return whether the leader's marker is there."""
+    """Write this member's marker object, and return whether the leader's exists in the same target."""
     if target.get(own) != content:
         target.put(own, content)
     return own == leaders or target.get(leaders) is not None

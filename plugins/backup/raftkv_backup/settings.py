@@ -1,4 +1,4 @@
-"""The table `[service.backup]`."""
+"""The settings in `[service.backup]`."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _RULE: Final = rf"({'|'.join(_PERIODS_S)}) for (an?|[1-9][0-9]{{0,5}}) ({'|'.joi
 
 
 class Rule(NamedTuple):
-    """Keep one full backup of each period for `age_s`. A period of 0 keeps every moment."""
+    """A retention rule: keep one full backup per `period_s` for `age_s`. Period 0 keeps every restore point."""
 
     period_s: int
     age_s: int
 
 
 def parse_rules(text: str) -> list[Rule]:
-    """Read the setting `keep`. Raises ValueError."""
+    """Parse the retention rules in the `keep` setting. Raises ValueError."""
     rules = []
     for each in text.split(","):
         if not (found := re.fullmatch(_RULE, " ".join(each.split()))):

@@ -1,6 +1,8 @@
-"""The folder or bucket that holds backups, through obstore. Every method blocks, and may be called from any thread.
+"""The directory or bucket that holds backups, through obstore.
 
-obstore's errors quote URLs and whole answers, and these can hold credentials. So they never leave this module:
+Every method blocks, and may be called from any thread.
+
+obstore's errors quote URLs and whole responses, and these can hold credentials. So they never leave this module:
 `_reason` picks known phrases from them.
 """
 
@@ -25,9 +27,9 @@ from raftkv_client.health import size
 __all__ = ["Target"]
 
 _WANTS_CHECKSUM: Final = re.compile(r"content-?md5|x-amz-checksum", re.IGNORECASE)
-"""Object Lock needs a checksum with each put, and some look-alikes of S3 refuse one."""
+"""Matches errors that demand an upload checksum. S3 Object Lock needs one, but some S3 clones reject it."""
 _RESTART: Final = ", then restart the node if systemd runs it"
-"""The unit's sandbox opens only a folder that existed at its start."""
+"""A hint for error messages: systemd's sandbox exposes only directories that existed when the unit started."""
 _PHRASES: Final = {
     "Read-only file system": f"it is read-only; make it writable{_RESTART}",
     "BadScheme": "its endpoint has no TLS; use https, or set AWS_ALLOW_HTTP=true",
@@ -42,14 +44,16 @@ _PHRASES: Final = {
 
 
 class Target:
-    """Objects by name, such as `a/b/c`. Methods raise TargetError."""
+    """A blocking object store client for the backup directory or bucket. Methods raise TargetError."""
 
     def __init__(self, address: str, credentials_file: Path | None = None, *, silence_s: float = 0) -> None:
-        """Makes no request. With `silence_s`, an attempt fails once a bucket has been silent that long, unless the
-        credentials file sets a read timeout. Raises ConfigError or TargetError."""
+        """Open the target without making a request. Raises ConfigError or TargetError.
+
+        `silence_s` is the read timeout for a bucket, unless the credentials file sets one.
+        """
         self.address = address = check_address(address)
         self.reserve_bytes = 0
-        """Space that `put` leaves free in a folder, which may share its disk with a node."""
+        """Space that `put` leaves free in a directory target, which may share its disk with a node."""
         self._folder = Path(address) if is_folder(address) else None
         self._variables = read_credentials(address, credentials_file)
         if silence_s and not self._folder:
@@ -82,20 +86,20 @@ class Target:
         return None
 
     def sizes(self, folder: str, after: str = "") -> dict[str, int]:
-        """Return the bytes of each object below a folder, by name; with `after`, only of names that sort after it."""
+        """Return the size of each object under `folder`, by name; with `after`, only names that sort after it."""
         with self._asking("list"):
             pages = self._store.list(folder, offset=after or None, chunk_size=1_000)
             return {each["path"]: each["size"] for page in pages for each in page}
 
     def folders(self) -> list[str]:
-        """Return the names of the top folders."""
+        """Return the names of the top-level directories."""
         with self._asking("list"):
             return list(self._store.list_with_delimiter()["common_prefixes"])
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects in this order, if they exist."""
         with self._asking("delete from"):
-            for name in names:  # not every look-alike of S3 deletes in bulk
+            for name in names:  # not every S3 clone has bulk deletes
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
 
@@ -116,7 +120,7 @@ def _sync(path: Path) -> None:
     try:
         os.fsync(descriptor)
     except OSError:
-        if not path.is_dir():  # not every share syncs folders
+        if not path.is_dir():  # some network file systems cannot fsync a directory
             raise
     finally:
         os.close(descriptor)

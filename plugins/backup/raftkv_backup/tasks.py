@@ -1,4 +1,4 @@
-"""Tasks that end together; Python 3.10 has no `TaskGroup`."""
+"""Runs asyncio tasks that are cancelled together, since Python 3.10 has no `TaskGroup`."""
 
 from __future__ import annotations
 

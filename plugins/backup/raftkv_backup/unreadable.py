@@ -1,4 +1,4 @@
-"""Finds the kept backups that a key file cannot read, as after a rotation that has lost the old key."""
+"""Finds retained backups that a key file cannot decrypt, as when the old key was lost in a rotation."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ __all__ = ["describe_unreadable", "replaced_keys"]
 
 
 def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[str, str]:
-    """Return a sentence for each epoch of the named cluster that has such backups. Raises RaftkvError.
+    """Return a message for each of the cluster's epochs with backups that the key file cannot decrypt.
 
-    Only full backups are examined, as each change of the recipients begins with one."""
+    Only full backups are examined, because every key change starts with one. Raises RaftkvError.
+    """
     lacks_key, found = partial(_lacks_key, target, cluster, read_identities(key_file)), {}
     with ThreadPoolExecutor(READERS) as pool:
         for epoch in epoch_ids(target):
@@ -39,9 +40,10 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
 
 
 def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
-    """Return those of these keys that a cluster's backups have given up, and that no later backup has.
+    """Return those public keys that were rotated out of a cluster's backups and not used again.
 
-    A restore into a new folder renames the cluster, so the last backup under a former name proves nothing."""
+    A restore into a new directory renames the cluster, so the last backup under a former name proves nothing.
+    """
     cuts = sorted((cut for epoch in epoch_ids(target) for cut in full_cuts(target, epoch)), key=time_of)
     with ThreadPoolExecutor(READERS) as pool:
         manifests = [*filter(None, pool.map(partial(find_manifest, target), cuts))]
@@ -60,7 +62,7 @@ def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
     try:
-        with suppress(Damaged):  # that is no fault of the key
+        with suppress(Damaged):  # corruption is not a key problem
             decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
     except ConfigError:
         return True

@@ -1,4 +1,4 @@
-"""Turns streams into encrypted parts, and uploads those of increments in the background."""
+"""Splits backup streams into encrypted parts, and uploads increments in the background."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raftkv_backup.manifest import Part
 __all__ = ["UploadQueue", "write_parts"]
 
 QUEUE_BYTES_MAX: Final = 64 << 20
-"""While the target is away, increments wait in memory up to this size, and then in the store's history."""
+"""The memory for increments while the target is down. Further changes wait in the store's history."""
 _OVERHEAD_BYTES: Final = 1_024
 
 
@@ -46,7 +46,7 @@ async def write_parts(
 
 
 class UploadQueue:
-    """Objects that are uploaded in order, each until it succeeds."""
+    """A bounded queue that uploads objects in order, retrying each until it succeeds."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -58,7 +58,7 @@ class UploadQueue:
         return len(self._waiting)
 
     async def put(self, name: str, data: bytes, on_stored: Callable[[], None] | None = None) -> None:
-        """Waits while the queue is full."""
+        """Queue an object for upload, waiting while the queue is full. `on_stored` is called after the upload."""
         async with self._changed:
             await self._changed.wait_for(lambda: self._bytes < QUEUE_BYTES_MAX)
             self._waiting.append((name, data, on_stored))
