@@ -1,1 +1,1 @@
-"""Signs callers in by the JWTs of an OIDC issuer, a Kubernetes service account or a CI job."""
+"""Authenticates clients by JWTs from an OIDC issuer, a Kubernetes service account or a CI job."""

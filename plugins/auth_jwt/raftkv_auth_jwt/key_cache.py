@@ -1,4 +1,4 @@
-"""The issuer's keys in one worker. A task refreshes them; requests only look them up."""
+"""A per-worker cache of an issuer's public keys, refreshed by a background task."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from raftkv_core.errors import Unavailable
 __all__ = ["KeyCache"]
 
 UNKNOWN_KID_INTERVAL_S: Final = 10.0
-"""Anybody can send an unknown `kid`, so it causes at most one fetch in this time."""
+"""The minimum time between fetches triggered by an unknown `kid`, which anybody can send."""
 FILE_INTERVAL_S: Final = 2.0
 
 
 class KeyCache:
-    """Keeps the last keys while their source is away. Use it on the event loop's thread."""
+    """Caches an issuer's public keys, also while their source is down. Use it only on the event loop's thread."""
 
     def __init__(self, settings: IssuerSettings) -> None:
         self._settings = settings
         self._keys: list[Key] | None = None
         if settings.keys_file:
-            with suppress(ConfigError):  # `refresh` reports it; a worker that is replaced must still serve others
+            with suppress(ConfigError):  # `refresh` reports it; a restarted worker must still serve others
                 self._keys = read_keys(settings)
         self._wake: asyncio.Future[None] | None = None
-        """Set while `refresh` waits for its next fetch."""
+        """Resolve this to make `refresh` fetch now. None while it is not sleeping."""
         self._is_hurried = False
-        """An unknown `kid` has caused the fetch that is under way."""
+        """Whether the fetch in progress was triggered by an unknown `kid`."""
         self._hurried_at = -inf
 
     def find(self, kid: str | None) -> list[Key]:
@@ -67,7 +67,7 @@ class KeyCache:
             self._wake = None
 
     async def _read(self) -> list[Key]:
-        """Read in a daemon thread: one of the loop's executor would delay the worker's exit."""
+        """Load the keys in a daemon thread, because an executor thread would delay the worker's exit."""
         result: Future[list[Key]] = Future()
         result.set_running_or_notify_cancel()
 

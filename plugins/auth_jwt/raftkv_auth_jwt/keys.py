@@ -21,7 +21,7 @@ _CURVES: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES51
 
 class Key(NamedTuple):
     kid: str | None
-    """None: it is tried for every token."""
+    """The key id. If None, the key is tried for every token."""
     algorithms: list[str]
     """The configured algorithms that fit this key."""
     public: Any
@@ -50,7 +50,7 @@ def _from_jwk(jwk: dict[str, Any], algorithms: Sequence[str]) -> Key:
 
 
 def _key(kid: str | None, public: Any, algorithms: Sequence[str]) -> Key:
-    """Private keys, shared secrets and short RSA keys fit no algorithm."""
+    """Pair a key with the algorithms it can verify: none for private keys, shared secrets and short RSA keys."""
     fitting: tuple[str, ...] = ()
     if isinstance(public, rsa.RSAPublicKey) and public.key_size >= RSA_BITS_MIN:
         fitting = ("RS", "PS")

@@ -1,4 +1,4 @@
-"""Registers the sign-in `jwt`. This module must import without PyJWT, which is an extra."""
+"""Registers the `jwt` authentication plugin. This module must import without the optional PyJWT."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table `[sign_in.jwt]`."""
+"""The settings in `[sign_in.jwt]`."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from raftkv_core.addresses import Address
 __all__ = ["IssuerSettings", "JwtSettings", "Match", "check_url", "is_local"]
 
 Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
-"""Only those with public keys: with a shared secret, whoever reads a node's files could make tokens."""
+"""The supported algorithms, all asymmetric: anyone who read a shared secret on a node could forge tokens."""
 
 
 class Match(Struct, forbid_unknown_fields=True, frozen=True):
-    """A user, for the tokens that have all of these claims. A list gives a claim several accepted values."""
+    """Maps tokens that have all of these claims to a user. A list gives a claim several accepted values."""
 
     name: Annotated[str, Meta(min_length=1)]
     claims: Annotated[dict[str, str | bool | int | list[str | int] | dict[str, object]], Meta(min_length=1)]
-    """TOML reads a path without quotes as a table. The type admits one only so that the error can name the remedy."""
+    """The required claims. TOML parses an unquoted dotted path as a table, allowed here only for a helpful error."""
 
 
 class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Tokens of one issuer, and the users that they stand for."""
+    """How to verify one issuer's tokens and map them to users."""
 
     issuer: Annotated[str, Meta(description="the exact `iss` of the tokens")] = ""
     audience: Annotated[str, Meta(description="a value that their `aud` must have")] = ""
@@ -52,7 +52,7 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     refresh_s: Annotated[float, Meta(description="seconds between two fetches", ge=1, le=86_400)] = 300.0
 
     def check(self) -> None:
-        """Raise ValueError if it is incomplete."""
+        """Raise ValueError if the issuer's settings are incomplete or contradictory."""
         if not (self.issuer and self.audience and (self.names or self.match)):
             raise ValueError("each issuer needs issuer, audience, and names or match")
         if any(isinstance(wanted, dict) for match in self.match for wanted in match.claims.values()):
@@ -66,7 +66,7 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
 
 
 class JwtSettings(IssuerSettings, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """Tokens of one or more issuers, and the users that they stand for."""
+    """How to verify the tokens of one or more issuers and map them to users."""
 
     issuers: Annotated[
         tuple[IssuerSettings, ...], Meta(description="further issuers, each with options of its own like those above")
@@ -86,7 +86,7 @@ class JwtSettings(IssuerSettings, forbid_unknown_fields=True, frozen=True, kw_on
 
 
 def check_url(text: str, what: str) -> None:
-    """Raise ValueError unless keys from this address can be trusted."""
+    """Raise ValueError unless the URL is safe for fetching keys: HTTPS or loopback, with no password."""
     url = urlsplit(text)
     if "@" in url.netloc:
         raise ValueError(f"{what} must not contain a password; use jwks_token_file")

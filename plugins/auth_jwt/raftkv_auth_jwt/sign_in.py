@@ -1,4 +1,4 @@
-"""Verifies a JWT, and maps its claims to a name. The settings fix algorithms and keys, never the token."""
+"""Verifies a JWT and maps its claims to a user. Only the settings, never the token, choose algorithms and keys."""
 
 from __future__ import annotations
 
@@ -14,16 +14,19 @@ from raftkv_core import InvalidRequest, SignedIn, SignIn
 __all__ = ["JwtSignIn"]
 
 CLOCK_SKEW_S: Final = 10
-"""How far the issuer's clock may be ahead, for `nbf` and `iat`. `exp` is exact: RaftKV refuses an end in the past."""
+"""How far the issuer's clock may be ahead, for `nbf` and `iat`.
+
+There is no leeway for `exp`, which RaftKV itself checks.
+"""
 SHOWN_MAX: Final = 200
-"""Limit on the characters of a token's text in a refusal."""
+"""The maximum length of token content quoted in an error message."""
 
 _MALFORMED: Final = (jwt.PyJWTError, ValueError, TypeError, OverflowError, RecursionError)
-"""PyJWT lets some errors of odd claims through, such as an `exp` that is a list."""
+"""Exceptions that mean a malformed token. PyJWT leaks built-in errors for odd claims, such as a list as `exp`."""
 
 
 class JwtSignIn(SignIn):
-    """Hands each token to its issuer."""
+    """The JWT authentication plugin. It selects the verifier by the token's `iss` claim."""
 
     def __init__(self, settings: JwtSettings) -> None:
         self._issuers = {each.issuer: _Issuer(each) for each in settings.all_issuers}
@@ -31,7 +34,10 @@ class JwtSignIn(SignIn):
         self._refreshing: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
-        """Raise the first failure. The other issuers' keys stay current until the caller runs this again, or ends."""
+        """Keep all issuers' keys refreshed, and raise the first failure.
+
+        The other issuers keep refreshing until the calling task ends. Calling this again restarts the failed ones.
+        """
         caller = asyncio.current_task()
         assert caller is not None
         caller.remove_done_callback(self._stop)
@@ -101,7 +107,8 @@ class _Issuer:
                     token,
                     key.public,
                     key.algorithms,
-                    {"require": ["exp", "iss", "aud"], "verify_exp": False},  # RaftKV does, and knows about exchanges
+                    # RaftKV checks it, allowing for exchanges
+                    {"require": ["exp", "iss", "aud"], "verify_exp": False},
                     audience=settings.audience,
                     issuer=settings.issuer,
                     leeway=CLOCK_SKEW_S,
@@ -126,6 +133,6 @@ def _find_claim(claims: dict[str, Any], path: str) -> object:
 
 
 def _values(claim: object) -> set[str]:
-    """Return the members of a list, or a single value, as text: GitHub and GitLab send "false" and "74"."""
+    """Normalize a claim to a set of strings, since GitHub and GitLab send values such as "false" and "74"."""
     members = claim if isinstance(claim, list) else [claim]
     return {each if isinstance(each, str) else str(each).lower() for each in members if isinstance(each, str | int)}

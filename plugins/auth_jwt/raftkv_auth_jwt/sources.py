@@ -1,4 +1,4 @@
-"""Gets the issuer's keys from their file or address. All of it blocks, so a worker calls it in a thread."""
+"""Loads an issuer's public keys from a file or URL. The calls block, so workers run them in a thread."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def no_keys(settings: IssuerSettings) -> ConfigError:
 
 
 def check_files(settings: IssuerSettings) -> None:
-    """Raise ConfigError for an unusable file. It asks no issuer: a node must start while that is away."""
+    """Raise ConfigError if a configured file is unusable. The issuer is not contacted: it may be down at startup."""
     if settings.keys_file and not read_keys(settings):
         raise no_keys(settings)
     if settings.jwks_ca_file:
@@ -58,7 +58,7 @@ def _source(settings: IssuerSettings) -> str:
 
 
 def _discover(settings: IssuerSettings) -> str:
-    """Ask the issuer for the address of its keys. Raises ValueError."""
+    """Find the issuer's JWKS URL by OIDC discovery. Raises ValueError."""
     match json.loads(_fetch(settings, settings.issuer.rstrip("/") + "/.well-known/openid-configuration")):
         case {"issuer": settings.issuer, "jwks_uri": str(url)}:
             if not (url.startswith("https:") or is_local(settings.issuer)):
@@ -69,7 +69,7 @@ def _discover(settings: IssuerSettings) -> str:
 
 
 def _fetch(settings: IssuerSettings, url: str) -> bytes:
-    """Follows no redirect, which could leave https or pass the bearer token on."""
+    """GET a URL without following redirects, which could drop HTTPS or leak the bearer token."""
     opener = urllib.request.OpenerDirector()
     opener.add_handler(urllib.request.ProxyHandler({} if is_local(url) else None))
     opener.add_handler(urllib.request.HTTPHandler())
@@ -93,7 +93,7 @@ def _context(settings: IssuerSettings) -> ssl.SSLContext:
 
 
 def _headers(settings: IssuerSettings) -> dict[str, str]:
-    """Reads the token each time, as Kubernetes replaces it."""
+    """Return the Authorization header for key fetches, rereading the token because Kubernetes rotates it."""
     if not settings.jwks_token_file:
         return {}
     return {"Authorization": f"Bearer {read_tokens(Path(settings.jwks_token_file))[0].decode('latin-1')}"}
