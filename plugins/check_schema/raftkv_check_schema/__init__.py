@@ -1,1 +1,1 @@
-"""A write check that holds values to JSON Schemas in the store, and the command `raftkv schema`."""
+"""A write-check plugin that validates values against stored JSON Schemas, and the `raftkv schema` command."""

@@ -1,4 +1,4 @@
-"""The check: a value must fit the schema of every prefix of its key, and a schema must be usable."""
+"""Validates puts: a value must match the schema of every prefix of its key, and a new schema must compile."""
 
 from __future__ import annotations
 

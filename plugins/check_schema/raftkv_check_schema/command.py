@@ -1,4 +1,4 @@
-"""`raftkv schema`: set, get, list and remove schemas. They are ordinary keys, which the nodes' checks guard."""
+"""`raftkv schema`: set, get, list and remove schemas, which are ordinary keys guarded by the write check."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def set_schema(
     dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
-    """Set a schema, and list the keys that already break it. They keep their values. Needs an admin."""
+    """Set a schema, and list the keys that already violate it. They keep their values. Needs an admin."""
     _set(connect, prefix, file.read(), dry_run=dry_run, as_json=as_json)
 
 
@@ -51,7 +51,7 @@ def set_from_model(
     dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
-    """Hold a folder of typed settings to a pydantic model, and say what stays unchecked. Needs an admin."""
+    """Set a prefix's schema from a pydantic model, and list what it cannot check. Needs an admin."""
     if not prefix.endswith("/"):
         raise InvalidRequest(f"the prefix must name a folder, such as 'shop/', not {prefix!r}")
     model = import_model(name)
@@ -93,7 +93,7 @@ def get_schema(connect: Connect, prefix: Prefix) -> None:
 @app.command("list")
 @client_command
 def list_schemas(connect: Connect, as_json: Json = False) -> None:
-    """List the prefixes that have a schema. A team sees those of the keys that it may read."""
+    """List the prefixes that have a schema. Users see only those for keys that they may read."""
     with connect() as db:
         try:
             entries = [*db.range(SCHEMAS, keys_only=True)]
@@ -117,7 +117,7 @@ def remove_schema(connect: Connect, prefix: Prefix) -> None:
     """Remove the schema of a prefix. Needs an admin."""
     with connect() as db:
         answers = ask_node(db).answers
-        if any(map(_checks, answers.values())):  # otherwise it is left over
+        if any(map(_checks, answers.values())):  # otherwise the schema is an unused leftover
             _require_checks(answers)
         if not db.delete(SCHEMAS + prefix):
             raise _missing(prefix)
@@ -133,7 +133,7 @@ def _checks(status: Mapping[str, Any]) -> bool:
 
 
 def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
-    """A member without the check treats a schema like any value, so the command must look too."""
+    """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
     if lacking := [each for each, status in statuses.items() if not _checks(status)]:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
@@ -151,7 +151,7 @@ async def _require_usable(schema: bytes) -> None:
 
 
 async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
-    """Return key and fault of each entry that breaks the schema. Schemas and the claims of locks are not checked."""
+    """Return the key and error of each entry that violates the schema. Schemas and lock keys are skipped."""
     checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_claim(each)))
     validator, broken = Validator(), []
     try:

@@ -1,4 +1,4 @@
-"""Turns a pydantic model into the schema of its typed folder. pydantic itself comes with the model."""
+"""Converts a pydantic model to a JSON Schema for settings stored as one key per field. Does not import pydantic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["import_model", "schema_of", "unchecked"]
 
 _PART: Final = ".part"
 _LEFT_OUT: Final = ("default", "examples", "description", "title", "discriminator")
-"""They check nothing, and some may have secrets."""
+"""Schema keywords to strip: they validate nothing, and some may contain secrets."""
 _NOT_LINEAR: Final = re.compile(r"\(\?<?[=!]|\\[1-9]")
 
 
@@ -24,7 +24,7 @@ def import_model(name: str) -> Any:
     sys.path.insert(0, "")
     try:
         model = resolve_name(name)
-    except Exception as error:  # the text of most may show the values of settings
+    except Exception as error:  # most error messages could reveal setting values
         why = error if isinstance(error, ImportError | AttributeError) else type(error).__name__
         raise InvalidRequest(
             f"{name!r} cannot be imported ({why}); give MODULE:CLASS, where the project itself can import it"
@@ -37,7 +37,7 @@ def import_model(name: str) -> Any:
 
 
 def schema_of(model: Any) -> dict[str, Any]:
-    """Return a schema that checks each key alone. Keys that are no fields pass, as they stop no program."""
+    """Return a schema that validates each key separately. Unknown keys pass, because they break no application."""
     try:
         root = model.model_json_schema()
     except (TypeError, RuntimeError) as error:
@@ -53,12 +53,16 @@ def schema_of(model: Any) -> dict[str, Any]:
 
 
 def unchecked(model: Any) -> list[str]:
-    """Say what of the model its schema cannot express."""
+    """List the model's constraints that its JSON Schema cannot enforce."""
     return ["deletes, missing keys, and rules across keys", *sorted(set(_gaps(model.__pydantic_core_schema__, "")))]
 
 
 def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
-    """`is_part`: other keys may have the rest of an object. In a list, objects are whole."""
+    """Adapt a JSON Schema for validating one key at a time.
+
+    With `is_part`, an object may be incomplete, because other keys hold its other fields. Objects in lists must be
+    complete. `folds` makes field names case-insensitive.
+    """
     if isinstance(schema, list):
         return [_convert(each, is_part=is_part, folds=folds) for each in schema]
     if not isinstance(schema, dict):
@@ -104,7 +108,7 @@ def _needs_python(node: dict[str, Any]) -> bool:
 
 
 def _gaps(node: Any, path: str) -> Iterator[str]:
-    """Walk the schema that pydantic validates with."""
+    """Walk pydantic's core schema, and describe each constraint that JSON Schema cannot express."""
     if isinstance(node, list | tuple):
         for each in node:
             yield from _gaps(each, path)

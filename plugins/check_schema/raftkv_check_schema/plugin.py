@@ -9,7 +9,7 @@ from raftkv_core.hookspecs import CommandPlugin, Register, WriteCheckPlugin, hoo
 __all__ = ["SCHEMA", "SCHEMAS", "raftkv_register_commands", "raftkv_register_write_check"]
 
 SCHEMAS: Final = "raftkv/schemas/"
-"""The schema for the keys that begin with a prefix is the value of this key followed by the prefix."""
+"""Where schemas are stored: the schema for prefix P is the value of the key `SCHEMAS + P`."""
 
 SCHEMA: Final = WriteCheckPlugin(
     "schema",

@@ -1,7 +1,7 @@
-"""The process that validates: it reads requests from standard input, and prints each one's fault as a line of JSON.
+"""The validation subprocess: reads requests from stdin, and prints each one's error message as a JSON line.
 
-The kernel ends it when a request takes too much processor time or memory. It imports nothing of RaftKV, so that it
-starts quickly.
+The kernel kills it when a request takes too much CPU time or memory. It imports nothing of RaftKV, so that it starts
+quickly.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from typing import Any, Final, NoReturn
 __all__ = ["FOLDER", "LIMIT_S", "encode"]
 
 FOLDER: Final = "x-raftkv-folder"
-"""Holds a schema that sees a value nested under the rest of its key: `db/port` as `{"db": {"port": VALUE}}`."""
+"""The keyword for a subschema that sees a value nested under its key path: `db/port` as `{"db": {"port": VALUE}}`."""
 LIMIT_S: Final = 1.0
-"""Processor time for compiling a schema, and again for one value. A busy machine does not shorten it."""
+"""The CPU time limit for compiling a schema, and again for validating a value. Machine load does not affect it."""
 MEMORY_BYTES_MAX: Final = 1 << 30
 TEXT_CHARACTERS_MAX: Final = 300
 
 _HEAD: Final = struct.Struct("!IIi")
-"""The lengths of the schema, the rest of the key, and the value; -1 without a value."""
+"""The request header: lengths of the schema, the key suffix, and the value (-1 if there is none)."""
 
 
 def encode(schema: bytes, rest: bytes, value: bytes | None) -> bytes:
@@ -38,7 +38,7 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 def _parse(text: bytes) -> Any:
-    """Decimals keep numbers exact that a float would round, or turn into infinity."""
+    """Parse strict JSON, using Decimal so that numbers neither round nor overflow."""
     try:
         return json.loads(text.decode(), parse_float=Decimal, parse_constant=_refuse_constant)
     except ArithmeticError:
@@ -46,7 +46,7 @@ def _parse(text: bytes) -> Any:
 
 
 def _describe(error: Exception) -> str:
-    """Return an error's message, after its place as a JSON Pointer."""
+    """Return an error's message, prefixed with its location as a JSON Pointer."""
     steps = [str(step).replace("~", "~0").replace("/", "~1") for step in getattr(error, "instance_path", ())]
     message = _shortened(str(getattr(error, "message", error)))
     return f"at {_shortened('/' + '/'.join(steps))}: {message}" if steps else message
@@ -59,7 +59,7 @@ def _shortened(text: str) -> str:
 
 @lru_cache(maxsize=256)
 def _compile(text: bytes) -> Any:
-    """Return the validators of the value and of the folder, or the schema's fault."""
+    """Compile a schema into validators for the value and the `FOLDER` subschema, or return an error message."""
     import jsonschema_rs  # noqa: PLC0415 - the parent imports this module too, and does not need it
 
     try:
@@ -103,7 +103,7 @@ def _fault(schema: bytes, rest: bytes, text: bytes | None) -> str:
 
 
 def main() -> None:
-    """Serve until the parent closes standard input. It may still need answers after a signal to the whole group."""
+    """Serve requests until stdin closes. Stop signals are ignored: the parent needs responses while it shuts down."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     for number in (signal.SIGPROF, signal.SIGPIPE):

@@ -16,13 +16,13 @@ __all__ = ["Validator"]
 
 _BATCH_BYTES: Final = 32 << 10
 _BATCH_REQUESTS: Final = 16
-"""One caller's turn ends after this much."""
+"""The most requests of one user to send before serving the next user."""
 _ENDINGS: Final = {
     -signal.SIGPROF: f"checking it takes more than {validation.LIMIT_S:g} s; make the value or the schema simpler",
     -signal.SIGABRT: "checking it takes too much memory; make the value or the schema simpler",
     -signal.SIGSEGV: "checking it recurses too deeply; make the value or the schema simpler",
 }
-"""The fault by the exit status of the process."""
+"""The validation error to report for each signal that kills the subprocess at a resource limit."""
 
 
 class _Request(NamedTuple):
@@ -33,7 +33,7 @@ class _Request(NamedTuple):
 
 
 class Validator:
-    """Sends requests to its process; callers take turns. Use it only on one event loop."""
+    """The client of the validation subprocess, which serves users round-robin. Use it on one event loop only."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, deque[_Request]] = {}
@@ -83,8 +83,10 @@ class Validator:
         return batch
 
     async def _exchange(self, batch: deque[_Request]) -> None:
-        """Answer requests and take them from the batch. If the process ends, the first one without an answer ended
-        it, and the others stay."""
+        """Send a batch to the subprocess, and resolve and remove each request as its response arrives.
+
+        If the process dies, the first unanswered request is blamed, and the rest stay in the batch.
+        """
         if self._process is None or self._process.returncode is not None:
             pipe = asyncio.subprocess.PIPE
             self._process = await asyncio.create_subprocess_exec(
