@@ -34,9 +34,9 @@ class KeyCache:
                 self._keys = read_keys(settings)
         self._wake: asyncio.Future[None] | None = None
         """Resolve this to make `refresh` fetch now. None while it is not sleeping."""
-        self._is_hurried = False
+        self._is_early_fetch = False
         """Whether the fetch in progress was triggered by an unknown `kid`."""
-        self._hurried_at = -inf
+        self._early_fetch_at = -inf
 
     def find(self, kid: str | None) -> list[Key]:
         """Return the keys that may have signed a token. Raises Unavailable while a fetch may still bring them."""
@@ -45,10 +45,10 @@ class KeyCache:
         found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
         if found or self._settings.keys_file:
             return found
-        if self._wake and not self._wake.done() and monotonic() >= self._hurried_at + UNKNOWN_KID_INTERVAL_S:
-            self._is_hurried, self._hurried_at = True, monotonic()
+        if self._wake and not self._wake.done() and monotonic() >= self._early_fetch_at + UNKNOWN_KID_INTERVAL_S:
+            self._is_early_fetch, self._early_fetch_at = True, monotonic()
             self._wake.set_result(None)
-        if self._is_hurried:
+        if self._is_early_fetch:
             raise Unavailable("this node is fetching the issuer's keys; retry", code="issuer_keys_missing")
         return []
 
@@ -59,7 +59,7 @@ class KeyCache:
             try:
                 self._keys = await self._read()
             finally:
-                self._is_hurried = False
+                self._is_early_fetch = False
             if not self._keys:
                 raise no_keys(settings)
             self._wake = asyncio.get_running_loop().create_future()

@@ -30,7 +30,7 @@ _CLIENT_OPTION: Final = re.compile(
 """Matches HTTP client options. obstore panics if they are passed as store options."""
 _IDENTITY: Final = r"(ACCESS|ACCOUNT|MASTER|SAS)_KEY|_TOKEN|CLIENT_SECRET|SERVICE_ACCOUNT|APPLICATION_CREDENTIALS"
 _ENDPOINT: Final = r"^(AWS|AZURE|AZURE_STORAGE)_ENDPOINT"
-_RIVALS: Final = {
+_CONFLICTS: Final = {
     r"^AWS_SECRET_ACCESS_KEY": r"_TOKEN|SKIP_SIGNATURE",
     rf"^(AZURE|GOOGLE).*({_IDENTITY})": rf"{_IDENTITY}|SKIP_SIGNATURE",
     _ENDPOINT: _ENDPOINT,
@@ -54,10 +54,10 @@ def open_bucket(address: str, variables: Mapping[str, str]) -> ObjectStore:
         for ending, (form, wanted) in _FORMS.items():
             if re.search(ending, name) and not re.fullmatch(form, value):
                 raise TargetError(f"{name} in the credentials file must be {wanted}")
-    rivals = [each for own, each in _RIVALS.items() if any(re.search(own, name) for name in variables)]
+    conflicts = [each for own, each in _CONFLICTS.items() if any(re.search(own, name) for name in variables)]
     with _environment_lock:  # obstore always reads the environment
         names = [name for name in os.environ if name.startswith(prefix)]
-        hidden = {name: os.environ.pop(name) for name in names if any(re.search(each, name) for each in rivals)}
+        hidden = {name: os.environ.pop(name) for name in names if any(re.search(each, name) for each in conflicts)}
         try:
             return _open(address, variables, prefix)
         except (BaseError, UnknownConfigurationKeyError) as error:

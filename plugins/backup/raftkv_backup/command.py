@@ -75,7 +75,7 @@ def list_backups(
     from raftkv_backup.epochs import describe_fulls, read_epochs
     from raftkv_backup.target import Target
 
-    opened = Target(_given(target, "--target"), credentials_file)
+    opened = Target(_required(target, "--target"), credentials_file)
     found = [(each, *describe_fulls(opened, each)) for each in read_epochs(opened, epoch or "")]
     if as_json:
         names = ("id", "cluster", "oldest", "newest", "revision")
@@ -196,7 +196,7 @@ def fetch(
 
 
 def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
-    address, key = _given(target, "--target"), Path(_given(key_file, "--key-file"))
+    address, key = _required(target, "--target"), Path(_required(key_file, "--key-file"))
     return api.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
 
 
@@ -205,7 +205,7 @@ def _facts(fetched: Any) -> dict[str, Any]:
     return {**where, "revision": fetched.revision, "keys": fetched.keys, "faults": fetched.faults}
 
 
-def _given(value: str | Path | None, flag: str) -> str:
+def _required(value: str | Path | None, flag: str) -> str:
     if not value:
         raise ConfigError(f"give {flag}, or source the admin.env that `raftkv init --backup` wrote")
     return str(value)
@@ -216,11 +216,11 @@ def _given(value: str | Path | None, flag: str) -> str:
 def now(connect: Connect, as_json: Json = False) -> None:
     """Have the leader make a full backup, and wait until it is uploaded. Needs an admin."""
     with connect() as db:
-        figures = _leaders_figures(ask_node(db, needs_right=True))
+        figures = _leader_metrics(ask_node(db, needs_right=True))
         failures, revision = figures.get("failures_total", 0), db.put(REQUEST_KEY, b"")
         db.delete(REQUEST_KEY)
         deadline = time.monotonic() + PATIENCE_S
-        while (figures := _leaders_figures(survey := ask_node(db))).get("full_revision", 0) <= revision:
+        while (figures := _leader_metrics(survey := ask_node(db))).get("full_revision", 0) <= revision:
             if figures.get("full_running"):
                 deadline = time.monotonic() + PATIENCE_S
             elif (is_late := time.monotonic() > deadline) or figures.get("failures_total", 0) > failures:
@@ -233,7 +233,7 @@ def now(connect: Connect, as_json: Json = False) -> None:
     print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)
 
 
-def _leaders_figures(survey: Survey) -> dict[str, float]:
+def _leader_metrics(survey: Survey) -> dict[str, float]:
     """Return the metrics of the leader's backup service; empty during an election."""
     if not (status := survey.statuses.get(survey.leader or "")):
         return {}

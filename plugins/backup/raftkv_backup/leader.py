@@ -71,7 +71,7 @@ class Leader:
         """The position of the last increment uploaded from the current `_follower`."""
         self._needs_full = True
         """Whether the current increments still lack a full backup to build on."""
-        self._is_broken = False
+        self._has_gap = False
         """Whether the increments have a gap and must restart from a full backup."""
         self._seen_revision = self._requested_revision = 0
         self._began_s = self._full_began_s = time.time()
@@ -154,7 +154,7 @@ class Leader:
             began = time.monotonic()
             await race(self._follow(), self._schedule())
             self._follower, self._uploaded = Follower(self._store), None
-            self._needs_full, self._is_broken = True, False
+            self._needs_full, self._has_gap = True, False
             self._has_begun.clear()
             if time.monotonic() - began > BACKOFF_MAX_S:
                 backoff.reset()
@@ -168,7 +168,7 @@ class Leader:
                 await self._queue_increment(interval_s)
                 interval_s = self._settings.interval_s
         except BackupGap as error:
-            self._is_broken = True
+            self._has_gap = True
             self._note_gap(str(error))
         await asyncio.Event().wait()  # a full backup that is under way is still good
 
@@ -218,9 +218,9 @@ class Leader:
         """Take full backups when due. Return once the increments have a gap and the upload queue is empty."""
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         full_at = 0.0
-        while self._queue or not self._is_broken:
+        while self._queue or not self._has_gap:
             may_start = await self._has_new_request() or time.monotonic() >= full_at
-            if may_start and not self._is_broken and self._is_full_due():
+            if may_start and not self._has_gap and self._is_full_due():
                 if await self._try_full():
                     backoff.reset()
                 else:

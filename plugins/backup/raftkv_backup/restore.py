@@ -79,7 +79,7 @@ def fetch(
         raise BackupError(f"the oldest backup is of {format_time(epoch.oldest)}; give a later time with --at")
     faults, reached, position = catalog.missing(), None, None
     while position is None:
-        twins = _find_twins(target, cuts, faults)
+        twins = _find_identical_backups(target, cuts, faults)
         links = catalog.links(faults, twins)
         usable = (cut for cut in cuts if cut in links)
         if (reached := max(usable, key=lambda cut: (cut.log_index, cut.is_full, cut), default=None)) is None:
@@ -89,7 +89,7 @@ def fetch(
         except _Unusable as error:
             faults[error.cut] = error.why
     if reached and position and reached.log_index >= twins.get(cuts[-1].log_index, cuts[-1].log_index):
-        gap = _gap(target, catalog.cuts, cuts[-1], at) if at else ""
+        gap = _gap_warning(target, catalog.cuts, cuts[-1], at) if at else ""
         return Fetched(epoch, time_of(reached), position, list(faults.values()), gap)
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
@@ -101,7 +101,7 @@ def fetch(
     raise Damaged(f'{cause}; the newest moment that can still be restored is --at "{moment}"')
 
 
-def _find_twins(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) -> dict[int, int]:
+def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) -> dict[int, int]:
     """Map the log index of each unusable full backup to that of an earlier backup with identical data.
 
     In an idle store, only no-op entries separate a full backup from the last increment. See `link`.
@@ -116,7 +116,7 @@ def _find_twins(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) ->
     return twins
 
 
-def _gap(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str:
+def _gap_warning(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime) -> str:
     """Return a warning if the backups do not cover the time `at`; otherwise "".
 
     An idle store has no backups either, but the next increment records until when it was idle.

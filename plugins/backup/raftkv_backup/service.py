@@ -50,7 +50,7 @@ class _Member:
         self._leader: Leader | None = None
         self._leads_since = 0.0
         self._outage = Outage()
-        self._stranger = ""
+        self._leader_with_other_target = ""
         """The leader's id if its marker object is missing from this member's target; otherwise ""."""
 
     async def run(self) -> None:
@@ -67,7 +67,7 @@ class _Member:
                     self._outage.note(age_s if age_s > 2 * self._settings.interval_s else None)
                 elif self._connection.failures:
                     self._outage.note(0.0)
-                await self._store.tell_figures(BACKUP.name, self._figures())
+                await self._store.tell_figures(BACKUP.name, self._metrics())
                 await self._store.tell_findings(BACKUP.name, list(dict.fromkeys(self._findings())))
             await asyncio.sleep(self._poll_s)
 
@@ -103,16 +103,16 @@ class _Member:
             )
             exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
             if await self._connection.insist("a look at the target", exchange):
-                self._stranger, missing_since = "", None
+                self._leader_with_other_target, missing_since = "", None
                 if own != leaders:
                     self._outage.note(None)
             elif missing_since is None:
                 missing_since = time.monotonic()
             elif time.monotonic() - missing_since >= MARKER_PATIENCE * interval_s:
-                self._stranger = leader
+                self._leader_with_other_target = leader
             await asyncio.sleep(interval_s * (MARKER_PATIENCE if missing_since is None else 1))
 
-    def _figures(self) -> dict[str, float]:
+    def _metrics(self) -> dict[str, float]:
         figures: dict[str, float] = {"failures_total": self._connection.failures_total}
         for number, public_key in enumerate(self._settings.recipients, 1):
             figures[f"recipient_{number}"] = fingerprint(public_key)
@@ -132,11 +132,11 @@ class _Member:
         for error in self._connection.failures.values():
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
             yield Finding("backup_failed", "warning", f"backups fail: {error}", remedy)
-        if self._stranger:
-            summary = f"{target} is not the place to which the leader {self._stranger} writes backups"
+        if self._leader_with_other_target:
+            summary = f"{target} is not the place to which the leader {self._leader_with_other_target} writes backups"
             remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
             remedy = remedy or "Give every member the same [service.backup] and endpoint"
-            yield Finding("backup_target", "warning", summary, remedy, member=self._stranger)
+            yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
         if (leader := self._leader) is None:
             return
         if leader.retention.finding:

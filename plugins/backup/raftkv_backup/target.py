@@ -58,12 +58,12 @@ class Target:
         self._variables = read_credentials(address, credentials_file)
         if silence_s and not self._folder:
             self._variables.setdefault(f"{variable_prefix(address)}READ_TIMEOUT", f"{silence_s * 1000:.0f}ms")
-        with self._asking("use"):
+        with self._translate_errors("use"):
             self._store: ObjectStore = LocalStore(address) if self._folder else open_bucket(address, self._variables)
 
     def put(self, name: str, data: bytes) -> None:
         """Store an object durably, and check it by reading it back."""
-        with self._asking("write to"):
+        with self._translate_errors("write to"):
             if self._folder and (free := shutil.disk_usage(self._folder).free) < len(data) + self.reserve_bytes:
                 raise TargetError(f"{self.address} has only {size(free)} left, and backups leave some space free")
             try:
@@ -81,30 +81,30 @@ class Target:
 
     def get(self, name: str) -> bytes | None:
         """Return an object; None if it does not exist."""
-        with self._asking("read from"), suppress(FileNotFoundError):
+        with self._translate_errors("read from"), suppress(FileNotFoundError):
             return bytes(self._store.get(name).bytes())
         return None
 
     def sizes(self, folder: str, after: str = "") -> dict[str, int]:
         """Return the size of each object under `folder`, by name; with `after`, only names that sort after it."""
-        with self._asking("list"):
+        with self._translate_errors("list"):
             pages = self._store.list(folder, offset=after or None, chunk_size=1_000)
             return {each["path"]: each["size"] for page in pages for each in page}
 
     def folders(self) -> list[str]:
         """Return the names of the top-level directories."""
-        with self._asking("list"):
+        with self._translate_errors("list"):
             return list(self._store.list_with_delimiter()["common_prefixes"])
 
     def delete(self, names: Sequence[str]) -> None:
         """Delete objects in this order, if they exist."""
-        with self._asking("delete from"):
+        with self._translate_errors("delete from"):
             for name in names:  # not every S3 clone has bulk deletes
                 with suppress(FileNotFoundError):
                     self._store.delete(name)
 
     @contextmanager
-    def _asking(self, action: str) -> Iterator[None]:
+    def _translate_errors(self, action: str) -> Iterator[None]:
         try:
             if self._folder and not self._folder.is_dir():  # obstore would create it, on the wrong disk
                 raise TargetError(f"the folder {self.address} does not exist; create or mount it{_RESTART}")

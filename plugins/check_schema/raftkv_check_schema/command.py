@@ -73,7 +73,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
             revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
-        broken = asyncio.run(_broken(schema, prefix, db.range(prefix)))
+        broken = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
     lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
     lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
     print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
@@ -117,7 +117,7 @@ def remove_schema(connect: Connect, prefix: Prefix) -> None:
     """Remove the schema of a prefix. Needs an admin."""
     with connect() as db:
         answers = ask_node(db).answers
-        if any(map(_checks, answers.values())):  # otherwise the schema is an unused leftover
+        if any(map(_has_schema_check, answers.values())):  # otherwise the schema is an unused leftover
             _require_checks(answers)
         if not db.delete(SCHEMAS + prefix):
             raise _missing(prefix)
@@ -128,13 +128,13 @@ def _missing(prefix: str) -> ClientError:
     return ClientError(f"there is no schema for {prefix!r}; `raftkv schema list` shows the prefixes")
 
 
-def _checks(status: Mapping[str, Any]) -> bool:
+def _has_schema_check(status: Mapping[str, Any]) -> bool:
     return SCHEMA.name in status.get("write_checks", ())
 
 
 def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
     """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
-    if lacking := [each for each, status in statuses.items() if not _checks(status)]:
+    if lacking := [each for each, status in statuses.items() if not _has_schema_check(status)]:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
             f"{SCHEMA.name!r} to [write_check] use there, and restart them"
@@ -150,9 +150,9 @@ async def _require_usable(schema: bytes) -> None:
         await validator.close()
 
 
-async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
+async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
     """Return the key and error of each entry that violates the schema. Schemas and lock keys are skipped."""
-    checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_claim(each)))
+    checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_lock_key(each)))
     validator, broken = Validator(), []
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
@@ -164,6 +164,6 @@ async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[
     return broken
 
 
-def _is_claim(entry: Entry) -> bool:
+def _is_lock_key(entry: Entry) -> bool:
     is_bare = not entry.value or b'"request":"' in entry.value
     return is_bare and entry.lease is not None and entry.key.endswith(f"/{entry.lease}")

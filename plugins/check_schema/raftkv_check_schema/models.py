@@ -14,7 +14,7 @@ from raftkv_client import InvalidRequest
 __all__ = ["import_model", "schema_of", "unchecked"]
 
 _PART: Final = ".part"
-_LEFT_OUT: Final = ("default", "examples", "description", "title", "discriminator")
+_STRIPPED_KEYWORDS: Final = ("default", "examples", "description", "title", "discriminator")
 """Schema keywords to strip: they validate nothing, and some may contain secrets."""
 _NOT_LINEAR: Final = re.compile(r"\(\?<?[=!]|\\[1-9]")
 
@@ -54,7 +54,10 @@ def schema_of(model: Any) -> dict[str, Any]:
 
 def unchecked(model: Any) -> list[str]:
     """List the model's constraints that its JSON Schema cannot enforce."""
-    return ["deletes, missing keys, and rules across keys", *sorted(set(_gaps(model.__pydantic_core_schema__, "")))]
+    return [
+        "deletes, missing keys, and rules across keys",
+        *sorted(set(_unchecked_constraints(model.__pydantic_core_schema__, ""))),
+    ]
 
 
 def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
@@ -67,7 +70,7 @@ def _convert(schema: Any, *, is_part: bool, folds: bool) -> Any:
         return [_convert(each, is_part=is_part, folds=folds) for each in schema]
     if not isinstance(schema, dict):
         return schema
-    found = {word: value for word, value in schema.items() if word not in _LEFT_OUT}
+    found = {word: value for word, value in schema.items() if word not in _STRIPPED_KEYWORDS}
     if _NOT_LINEAR.search(found.get("pattern", "")):
         del found["pattern"]
     for word in found.keys() & {"items", "prefixItems", "propertyNames", "contentSchema"}:
@@ -107,11 +110,11 @@ def _needs_python(node: dict[str, Any]) -> bool:
     return kind.startswith("function-") or kind in ("decimal", "json")
 
 
-def _gaps(node: Any, path: str) -> Iterator[str]:
+def _unchecked_constraints(node: Any, path: str) -> Iterator[str]:
     """Walk pydantic's core schema, and describe each constraint that JSON Schema cannot express."""
     if isinstance(node, list | tuple):
         for each in node:
-            yield from _gaps(each, path)
+            yield from _unchecked_constraints(each, path)
     elif isinstance(node, dict):
         alias, where = node.get("validation_alias", ""), path or "the model"
         if _needs_python(node):
@@ -123,6 +126,6 @@ def _gaps(node: Any, path: str) -> Iterator[str]:
         for word, inner in node.items():
             if word == "fields" and isinstance(inner, dict):
                 for name, field in inner.items():
-                    yield from _gaps(field, f"{path}/{name}".lstrip("/"))
+                    yield from _unchecked_constraints(field, f"{path}/{name}".lstrip("/"))
             elif word not in ("default", "metadata", "serialization"):
-                yield from _gaps(inner, path)
+                yield from _unchecked_constraints(inner, path)

@@ -17,7 +17,7 @@ __all__ = ["Validator"]
 _BATCH_BYTES: Final = 32 << 10
 _BATCH_REQUESTS: Final = 16
 """The most requests of one user to send before serving the next user."""
-_ENDINGS: Final = {
+_ERRORS_BY_EXIT_STATUS: Final = {
     -signal.SIGPROF: f"checking it takes more than {validation.LIMIT_S:g} s; make the value or the schema simpler",
     -signal.SIGABRT: "checking it takes too much memory; make the value or the schema simpler",
     -signal.SIGSEGV: "checking it recurses too deeply; make the value or the schema simpler",
@@ -100,9 +100,9 @@ class Validator:
         while batch and (line := await process.stdout.readline()):
             _answer(batch.popleft(), json.loads(line))
         if batch:
-            if (status := await process.wait()) not in _ENDINGS:
+            if (status := await process.wait()) not in _ERRORS_BY_EXIT_STATUS:
                 raise OSError(f"the process that validates values ended with status {status}")
-            _answer(batch.popleft(), _ENDINGS[status])
+            _answer(batch.popleft(), _ERRORS_BY_EXIT_STATUS[status])
 
 
 def _answer(request: _Request, fault: str) -> None:

@@ -32,8 +32,8 @@ __all__ = ["Lifetime", "MemoryTables", "Pin"]
 ROW_COST_BYTES: Final = 200
 """Memory per row besides its bytes: two object headers, a dictionary slot, an index slot."""
 
-_PIECE_ROWS_FIRST: Final = 16
-_PIECE_ROWS_MAX: Final = 256
+_CHUNK_ROWS_FIRST: Final = 16
+_CHUNK_ROWS_MAX: Final = 256
 
 _Rows = dict[bytes, "bytes | None"]
 
@@ -103,26 +103,26 @@ class MemoryTables:
     def _scan(
         self, table: _Table, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
-        piece = _PIECE_ROWS_FIRST
+        chunk = _CHUNK_ROWS_FIRST
         while True:
             self.check_open()
             with self._lock:
                 pin = pin_now()
                 if reverse:
-                    keys = table.index.descending(start, end, piece)
+                    keys = table.index.descending(start, end, chunk)
                 else:
-                    keys = table.index.ascending(start, end, piece)
+                    keys = table.index.ascending(start, end, chunk)
                 rows = [(key, _row_at(table, key, pin)) for key in keys]
             for key, row in rows:
                 if row is not None:
                     yield key, row
-            if len(keys) < piece:
+            if len(keys) < chunk:
                 return
             if reverse:
                 end = keys[-1]
             else:
                 start = keys[-1] + b"\x00"
-            piece = min(2 * piece, _PIECE_ROWS_MAX)
+            chunk = min(2 * chunk, _CHUNK_ROWS_MAX)
 
     # ---------------------------------------------------------------- snapshots
 
@@ -194,21 +194,21 @@ class MemoryTables:
         try:
             for name, rows in changed.items():
                 pending = iter(rows.items())
-                while piece := list(islice(pending, _PIECE_ROWS_MAX)):
+                while chunk := list(islice(pending, _CHUNK_ROWS_MAX)):
                     with self._lock:
-                        self._replace(name, piece)
+                        self._replace(name, chunk)
             with self._lock:
                 self._commit += 1
         finally:
             self.unpin(before)
 
-    def _replace(self, name: str, piece: list[tuple[bytes, bytes | None]]) -> None:
+    def _replace(self, name: str, chunk: list[tuple[bytes, bytes | None]]) -> None:
         table = self._tables[name]
         rows, index, tombstones = table.rows, table.index, table.tombstones
         assert self._newest_pin is not None  # `apply` holds a pin
         notes = self._newest_pin.notes.setdefault(name, {})
         grown = 0
-        for key, row in piece:
+        for key, row in chunk:
             old = rows.get(key)
             if key not in notes:
                 notes[key] = old

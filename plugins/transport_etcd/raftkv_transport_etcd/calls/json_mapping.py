@@ -54,8 +54,8 @@ def parts_of(message: Message) -> Iterator[bytes]:
         if field.type != FieldDescriptor.TYPE_MESSAGE:
             yield msgspec.json.encode(write(value))
         elif field.is_repeated:
-            for place, each in enumerate(value):
-                yield b"," if place else b"["
+            for index, each in enumerate(value):
+                yield b"," if index else b"["
                 yield from parts_of(each)
             yield b"]"
         else:

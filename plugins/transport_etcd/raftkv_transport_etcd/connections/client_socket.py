@@ -112,7 +112,7 @@ class ClientSocket(asyncio.Protocol):
         self._version: HttpVersion | None = None
         self._feed: Callable[[bytes], None] = self._choose_version
         self._first = b""
-        self._gathered = bytearray()
+        self._write_buffer = bytearray()
 
     # ---------------------------------------------------------------- for the event loop
 
@@ -161,19 +161,19 @@ class ClientSocket(asyncio.Protocol):
 
     @property
     def is_gathering(self) -> bool:
-        return bool(self._gathered)
+        return bool(self._write_buffer)
 
     def write_soon(self, data: bytes) -> None:
         """Buffer `data` for one combined write in the next loop iteration. Direct writes may overtake it."""
-        if not self._gathered:
+        if not self._write_buffer:
             self.worker.loop.call_soon(self.flush)
-        self._gathered += data
-        if len(self._gathered) > GATHERED_BYTES:
+        self._write_buffer += data
+        if len(self._write_buffer) > GATHERED_BYTES:
             self.flush()
 
     def flush(self) -> None:
-        if self._gathered:
-            gathered, self._gathered = self._gathered, bytearray()
+        if self._write_buffer:
+            gathered, self._write_buffer = self._write_buffer, bytearray()
             self.write(bytes(gathered))
 
     def check_fresh(self) -> None:
@@ -245,7 +245,7 @@ class ClientSocket(asyncio.Protocol):
             return
         self._first = b""
         if self._is_stale:
-            self.worker.loop.call_later(DISTRUST_S, self._trust)
+            self.worker.loop.call_later(DISTRUST_S, self._clear_stale)
         if data.startswith(PREFACE):
             self._version = self._http2(self)
         else:
@@ -253,7 +253,7 @@ class ClientSocket(asyncio.Protocol):
         self._feed = self._version.feed
         self._feed(data.removeprefix(PREFACE))
 
-    def _trust(self) -> None:
+    def _clear_stale(self) -> None:
         self._is_stale = False
 
     def _evict(self, reason: str) -> None:

@@ -76,7 +76,7 @@ class Exchange(ABC):
     The route must not have had any effect yet.
     """
     delayed_until: float | None = None
-    _held_bytes = 0
+    _buffered_bytes = 0
     _is_running = False
     _seen_at: float | None = None
     _arrival: asyncio.Future[None] | None = None
@@ -148,11 +148,11 @@ class Exchange(ABC):
             self.body = self.body[length:]
         if length:
             self._seen_at = None
-        self._hold(min(self._held_bytes, len(self.body)))
+        self._set_buffered_bytes(min(self._buffered_bytes, len(self.body)))
 
     def free_body(self) -> None:
         self.body = b""
-        self._hold(0)
+        self._set_buffered_bytes(0)
 
     def fail(self, error: Exception) -> None:
         """Finish the response with an error, and cancel the handler unless it is a write."""
@@ -221,8 +221,8 @@ class Exchange(ABC):
             if (counters := self.route.counters) is not None:
                 self.worker.metrics[counters.cancelled] += 1
             self._interrupt()
-        if self._held_bytes and self not in self.worker.running:
-            self._hold(0)
+        if self._buffered_bytes and self not in self.worker.running:
+            self._set_buffered_bytes(0)
 
     def expire(self, now: float) -> None:
         """Time out a request or stream message that arrives too slowly.
@@ -269,7 +269,7 @@ class Exchange(ABC):
         if length > BODY_BYTES_MAX:
             raise InvalidRequest(f"the request has more than {BODY_BYTES_MAX} bytes", code="command_too_large")
         if length > self.route.small_bytes:
-            if not self._held_bytes:
+            if not self._buffered_bytes:
                 self._admit()
             used, most = self.worker.bodies_bytes + len(data), self.worker.settings.bodies_bytes_max
             self.worker.shares.require_room(
@@ -277,17 +277,17 @@ class Exchange(ABC):
             )
             if used > most:
                 raise Overloaded("this worker is receiving too many large requests; retry later")
-            self._hold(length)
+            self._set_buffered_bytes(length)
         if not isinstance(self.body, bytearray):
             self.body = bytearray(self.body)
         self.body += data
         if not self.route.is_stream:
             self.ask_for_more()
 
-    def _hold(self, length: int) -> None:
-        self.worker.bodies_bytes += length - self._held_bytes
-        self.connection.bodies_bytes += length - self._held_bytes
-        self._held_bytes = length
+    def _set_buffered_bytes(self, length: int) -> None:
+        self.worker.bodies_bytes += length - self._buffered_bytes
+        self.connection.bodies_bytes += length - self._buffered_bytes
+        self._buffered_bytes = length
 
     def _wake(self) -> None:
         arrival, self._arrival = self._arrival, None
@@ -312,7 +312,7 @@ class Exchange(ABC):
         finally:
             self._is_running = False
             del self.worker.running[self]
-            if self._held_bytes:
+            if self._buffered_bytes:
                 self.free_body()
 
     def _check_fresh(self) -> None:

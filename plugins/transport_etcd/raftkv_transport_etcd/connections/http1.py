@@ -35,13 +35,13 @@ class Request(Exchange):
 
     def answer(self, fields: Fields, body: bytes, _trailers: Fields | None = None) -> None:
         if not self.is_answered:
-            self._finish(self._start_of(fields, b"content-length: %d\r\n" % len(body)) + body)
+            self._finish(self._response_head(fields, b"content-length: %d\r\n" % len(body)) + body)
 
     def begin(self, fields: Fields) -> None:
         if not self.is_answered:
             self.has_begun = True
             self.keeps_alive &= self._has_chunks
-            self.connection.write(self._start_of(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
+            self.connection.write(self._response_head(fields, b"transfer-encoding: chunked\r\n" * self._has_chunks))
 
     def send(self, data: bytes) -> None:
         """Send `data` as exactly one HTTP chunk, because some clients parse each chunk separately."""
@@ -74,7 +74,7 @@ class Request(Exchange):
         if not self.connection.output.is_full:
             self.connection.input.resume()
 
-    def _start_of(self, fields: Fields, length: bytes) -> bytes:
+    def _response_head(self, fields: Fields, length: bytes) -> bytes:
         keeps = self.keeps_alive and not self.worker.is_stopping
         return b"%b%bconnection: %b\r\n\r\n" % (fields.lines, length, b"keep-alive" if keeps else b"close")
 
@@ -94,11 +94,11 @@ class Http1:
         self.connection = connection
         self._parser = httptools.HttpRequestParser(self)
         self._request: Request | None = None
-        self._ahead: deque[Callable[[], None]] = deque()
+        self._pipelined: deque[Callable[[], None]] = deque()
         """Parser events of pipelined requests, queued until the previous response is sent."""
         self._target = b""
         self._headers: list[tuple[bytes, bytes]] = []
-        self._ahead_bytes = self._unused_bytes = self._unparsed_bytes = 0
+        self._pipelined_bytes = self._discarded_bytes = self._unparsed_bytes = 0
         self._is_receiving = self._is_ending = self._is_advancing = False
         self._receiving_since: float | None = None
 
@@ -111,10 +111,10 @@ class Http1:
             step = data[at : at + STEP_BYTES]
             self._unparsed_bytes += len(step)
             self._parse(step)
-            self._ahead_bytes = self._ahead_bytes + len(step) if self._ahead else 0
+            self._pipelined_bytes = self._pipelined_bytes + len(step) if self._pipelined else 0
             if self._unparsed_bytes > HEAD_BYTES_MAX + STEP_BYTES:
                 self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
-            elif self._ahead_bytes > PIPELINED_BYTES_MAX or self._unused_bytes > UNUSED_BYTES_MAX:
+            elif self._pipelined_bytes > PIPELINED_BYTES_MAX or self._discarded_bytes > UNUSED_BYTES_MAX:
                 self._reject(413, "the client sent too much without reading the answer")
             if self.connection.is_closing:
                 return
@@ -144,15 +144,15 @@ class Http1:
                 self._request = None
                 if self._is_ending or not request.keeps_alive:
                     self.connection.close()
-            elif self._ahead and not self._must_wait():
-                self._ahead.popleft()()
+            elif self._pipelined and not self._must_wait():
+                self._pipelined.popleft()()
             else:
                 break
         self._is_advancing = False
 
     def expire(self, now: float) -> None:
         request = self._request
-        if not self._is_receiving or self._ahead:
+        if not self._is_receiving or self._pipelined:
             return
         if request and request.route.is_stream and not request.is_closed:
             request.expire(now)
@@ -171,7 +171,7 @@ class Http1:
             self.advance()
 
     def lost(self) -> None:
-        self._ahead.clear()
+        self._pipelined.clear()
         if self._request is not None:
             self._request.close()
 
@@ -232,20 +232,20 @@ class Http1:
         return self.connection.output.is_full if self._request is None else self._request.is_complete
 
     def _step(self, step: Callable[[], None]) -> None:
-        if self._ahead or self._must_wait():
-            self._ahead.append(step)
+        if self._pipelined or self._must_wait():
+            self._pipelined.append(step)
         elif not self.connection.is_closing:
             step()
 
     def _open(self, request: Request, *, expects: bool) -> None:
-        self._request, self._unused_bytes = request, 0
+        self._request, self._discarded_bytes = request, 0
         if expects:
             self.connection.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.open()
 
     def _feed_body(self, part: bytes) -> None:
         assert self._request is not None
-        self._unused_bytes += len(part) * self._request.is_answered
+        self._discarded_bytes += len(part) * self._request.is_answered
         self._request.feed(part)
 
     def _complete(self) -> None:
@@ -258,7 +258,9 @@ class Http1:
         if self.connection.is_closing:
             return
         request = self._request
-        if not self._ahead and not (request and (request.is_complete or request.has_begun or request.is_answered)):
+        if not self._pipelined and not (
+            request and (request.is_complete or request.has_begun or request.is_answered)
+        ):
             fields = Fields(status, (b"content-type", b"text/plain"), (b"connection", b"close"))
             self.connection.write(
                 b"%bcontent-length: %d\r\n\r\n%b\n" % (fields.lines, len(reason) + 1, reason.encode())

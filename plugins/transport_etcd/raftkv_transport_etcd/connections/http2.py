@@ -76,14 +76,14 @@ class Http2(Sender):
         super().__init__(connection, CREDIT_MAX)
         self._route = route
         self._blocks = HeaderBlocks()
-        self._rest = b""
-        self._unfinished: tuple[int, int, bytes] | None = None
+        self._partial_frame = b""
+        self._partial_headers: tuple[int, int, bytes] | None = None
         """Stream id, flags and start of a header block that CONTINUATION frames complete."""
         self._last_id = 0
         self._received_bytes = 0
         self._credited_at = connection.worker.loop.time()
-        self._pause: asyncio.TimerHandle | None = None
-        self._replies = bytearray()
+        self._ping_timer: asyncio.TimerHandle | None = None
+        self._ping_acks = bytearray()
         """PING acknowledgements held back until `PING_REPLY_INTERVAL_S` has passed."""
         connection.write(_SERVER_PREFACE)
 
@@ -92,8 +92,8 @@ class Http2(Sender):
         return not self._streams
 
     def feed(self, data: bytes) -> None:
-        if self._rest:
-            data = self._rest + data
+        if self._partial_frame:
+            data = self._partial_frame + data
         at, end = 0, len(data)
         self.credit = min(self.credit, CREDIT_MAX + 4 * len(self._streams))
         try:
@@ -105,7 +105,7 @@ class Http2(Sender):
                 if after > end:
                     break
                 payload, at = data[at + 9 : after], after
-                if self._unfinished is not None:
+                if self._partial_headers is not None:
                     self._continue(kind, flags, stream_id & NUMBER_MAX, payload)
                 elif kind == DATA:
                     self._data(flags, stream_id & NUMBER_MAX, payload)
@@ -117,7 +117,7 @@ class Http2(Sender):
             self._go_away(violation.code, str(violation))
             self.connection.count_dropped(str(violation))
             self.connection.close()
-        self._rest = data[at:]
+        self._partial_frame = data[at:]
 
     def on_half_close(self) -> bool:
         return False
@@ -137,8 +137,8 @@ class Http2(Sender):
             self.connection.close()
 
     def lost(self) -> None:
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
         for stream in [*self._streams.values()]:
             stream.close()
 
@@ -148,7 +148,7 @@ class Http2(Sender):
         if flags & (PADDED | PRIORITIZED):
             block = unpadded(flags, block, 5 if flags & PRIORITIZED else 0)
         if not flags & END_HEADERS:
-            self._unfinished = stream_id, flags & END_STREAM, block
+            self._partial_headers = stream_id, flags & END_STREAM, block
             return
         head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
@@ -158,7 +158,7 @@ class Http2(Sender):
             return
         self._last_id = stream_id
         if head is None or len(self._streams) >= STREAMS_MAX or self._is_ending:
-            self._spend(1)
+            self._spend_credit(1)
             code = Code.PROTOCOL_ERROR if head is None else Code.REFUSED_STREAM
             self.connection.write(frame(frames.RST_STREAM, 0, stream_id, NUMBER.pack(code)))
             return
@@ -169,17 +169,17 @@ class Http2(Sender):
             stream.complete()
 
     def _continue(self, kind: int, flags: int, stream_id: int, more: bytes) -> None:
-        assert self._unfinished is not None
-        (expected_id, first_flags, block), self._unfinished = self._unfinished, None
+        assert self._partial_headers is not None
+        (expected_id, first_flags, block), self._partial_headers = self._partial_headers, None
         if kind != CONTINUATION or stream_id != expected_id:
             raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts a header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
-        self._spend(1)
+        self._spend_credit(1)
         self._headers(first_flags | flags & END_HEADERS, stream_id, block + more)
 
     def _trailers(self, flags: int, stream_id: int) -> None:
-        self._spend(1)
+        self._spend_credit(1)
         if (stream := self._streams.get(stream_id)) is None:
             return
         if stream.is_complete:
@@ -197,7 +197,9 @@ class Http2(Sender):
             self._received_bytes = 0
         stream = self._streams.get(stream_id)
         if stream is None or stream.is_complete:
-            self._spend(length < REWARDED_BYTES)  # the rest of a large request that was refused early is no flood
+            self._spend_credit(
+                length < REWARDED_BYTES
+            )  # the rest of a large request that was refused early is no flood
             if (stream := self._stream(stream_id)) is not None:
                 stream.reset(Code.STREAM_CLOSED)
             return
@@ -207,14 +209,14 @@ class Http2(Sender):
         if payload and not stream.is_answered:
             stream.feed(payload)
         else:
-            self._spend(0 if flags & END_STREAM else 1)
+            self._spend_credit(0 if flags & END_STREAM else 1)
         if flags & END_STREAM:
             stream.complete()
 
     # ---------------------------------------------------------------- other frames
 
     def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
-        self._spend(1)
+        self._spend_credit(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"a frame of type {kind} has the wrong length")
         is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
@@ -223,19 +225,19 @@ class Http2(Sender):
         if kind == frames.WINDOW_UPDATE:
             self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
-            self._replies += frame(frames.PING, ACK, 0, payload)
-            if self._pause is None:
-                self._reply()
+            self._ping_acks += frame(frames.PING, ACK, 0, payload)
+            if self._ping_timer is None:
+                self._send_ping_acks()
         elif kind == frames.RST_STREAM and (stream := self._stream(stream_id)) is not None:
             stream.close()
         elif kind == frames.SETTINGS and not flags & ACK:
             self._settings(payload)
 
-    def _reply(self) -> None:
-        self._pause = None
-        if self._replies:
-            replies, self._replies = self._replies, bytearray()
-            self._pause = self.connection.worker.loop.call_later(PING_REPLY_INTERVAL_S, self._reply)
+    def _send_ping_acks(self) -> None:
+        self._ping_timer = None
+        if self._ping_acks:
+            replies, self._ping_acks = self._ping_acks, bytearray()
+            self._ping_timer = self.connection.worker.loop.call_later(PING_REPLY_INTERVAL_S, self._send_ping_acks)
             self.connection.write(bytes(replies))
 
     def _update_window(self, stream_id: int, more: int) -> None:
@@ -250,7 +252,7 @@ class Http2(Sender):
             stream.flush()
 
     def _settings(self, payload: bytes) -> None:
-        self._spend(SETTINGS_COST)
+        self._spend_credit(SETTINGS_COST)
         if len(payload) % SETTING.size:
             raise ProtocolViolation(Code.FRAME_SIZE_ERROR, "SETTINGS has the wrong length")
         theirs = dict(SETTING.iter_unpack(payload))
@@ -272,7 +274,7 @@ class Http2(Sender):
             raise ProtocolViolation(Code.PROTOCOL_ERROR, f"stream {stream_id} was never opened")
         return self._streams.get(stream_id)
 
-    def _spend(self, cost: int) -> None:
+    def _spend_credit(self, cost: int) -> None:
         self.credit -= cost
         if self.credit >= 0:
             return

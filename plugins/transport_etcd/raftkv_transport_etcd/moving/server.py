@@ -27,7 +27,7 @@ ANSWER_S: Final = 30.0
 PATIENCE_S: Final = 120.0
 """How long a call is retried, provided that the cluster has responded at least once."""
 _RETRY_INTERVAL_S: Final = 0.1
-_PASSING: Final = (
+_TRANSIENT_CODES: Final = (
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
@@ -90,7 +90,7 @@ class Server:
 
     def stream(self, path: str, requests: Iterator[Message], kind: type[MessageT]) -> Any:
         """Return gRPC's iterator of responses, which can be cancelled. Use it within `repeat`."""
-        method = self._channels[self._current].stream_stream(_full(path), _serialize, kind.FromString)
+        method = self._channels[self._current].stream_stream(_full_method_path(path), _serialize, kind.FromString)
         return method(requests, metadata=self._metadata())
 
     def range(self, **fields: Any) -> pb.RangeResponse:
@@ -138,7 +138,7 @@ class Server:
                     continue
                 failures += 1
                 is_over = time.monotonic() - began > PATIENCE_S if self._has_answered else failures >= len(self.urls)
-                if is_over or not _may_pass(error):
+                if is_over or not _is_transient(error):
                     raise self._failure(error) from None
                 self.turn()
                 time.sleep(_RETRY_INTERVAL_S)
@@ -166,7 +166,7 @@ class Server:
         return grpc.secure_channel(url.netloc, grpc.ssl_channel_credentials(*self.credentials.for_grpc()), _OPTIONS)
 
     def _unary(self, path: str, kind: type[MessageT]) -> Any:
-        return self._channels[self._current].unary_unary(_full(path), _serialize, kind.FromString)
+        return self._channels[self._current].unary_unary(_full_method_path(path), _serialize, kind.FromString)
 
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         if not self._token and (login := self.credentials.login):
@@ -192,11 +192,13 @@ class Server:
         return failure
 
 
-def _may_pass(error: Any) -> bool:
-    return error.code() in _PASSING or any(each in str(error.details()) for each in ("too many requests", _LEARNER))
+def _is_transient(error: Any) -> bool:
+    return error.code() in _TRANSIENT_CODES or any(
+        each in str(error.details()) for each in ("too many requests", _LEARNER)
+    )
 
 
-def _full(path: str) -> str:
+def _full_method_path(path: str) -> str:
     return f"/{path}" if "." in path else f"/etcdserverpb.{path}"
 
 

@@ -26,7 +26,7 @@ __all__ = ["Snapshot", "moved_key", "open_snapshot"]
 
 MessageT = TypeVar("MessageT", bound=Message)
 
-_PLACE_BYTES: Final = 17
+_REVISION_KEY_BYTES: Final = 17
 """The length of a bbolt key: the revision, `_` and the sub-revision. An extra byte marks a tombstone."""
 
 
@@ -79,7 +79,7 @@ class Snapshot:
 
     def _read_change(self, row: Row) -> MovedKey:
         record = self._parse(pb.KeyValue, row.value)
-        return moved_key(record) if len(row.key) == _PLACE_BYTES else MovedKey(record.key)
+        return moved_key(record) if len(row.key) == _REVISION_KEY_BYTES else MovedKey(record.key)
 
     def _index_keys(self, until: float) -> int:
         """Index each key's newest version up to revision `until`, and return the last revision seen."""
@@ -91,7 +91,7 @@ class Snapshot:
                 record, changed_at = self._parse(pb.KeyValue, row.value), int.from_bytes(row.key[:8], "big")
                 if changed_at > until:
                     return
-                is_put, revision = len(row.key) == _PLACE_BYTES, max(revision, changed_at)
+                is_put, revision = len(row.key) == _REVISION_KEY_BYTES, max(revision, changed_at)
                 if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
                     continue
                 if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):

@@ -118,7 +118,7 @@ class Locks:
         has_waited = False
         try:
             outcome = raise_for_status(await asyncio.shield(put))
-            token, rows = _earlier_token(outcome) or outcome.revision, listed_claims(outcome)
+            token, rows = _previous_create_revision(outcome) or outcome.revision, listed_claims(outcome)
             claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
             while True:
                 if key not in claims or claims[key].create_revision != token:
@@ -136,13 +136,13 @@ class Locks:
         except (RequestError, asyncio.CancelledError):
             with suppress(RequestError):  # the key then expires with its lease
                 outcome = raise_for_status(await put)
-                if has_waited or not _earlier_token(outcome):
+                if has_waited or not _previous_create_revision(outcome):
                     is_ours = commands.compare(key, Target.MOD, Operator.EQUAL, outcome.revision)
                     await self._node.store.propose(commands.txn([is_ours], [commands.op_delete(key)]))
             raise
 
 
-def _earlier_token(outcome: Outcome) -> int:
+def _previous_create_revision(outcome: Outcome) -> int:
     """Return the create revision of the lock key that the put overwrote; 0 if the key is new."""
     _succeeded, (previous, _rows) = outcome.payload
     return 0 if previous is None else decode_record(previous).create_revision

@@ -40,7 +40,7 @@ class Ranges:
     def __init__(self, node: Node, answers_bytes_max: int) -> None:
         self._node = node
         self._sort_memory = SortMemory(answers_bytes_max // 8)
-        self._room_bytes = answers_bytes_max // 2
+        self._free_buffer_bytes = answers_bytes_max // 2
         """The worker's remaining memory budget for buffered range responses."""
 
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
@@ -73,9 +73,9 @@ class Ranges:
         selection, part = self._select(store, request), b""
         async for rows in selection:
             if part:
-                yield _wrapped(part)
+                yield _as_stream_response(part)
             part = encode_rows(rows, keys_only=request.keys_only)
-        yield _wrapped(part + self._summary(selection).SerializeToString())
+        yield _as_stream_response(part + self._summary(selection).SerializeToString())
 
     async def _make_first_revision(self, request: pb.RangeRequest) -> None:
         """Advance an empty store to revision 1, like etcd. Without a quorum, a serializable read uses revision 0."""
@@ -104,8 +104,8 @@ class Ranges:
                         "the range has more than 2 GiB; read it in parts with a limit, or with RangeStream",
                         code="too_large",
                     )
-                if is_kept := is_kept and (size <= SHORT_BYTES or len(part) <= self._room_bytes):
-                    self._room_bytes -= len(part)
+                if is_kept := is_kept and (size <= SHORT_BYTES or len(part) <= self._free_buffer_bytes):
+                    self._free_buffer_bytes -= len(part)
                     kept.append(part)
                 else:
                     self._release(kept)
@@ -126,7 +126,7 @@ class Ranges:
             await asyncio.sleep(0)
 
     def _take(self, kept: deque[bytes]) -> bytes:
-        self._room_bytes += len(kept[0])
+        self._free_buffer_bytes += len(kept[0])
         return kept.popleft()
 
     def _release(self, kept: deque[bytes]) -> None:
@@ -145,6 +145,6 @@ async def _read_again(selection: Selection, request: pb.RangeRequest, size: int)
         raise RuntimeError(f"a range changed within revision {selection.revision}")
 
 
-def _wrapped(response: bytes) -> bytes:
+def _as_stream_response(response: bytes) -> bytes:
     """Wrap a serialized RangeResponse in a RangeStreamResponse."""
     return b"\n%b%b" % (varint(len(response)), response)

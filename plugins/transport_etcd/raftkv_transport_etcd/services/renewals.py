@@ -18,7 +18,7 @@ _Renewed = tuple[int, dict[int, int]]
 """The revision, and each lease's time to live in ms; 0 if it has expired."""
 
 
-class _Group:
+class _Batch:
     def __init__(self) -> None:
         self.leases: set[int] = set()
         self.waiters: list[asyncio.Future[_Renewed | None]] = []
@@ -26,12 +26,12 @@ class _Group:
 
 class Renewals:
     def __init__(self) -> None:
-        self._gathering: dict[LimitedStore, _Group] = {}
+        self._open_batches: dict[LimitedStore, _Batch] = {}
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
         """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
-        if (group := self._gathering.get(store)) is None:
-            renewed = await self._lead(store, leases)
+        if (group := self._open_batches.get(store)) is None:
+            renewed = await self._run_batch(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:
             group.leases.update(leases)
             group.waiters.append(waiter := asyncio.get_running_loop().create_future())
@@ -40,15 +40,15 @@ class Renewals:
             renewed = None
         return renewed or await _propose(store, leases)
 
-    async def _lead(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
-        group = self._gathering[store] = _Group()
+    async def _run_batch(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
+        group = self._open_batches[store] = _Batch()
         renewed = None
         try:
             group.leases.update(leases)
             try:
                 await asyncio.sleep(0)
             finally:
-                del self._gathering[store]
+                del self._open_batches[store]
             if group.waiters:
                 renewed = await _propose(store, group.leases)
         except Forbidden:  # perhaps for another stream's lease

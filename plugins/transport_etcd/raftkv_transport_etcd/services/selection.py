@@ -79,7 +79,7 @@ class Selection:
                     left -= len(chosen)
                     yield chosen
         except Compacted:
-            self._check_overtaken()
+            self._raise_if_compacted_mid_read()
             raise
         finally:
             self._memory.large_sorts.discard(self)
@@ -129,12 +129,12 @@ class Selection:
             rows = await pages.read()
         except Compacted:
             self.revision = self.revision or pages.revision
-            self._check_overtaken()
+            self._raise_if_compacted_mid_read()
             raise
         self.revision, self.count = self.revision or pages.revision, pages.count
         return rows
 
-    def _check_overtaken(self) -> None:
+    def _raise_if_compacted_mid_read(self) -> None:
         """Raise Unavailable instead of Compacted if the server, not the client, chose the compacted revision."""
         if self._request.revision <= 0 and self.revision:
             raise Unavailable("history was compacted while the range was read; retry", code="overtaken") from None

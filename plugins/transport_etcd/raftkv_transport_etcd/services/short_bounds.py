@@ -17,10 +17,10 @@ from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 __all__ = ["is_long", "shortened"]
 
-_Place = pb.Compare | pb.RangeRequest | pb.DeleteRangeRequest
+_Ranged = pb.Compare | pb.RangeRequest | pb.DeleteRangeRequest
 
 
-def is_long(place: _Place) -> bool:
+def is_long(place: _Ranged) -> bool:
     """Return whether a key or range end exceeds `KEY_BYTES_MAX`. A range end may have one extra NUL."""
     return len(place.key) > KEY_BYTES_MAX or place.range_end[KEY_BYTES_MAX:] not in (b"", b"\0")
 
@@ -30,16 +30,16 @@ def shortened(request: pb.TxnRequest) -> pb.TxnRequest | None:
 
     Returns None if the request has no long bound, or needs long keys all the same.
     """
-    if not any(map(is_long, _places(request))) or any(map(_needs_long_keys, _operations(request))):
+    if not any(map(is_long, _ranged_parts(request))) or any(map(_needs_long_keys, _operations(request))):
         return None
     guarded = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
-    stems = {stem for place in _places(guarded) if is_long(place) for stem in _shorten(place)}
+    stems = {stem for place in _ranged_parts(guarded) if is_long(place) for stem in _shorten(place)}
     for stem in sorted(stems):
         guarded.compare.add(key=stem + b"\0", range_end=above_prefix(stem) or b"\0", version=0)
     return guarded
 
 
-def _shorten(place: _Place) -> list[bytes]:
+def _shorten(place: _Ranged) -> list[bytes]:
     """Shorten the bounds in place, covering the same short keys. Return the truncated prefixes of the old bounds."""
     key, end = place.key, place.range_end
     start = _above(key)
@@ -63,7 +63,7 @@ def _needs_long_keys(operation: pb.RequestOp) -> bool:
     return len(operation.request_put.key) > KEY_BYTES_MAX or (read.revision > 0 and is_long(read))
 
 
-def _places(request: pb.TxnRequest) -> Iterator[_Place]:
+def _ranged_parts(request: pb.TxnRequest) -> Iterator[_Ranged]:
     yield from request.compare
     for each in (*request.success, *request.failure):
         match each.WhichOneof("request"):
@@ -72,7 +72,7 @@ def _places(request: pb.TxnRequest) -> Iterator[_Place]:
             case "request_delete_range":
                 yield each.request_delete_range
             case "request_txn":
-                yield from _places(each.request_txn)
+                yield from _ranged_parts(each.request_txn)
 
 
 def _operations(request: pb.TxnRequest) -> Iterator[pb.RequestOp]:

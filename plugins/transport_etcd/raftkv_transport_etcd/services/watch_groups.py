@@ -152,7 +152,7 @@ class WatchGroups:
             watch.leave()
             del group.watches[watch]
             if not group.watches:
-                self._dissolve(store, watch.span, group)
+                self._unregister(store, watch.span, group)
                 group.task.cancel()
                 del group.task  # a task cancelled before it starts would keep the group alive
 
@@ -219,11 +219,11 @@ class WatchGroups:
         except asyncio.CancelledError:  # re-raising would leave a reference cycle through the task
             return
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
-            self._dissolve(store, span, group)
+            self._unregister(store, span, group)
             for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
                 watch.leave(None if isinstance(error, Compacted) else error)
 
-    def _dissolve(self, store: LimitedStore, span: KeyRange, group: _Group) -> None:
+    def _unregister(self, store: LimitedStore, span: KeyRange, group: _Group) -> None:
         if self._groups.get((store, span)) is group:
             del self._groups[store, span]
 

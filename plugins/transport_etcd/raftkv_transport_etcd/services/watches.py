@@ -28,7 +28,7 @@ REQUEST_COST: Final = 100
 
 _DENIED: Final = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
 _TOO_MANY: Final = "etcdserver: too many requests"
-_ENDINGS: Final = {"forbidden": _DENIED, "too_many_watches": _TOO_MANY}
+_CANCEL_REASONS: Final = {"forbidden": _DENIED, "too_many_watches": _TOO_MANY}
 """The cancel reason for each error code that cancels one watch rather than the whole stream."""
 
 
@@ -181,7 +181,7 @@ class _Stream:
             ended = pb.WatchResponse(watch_id=watch_id, canceled=True, compact_revision=oldest)
             self._send(self._node.newest_sent, ended)
         except Exception as error:  # noqa: BLE001 - clients resume all their watches on a new stream
-            if (reason := _ENDINGS.get(getattr(error, "code", ""))) is None:
+            if (reason := _CANCEL_REASONS.get(getattr(error, "code", ""))) is None:
                 self._call.fail(error)
             elif not watch.is_ended:
                 self._forget(watch_id)
