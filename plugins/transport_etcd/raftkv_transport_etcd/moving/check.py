@@ -140,7 +140,7 @@ def check_logins(raftkv: Server, *, has_auth: bool) -> Iterator[str]:
     elif has_auth:
         yield 'etcd asks for a login, and RaftKV admits everybody; set access = "names"'
     elif asks_here:
-        yield "etcd asks for no login, and RaftKV does; clients need a name and a token"
+        yield "etcd asks for no login, and RaftKV does; clients need a user and a token"
 
 
 def _warn_of_silent_members(raftkv: Server) -> None:

@@ -143,13 +143,11 @@ class Move:
         operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
         findings.differences += check_transactions(snapshot, operations_max)
         taken = sorted({*state.own_names} & {each.name for each in findings.users.names})
-        findings.obstacles += [f"the user {name}: RaftKV has a name like that; remove it there" for name in taken]
+        findings.obstacles += [f"the user {name}: RaftKV has a user like that; remove it there" for name in taken]
         taken = sorted({*state.own_roles} & {each.name for each in findings.users.roles})
         findings.obstacles += [f"the role {name}: RaftKV has a role like that; remove it there" for name in taken]
         if snapshot.has_auth and not state.takes_roles:
-            say(
-                "roles will become rules of their users. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`"
-            )
+            say("roles will become user permissions. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`")
         if not self.ignores_streams:
             self._announce_streams()
         findings.show()
