@@ -1,4 +1,4 @@
-"""Reads tables with their msgspec schema; errors name the key and the expected value.
+"""Validates configuration tables against their msgspec schema; errors name the key and the expected value.
 
 msgspec validates and converts. This module adds suggestions for misspelt keys, values as text (environment, options),
 sizes with a unit, paths relative to the configuration file, and a list of all keys with their descriptions, which the
@@ -60,7 +60,7 @@ class Field:
 
     @cached_property
     def type(self) -> inspect.Type:
-        return _plain(inspect.type_info(self.annotation))
+        return _unwrap_type(inspect.type_info(self.annotation))
 
     @property
     def is_size(self) -> bool:
@@ -73,12 +73,12 @@ class Field:
 
 @cache
 def fields(schema: type[msgspec.Struct]) -> Mapping[str, Field]:
-    """Return every key of the schema as written in a file, in order."""
+    """Return the schema's fields in order, keyed by their names in the configuration file."""
     result = {}
     for info in msgspec.structs.fields(schema):
         kind = inspect.type_info(info.type)
         described = (kind.extra_json_schema or {}) if isinstance(kind, inspect.Metadata) else {}
-        plain = _plain(kind)
+        plain = _unwrap_type(kind)
         default = info.default
         if info.default_factory is not msgspec.NODEFAULT:
             default = info.default_factory()
@@ -144,10 +144,12 @@ def choices(key: str, known: Mapping[str, Any]) -> str:
 
 
 def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | None = None) -> Any:
-    """Convert one value to plain data, as in TOML and JSON. Raises ValueError with the expected value.
+    """Validate one option and convert it to TOML/JSON-compatible data.
 
-    text: the value comes from the environment or an option, where everything is a string.
-    base: the folder that relative paths start from.
+    Raises ValueError describing the valid values.
+
+    text: the value comes from the environment or an option, where everything is a string. base: the directory that
+    relative paths start from.
     """
     kind = field.type
     if field.is_size and isinstance(value, str):
@@ -163,7 +165,7 @@ def convert_value(field: Field, value: Any, *, text: bool = False, base: Path | 
 
 
 def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
-    """Resolve the paths in a plain value, also within lists and tables."""
+    """Resolve the paths in an option's value against `base`, including those nested in lists and tables."""
 
     def resolve(path: str) -> str:
         return os.path.normpath(base.absolute() / Path(path).expanduser())
@@ -172,13 +174,13 @@ def with_absolute_paths(field: Field, value: Any, base: Path) -> Any:
 
 
 def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_name: bool) -> Any:
-    """Replace each `Path` in a plain value. `by_name`: also each str whose name makes it a path."""
+    """Apply `change` to each `Path` in an option's value; with `by_name`, also to `*_file` and `*_dir` strings."""
 
     def type_of(field: Field) -> inspect.Type:
         return inspect.CustomType(Path) if by_name and field.is_path else field.type
 
     def visit(kind: inspect.Type, value: Any) -> Any:
-        kind = _plain(kind)
+        kind = _unwrap_type(kind)
         if not value:
             return value
         if _is_path_type(kind):
@@ -197,11 +199,11 @@ def map_paths(field: Field, value: Any, change: Callable[[str], object], *, by_n
 
 def expected(field: Field) -> str:
     """Describe the valid values in words: `an integer from 1 to 64`."""
-    return _words(field.type, size=field.is_size)
+    return _describe_type(field.type, size=field.is_size)
 
 
 def hint(field: Field) -> str:
-    """Return `expected` if it says more than the type, such as a range or choices; else ""."""
+    """Describe the option's allowed range or choices; return "" if it has neither."""
     kind = field.type
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         return _range(kind, field.is_size).strip()
@@ -236,12 +238,12 @@ def _split(kind: inspect.Type, value: str) -> Any:
     return value.strip() if not isinstance(kind, inspect.StrType) else value
 
 
-def _plain(kind: inspect.Type) -> inspect.Type:
+def _unwrap_type(kind: inspect.Type) -> inspect.Type:
     """Strip the description and an optional None from a type."""
     while isinstance(kind, inspect.Metadata):
         kind = kind.type
     if isinstance(kind, inspect.UnionType):
-        others = [_plain(option) for option in kind.types if not isinstance(option, inspect.NoneType)]
+        others = [_unwrap_type(option) for option in kind.types if not isinstance(option, inspect.NoneType)]
         if len(others) == 1:
             return others[0]
     return kind
@@ -249,11 +251,11 @@ def _plain(kind: inspect.Type) -> inspect.Type:
 
 def _is(kind: inspect.Type, cls: type[inspect.Type]) -> bool:
     options = kind.types if isinstance(kind, inspect.UnionType) else (kind,)
-    return any(isinstance(_plain(option), cls) for option in options)
+    return any(isinstance(_unwrap_type(option), cls) for option in options)
 
 
-def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one line a type)
-    kind = _plain(kind)
+def _describe_type(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  (one return per type)
+    kind = _unwrap_type(kind)
     if isinstance(kind, inspect.IntType | inspect.FloatType):
         what = "a number" if isinstance(kind, inspect.FloatType) else 'a size like "64MiB"' if size else "an integer"
         return what + _range(kind, size)
@@ -266,11 +268,11 @@ def _words(kind: inspect.Type, *, size: bool = False) -> str:  # noqa: PLR0911  
     if isinstance(kind, inspect.EnumType):
         return "one of " + ", ".join(str(value.value) for value in kind.cls)
     if isinstance(kind, inspect.ListType | inspect.VarTupleType | inspect.SetType):
-        return f"a list, each {_words(kind.item_type)}"
+        return f"a list, each {_describe_type(kind.item_type)}"
     if isinstance(kind, inspect.DictType):
-        return f"a table, each value {_words(kind.value_type)}"
+        return f"a table, each value {_describe_type(kind.value_type)}"
     if isinstance(kind, inspect.UnionType):
-        return " or ".join(_words(option) for option in kind.types)
+        return " or ".join(_describe_type(option) for option in kind.types)
     if isinstance(kind, inspect.CustomType):
         return "a path" if kind.cls is Path else f"a {kind.cls.__name__}, which no option can be; correct the plugin"
     return "a table" if isinstance(kind, inspect.StructType) else "a value"

@@ -1,4 +1,4 @@
-"""What a transport's own process needs: the store, the configuration, logging, and the tie to its supervisor.
+"""Gives a transport's worker process its store, configuration and logging, and links it to the supervisor.
 
     store = await connect()                     # RAFTKV_RESOLVED is the path of the node's resolved configuration
     outcome = await store.propose(put(b"a", b"1"))
@@ -80,9 +80,9 @@ __all__ = [
 
 CONNECT_WAIT_S: Final = 1.0
 USERS_TIMEOUT_S: Final = 5.0
-"""Timeout for the node's answer about users, which it gives within a second."""
+"""Timeout for the long poll of the user list, to which the node responds within a second."""
 STATUSES_TIMEOUT_S: Final = 10.0
-"""Timeout for the node's answer about all members, whom it gives two seconds."""
+"""Timeout for fetching all members' statuses; the node waits two seconds for them."""
 
 ResultT = TypeVar("ResultT")
 
@@ -91,7 +91,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     """Return a store that connects to its node, and reconnects after each restart of the node.
 
     Returns once connected, or after a second without a connection. Raises ConfigError or PluginError if the resolved
-    configuration is unusable. A process that the supervisor started ends with the supervisor from now on. While the
+    configuration is unusable. A process that the supervisor started exits with the supervisor from now on. While the
     store is open, the supervisor kills the process if this event loop hangs.
     """
     if os.environ.get(PARENT_PID) == str(os.getppid()):
@@ -107,8 +107,11 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
 
 @asynccontextmanager
 async def local_store(config: Config) -> AsyncIterator[Store]:
-    """Use a running node through its socket. Only the node's own account can open it, so this needs no token.
-    Requests raise Unavailable if the node is not running."""
+    """Connect to the local node through its Unix socket.
+
+    Only the node's own OS account can open it, so this needs no token. Requests raise Unavailable if the node is not
+    running.
+    """
     make_checks: MakeChecks = NoChecks
     if "write_check" in config.extensions:
         registry = Registry.discover(config.disabled)
@@ -153,7 +156,7 @@ class SharedReader:
 
     def __init__(self, open_reader: Callable[[], StorageReader]) -> None:
         self._open_reader = open_reader
-        self._open: _Counted | None = None
+        self._open: _RefCountedReader | None = None
 
     def read(self) -> ReadTransaction:
         return (self._open or self._current()).reader.read()
@@ -181,16 +184,16 @@ class SharedReader:
         if retired is not None and not retired.users:
             retired.reader.close()
 
-    def _current(self) -> _Counted:
+    def _current(self) -> _RefCountedReader:
         if self._open is None:
             try:
-                self._open = _Counted(self._open_reader())
+                self._open = _RefCountedReader(self._open_reader())
             except StorageError as error:
                 raise Unavailable(f"the store cannot be read yet: {error}", code="storage_away") from error
         return self._open
 
 
-class _Counted:
+class _RefCountedReader:
     """An open reader, with the number of threads that use it."""
 
     __slots__ = ("reader", "users")
@@ -201,10 +204,13 @@ class _Counted:
 
 
 class WorkerStore:
-    """The operations that always go to the node."""
+    """Base of a worker's stores: the operations that are always forwarded to the node process."""
 
     checks: Checks
-    """A subclass makes them last, as a check's constructor gets the whole store, and then takes their `propose`."""
+    """The write checks.
+
+    A subclass creates them last, because they receive the whole store, and then uses their `propose`.
+    """
 
     def __init__(self, config: Config, layout: Layout) -> None:
         self._client = NodeClient(
@@ -216,13 +222,15 @@ class WorkerStore:
         )
         self._timeout_s = config.limits.request_timeout_s
         self.propose: Propose = self._client.propose
-        self._beating: asyncio.Task[None] | None = None
+        self._heartbeat_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
 
     def start_beating(self) -> None:
-        self._beating = asyncio.create_task(keep_beating(self._client.set_node_silent, self._client.set_node_stuck))
+        self._heartbeat_task = asyncio.create_task(
+            keep_beating(self._client.set_node_silent, self._client.set_node_stuck)
+        )
 
     async def recall(self, command: bytes) -> Outcome | None:
         return await self._call(calls.RecallCall(command))
@@ -276,7 +284,7 @@ class WorkerStore:
         return await self._call(calls.NamesCall(known, follower), USERS_TIMEOUT_S)
 
     def applied_user_changes(self) -> int:
-        """Return how many changes of users the node had applied when it sent its last frame."""
+        """Return the version of the user list that the node reported in its last frame."""
         return self._client.user_changes
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
@@ -312,9 +320,9 @@ class WorkerStore:
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
         await self._client.close()
-        if self._beating is not None:
-            self._beating.cancel()
-            await asyncio.wait([self._beating])
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
+            await asyncio.wait([self._heartbeat_task])
 
     async def _call(self, call: calls.MethodCall[ResultT], timeout_s: float | None = None) -> ResultT:
         return await self._client.call(call, self._timeout_s if timeout_s is None else timeout_s)
@@ -361,14 +369,14 @@ class SharedStore(ReadingStore, WorkerStore):
 
 
 class SocketStore(WorkerStore):
-    """A `Store` that asks the node for each read."""
+    """A `Store` that forwards each read to the node process."""
 
     def __init__(self, config: Config, layout: Layout, make_checks: MakeChecks) -> None:
         super().__init__(config, layout)
         self._client.feed.changes = self.changes
         self.progress = self._client.feed.progress
         self.quiet_until = self._client.feed.quiet_until
-        self._gets = _Gets(self._get_rows, config.limits.queue_commands)
+        self._gets = _GetBatcher(self._get_rows, config.limits.queue_commands)
         self.checks = make_checks(self, self.propose)
         self.propose = self.checks.propose
 
@@ -394,8 +402,8 @@ class SocketStore(WorkerStore):
     ) -> tuple[Record | None, ReadInfo]:
         check_key(key)
         if revision is None and min_revision is None and max_lag_s is None:
-            patience = self._timeout_s if timeout_s is None else timeout_s
-            return await self._gets.get(key, level, patience)
+            wait_s = self._timeout_s if timeout_s is None else timeout_s
+            return await self._gets.get(key, level, wait_s)
         return await self._call(calls.GetCall(key, level, revision, min_revision, max_lag_s), timeout_s)
 
     async def range(
@@ -473,17 +481,20 @@ class SocketStore(WorkerStore):
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
-        is_early: bool = False,  # noqa: ARG002 - all watches are
+        is_early: bool = False,  # noqa: ARG002 - applies to all watches
     ) -> AsyncIterator[ChangesPage]:
         return self._client.feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
 
-_Asked = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
+_PendingGet = tuple[bytes, asyncio.Future[tuple[Record | None, ReadInfo]]]
 
 
-class _Gets:
-    """Batches reads of single keys. Reads of the same level in one turn of the loop are sent and answered together,
-    which costs the node a tenth of separate calls."""
+class _GetBatcher:
+    """Batches reads of single keys.
+
+    Reads of the same level in one event loop iteration share one request, which costs the node a tenth of separate
+    calls.
+    """
 
     def __init__(
         self,
@@ -494,7 +505,7 @@ class _Gets:
         self._waiting_max = waiting_max
         self._loop = asyncio.get_running_loop()
         self._get_rows = get_rows
-        self._gathered: dict[tuple[Level, float], list[_Asked]] = {}
+        self._gathered: dict[tuple[Level, float], list[_PendingGet]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def get(self, key: bytes, level: Level, timeout_s: float) -> asyncio.Future[tuple[Record | None, ReadInfo]]:
@@ -512,23 +523,23 @@ class _Gets:
         return future
 
     def _send(self, kind: tuple[Level, float]) -> None:
-        task = self._loop.create_task(self._ask(*kind, self._gathered.pop(kind)))
+        task = self._loop.create_task(self._fetch(*kind, self._gathered.pop(kind)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _ask(self, level: Level, timeout_s: float, asked: list[_Asked]) -> None:
+    async def _fetch(self, level: Level, timeout_s: float, pending: list[_PendingGet]) -> None:
         deadline = self._loop.time() + timeout_s
-        count = len(asked)
+        count = len(pending)
         try:
-            while asked:
-                keys = [key for key, _future in asked]
+            while pending:
+                keys = [key for key, _future in pending]
                 info, rows = await self._get_rows(keys, level, max(0.001, deadline - self._loop.time()))
-                for (_key, future), row in zip(asked, rows, strict=False):
+                for (_key, future), row in zip(pending, rows, strict=False):
                     if not future.done():
                         future.set_result((None if row is None else decode_record(row), info))
-                asked = asked[len(rows) :]  # request the rows that did not fit into this answer
+                pending = pending[len(rows) :]  # request the rows that did not fit into this response
         except Exception as error:  # noqa: BLE001 - every waiting reader gets the error
-            for _key, future in asked:
+            for _key, future in pending:
                 if not future.done():
                     future.set_exception(copy_error(error))
         finally:

@@ -45,7 +45,7 @@ __all__ = ["LmdbReader", "LmdbStorage"]
 
 
 class LmdbStorage(Storage):
-    """The writer's engine. The module's docstring describes the state after a crash."""
+    """The read-write LMDB storage engine of the node process. See the module docstring for crash guarantees."""
 
     key_bytes_max = LONG_TABLE_KEY_BYTES_MAX
     value_bytes_max = LARGE_ROW_BYTES_MAX
@@ -87,7 +87,7 @@ class LmdbStorage(Storage):
 
     def write(self) -> WriteTransaction:
         self._close_retired()
-        return self._database.write(self._room)
+        return self._database.write(self._write_budget)
 
     def sync(self) -> None:
         """Make all commits durable. The first call commits once more: pages that an earlier process failed to sync
@@ -119,7 +119,10 @@ class LmdbStorage(Storage):
         return Space(pages.used * pages.size_bytes, free, held, limit, pages.end_bytes)
 
     def release_reserve(self) -> None:
-        """Free the reserve. Then commit once more, because LMDB only reuses pages freed by earlier commits."""
+        """Free the reserved disk space.
+
+        Then commit once more, because LMDB only reuses pages freed by earlier commits.
+        """
         with storage_errors("releasing the reserve"):
             self._reserve.release()
         with suppress(StorageFull):
@@ -133,12 +136,12 @@ class LmdbStorage(Storage):
             self._reserve.hold()
 
     def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:
-        """How much the file can grow, if `for_others_bytes` of the file system stay free."""
+        """Return how many bytes the data file can grow while leaving `for_others_bytes` of the file system free."""
         growth = max(0, free_bytes(self._directory) - for_others_bytes)
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
-    def _room(self, pages: Pages) -> Room:
+    def _write_budget(self, pages: Pages) -> Room:
         free = pages.free_bytes + self._growth_bytes(pages)
         keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
         put_bytes = free - self._reserve.size_bytes if keeps_reserve else None
@@ -167,7 +170,10 @@ class LmdbStorage(Storage):
         self._retired.clear()
 
     def _close_retired(self) -> None:
-        """Close old stores without readers. The writer does this, because freeing a large file takes time."""
+        """Close replaced environments that have no more readers.
+
+        The writer does this, because freeing a large file takes time.
+        """
         for database in self._retired:
             if not database.reads_open:
                 database.close()
@@ -184,14 +190,14 @@ class _LmdbRestore(Restore):
         self._database: Database | None = Database(folder, storage._settings, create=True)
 
     def write(self) -> WriteTransaction:
-        return self._filling().write(self._storage._room)
+        return self._require_database().write(self._storage._write_budget)
 
     def read(self) -> ReadTransaction:
-        return self._filling().read()
+        return self._require_database().read()
 
     def activate(self) -> None:
         storage = self._storage
-        self._filling().close()
+        self._require_database().close()
         live = Database(storage._generations.finish(), storage._settings)
         storage._generations.switch()
         storage._retired.append(storage._database)
@@ -205,7 +211,7 @@ class _LmdbRestore(Restore):
             self._database = self._storage._restore = None
             self._storage._generations.discard()
 
-    def _filling(self) -> Database:
+    def _require_database(self) -> Database:
         if self._database is None:
             raise StorageError("lmdb: this restore was activated or discarded; begin a new one")
         return self._database

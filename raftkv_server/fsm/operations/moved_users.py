@@ -1,4 +1,4 @@
-"""Replaces the users and roles that a move has brought, and never those that were made here."""
+"""Handler that replaces the users and roles imported by a migration, leaving locally created ones alone."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def _plan_roles(users: Users, move: moves.MoveNames) -> dict[str, Role | None]:
 
 
 def _plan_users(users: Users, move: moves.MoveNames) -> dict[str, User | None]:
-    """Return the changes of users. They keep the tokens and limits that an admin has given them here."""
+    """Return the user changes that a migration command implies. Tokens and limits granted locally are kept."""
     moved = {name: known for name, known in users.by_name.items() if known.is_moved}
     subjects = {known.subject: name for name, known in users.by_name.items() if name not in moved}
     roles_of = _roles_by_holder(move)
     changes: dict[str, User | None] = dict.fromkeys(moved)
     for each in move.moved_names():
         if each.name in users.by_name and each.name not in moved:
-            raise CommandRefused(Status.INVALID, f"the name {each.name} exists here already; remove it first")
+            raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
         if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
             raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} leads to {other}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:

@@ -1,4 +1,4 @@
-"""`/v1/leases`: times to live shared by keys. Ids are hexadecimal, as in the keys of locks.
+"""`/v1/leases`: grant, renew, list and revoke leases. Ids are hexadecimal, as in the keys of locks.
 
 POST /v1/leases?ttl_s=30           create one: {"lease": "5d1c…", "ttl_s": 30}
 POST /v1/leases/5d1c…              renew it for its full time
@@ -40,7 +40,7 @@ _ID: Final = re.compile(r"[0-9a-f]{1,16}")
 
 
 def lease_id(lease: int) -> str:
-    """The id as hexadecimal text, because JSON numbers of 63 bits are not safe in all clients."""
+    """Format a lease id as hexadecimal, because not all JSON clients handle 63-bit numbers."""
     return f"{lease:x}"
 
 
@@ -96,7 +96,7 @@ class LeasesResource(Resource):
 
 
 class LeaseResource(Resource):
-    """One lease. GET: show its time and keys. POST: renew it. DELETE: end it and remove its keys."""
+    """`/v1/leases/{lease}`. GET: return its TTL and keys. POST: renew it. DELETE: revoke it and delete its keys."""
 
     @reads("show a lease and its keys", document(schemas.Lease, *READ_HEADERS), "timeout_s", errors={404})
     async def on_get(self, req: Request, resp: Response, lease: bytes) -> None:
@@ -104,7 +104,7 @@ class LeaseResource(Resource):
         wanted = read_lease(lease.decode("latin-1"))
         found, info = await req.store.lease(wanted, timeout_s=timeout_s)
         if found is None:
-            raise _gone(wanted)
+            raise _lease_not_found(wanted)
         binary = wants_msgpack(req)
         resp.set_headers(read_headers(info))
         respond(req, resp, {**_row(found), "keys": [key_row(name, binary=binary) for name in found.keys]})
@@ -117,7 +117,7 @@ class LeaseResource(Resource):
         wanted = read_lease(lease.decode("latin-1"))
         (ttl_ms,) = await _keep_alive(req.store, [wanted], timeout_s)
         if not ttl_ms:
-            raise _gone(wanted)
+            raise _lease_not_found(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
 
     @writes("end a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
@@ -130,7 +130,7 @@ class LeaseResource(Resource):
 
 
 class KeepaliveResource(Resource):
-    """POST: renew several leases. For one that no longer exists, the answer has 0 seconds."""
+    """POST: renew several leases. The response has a TTL of 0 for a lease that no longer exists."""
 
     @writes("renew several leases", document(schemas.Kept), "timeout_s", body={JSON: schemas.Alive, MSGPACK: None})
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -157,7 +157,7 @@ def _row(lease: Lease) -> dict[str, Any]:
     return {"lease": lease_id(lease.lease), "ttl_s": lease.ttl_ms / 1_000, "left_s": lease.left_ms / 1_000}
 
 
-def _gone(lease: int) -> Problem:
+def _lease_not_found(lease: int) -> Problem:
     return Problem(
         404, "lease_not_found", f"lease {lease_id(lease)} does not exist; it has ended, or was never granted"
     )

@@ -30,11 +30,11 @@ __all__ = ["RevertResource"]
 
 _PARAMETERS: Final = ("prefix", "to", "revision.shown", "start.part", "timeout_s")
 _HISTORY_STEP_BYTES: Final = 4 << 10
-"""Amounts of history are rounded to this, or the room would show the sizes of other users' changes."""
+"""History sizes are rounded to this step, so that the free capacity does not reveal other users' write sizes."""
 
 
 class RevertResource(Resource):
-    """GET, HEAD and POST."""
+    """`/v1/revert`. GET: preview the rollback of a prefix to an older revision. POST: apply it."""
 
     @reads("[show what a revert would change](#revert)", document(schemas.Difference), *_PARAMETERS)
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -82,17 +82,17 @@ class RevertResource(Resource):
             part = await _read_part(req)
         except Problem as problem:  # an earlier attempt may itself have pushed `to` out of the history
             if problem.code == "compacted" and await _is_retry(req, idempotency_key, timeout_s):
-                raise _forgotten() from None
+                raise _outcome_lost_error() from None
             raise
         unchanged_until, changed_key = await find_change(req.store, part, end)
         if changed_key is not None and not await _is_retry(req, idempotency_key, timeout_s):
-            raise _changed(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
+            raise _conflict_error(part, f"the key {changed_key.decode(errors='backslashreplace')!r}")
         command = await revert_command(req.store, part, idempotency_key)
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
-            raise _forgotten()
+            raise _outcome_lost_error()
         if not outcome.payload[0]:
-            raise _changed(part, "a key with this prefix")
+            raise _conflict_error(part, "a key with this prefix")
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer = {"revision": outcome.revision, "changed": len(part.changes), "leased": len(part.leased)}
         respond(req, resp, {**answer, **_link(req, part, unchanged_until)})
@@ -107,7 +107,7 @@ def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
 
 
 async def _read_part(req: Request) -> RevertPart:
-    """Read the part that the query names. Raises Problem 400, RequestError."""
+    """Plan the transaction-sized batch of the revert that the query selects. Raises Problem 400, RequestError."""
     query = req.query()
     prefix, end = _prefix_range(req)
     req.store.require_range("read", prefix, end)
@@ -129,14 +129,16 @@ async def _read_part(req: Request) -> RevertPart:
 
 
 def _link(req: Request, part: RevertPart, revision: int) -> dict[str, str]:
-    """Return the field `next`, unless this is the last part."""
+    """Return the response field `next` with the URL of the next batch; {} after the last batch."""
     query = {"prefix": req.query().get("prefix"), "to": part.to, "revision": revision, "start": part.end}
     return {"next": "/v1/revert?" + urlencode(query, quote_via=quote)} if part.more else {}
 
 
 async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: float | None) -> bool:
-    """Return whether an earlier attempt was applied, which then is the change that was found. If not, this uses up
-    the key, so that none is applied later."""
+    """Return whether an earlier attempt with this idempotency key was applied, which would explain a conflict.
+
+    If not, this call consumes the key, so that no delayed attempt can be applied later.
+    """
     if idempotency_key is None:
         return False
     outcome = await req.store.propose(commands.txn([], [], idempotency_key=idempotency_key), timeout_s=timeout_s)
@@ -146,11 +148,11 @@ async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: floa
     return False
 
 
-def _forgotten() -> Problem:
+def _outcome_lost_error() -> Problem:
     detail = "an earlier attempt was applied, but its result is lost; look at the keys"
     return Problem(504, "outcome_forgotten", detail, outcome="unknown")
 
 
-def _changed(part: RevertPart, what: str) -> Problem:
+def _conflict_error(part: RevertPart, what: str) -> Problem:
     detail = f"{what} was changed after revision {part.revision}; look at the difference again"
     return Problem(412, "precondition_failed", detail)
