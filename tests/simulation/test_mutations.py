@@ -32,7 +32,6 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
         assert any(noticed), f"{bug.what}: nothing was noticed in {bug.seeds} seeds"
 
 
-@pytest.mark.long
 def test_without_a_planted_bug_nothing_is_noticed() -> None:
     """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
     for conditions in {str(bug.conditions): bug.conditions for bug in MUTATIONS.values() if bug.conditions}.values():

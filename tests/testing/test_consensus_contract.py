@@ -32,7 +32,15 @@ class TestReference(ConsensusContract):
 
     plugin: ClassVar = _plugin(ReferenceRaft, SEVERAL)
     test_a_member_catches_up_over_a_thin_link = None  # it has no flow control and no pre-vote, and rightly fails
-    long_tests = ("test_a_snapshot_may_outlast_every_timeout",)
+    long_tests = (
+        "test_a_snapshot_may_outlast_every_timeout",
+        "test_a_lease_is_over_before_another_leads",
+        "test_a_power_loss_loses_nothing_acknowledged",
+        "test_a_rolling_restart_loses_no_write",
+        "test_a_transfer_gives_the_lease_up",
+        "test_random_faults_break_nothing",
+        "test_the_same_seed_does_the_same",
+    )
 
 
 class Broken(NamedTuple):
@@ -316,6 +324,7 @@ BROKEN = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("case", BROKEN, ids=[f"{case.engine.__name__}-{case.test}" for case in BROKEN])
 def test_a_broken_engine_is_caught(case: Broken) -> None:
     """The test for the broken rule fails, and says what the contract requires."""
@@ -330,6 +339,7 @@ def test_an_engine_may_keep_its_own_log(test: str) -> None:
     getattr(_contract(Journal, ())(), test)()
 
 
+@pytest.mark.long
 def test_an_engine_that_cannot_be_simulated_runs_in_the_real_world() -> None:
     """The contract runs on real files, sockets and time, without the fault tests."""
     contract = _contract(ReferenceRaft, ("replicated", "linearizable_reads"))()

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftkv_testing.deployment import _has_ended, wait_for
 
 MAIN_THREAD_ENDS_FIRST = """
@@ -15,6 +17,7 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
+@pytest.mark.long
 def test_a_process_ends_with_its_last_thread() -> None:
     """Linux shows it as a zombie before that, while it still holds its files and locks."""
     with subprocess.Popen([sys.executable, "-c", MAIN_THREAD_ENDS_FIRST], stdin=subprocess.PIPE) as process:

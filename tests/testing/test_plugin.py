@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 CONTRACT = """
 from raftkv_core.hookspecs import StoragePlugin
 from raftkv_testing.storage import StorageContract

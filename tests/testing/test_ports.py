@@ -63,6 +63,7 @@ def test_a_block_is_drawn_as_a_whole(few: range) -> None:
         ports.free_block([1])
 
 
+@pytest.mark.long
 def test_no_block_where_something_listens(few: range) -> None:
     with socket.create_server(("127.0.0.1", few[1])):
         assert ports.free_block([0, 1]) == few[2]
@@ -70,6 +71,7 @@ def test_no_block_where_something_listens(few: range) -> None:
     assert "fewer than 3 are free" in refused.stderr
 
 
+@pytest.mark.long
 def test_no_port_of_another_process(few: range) -> None:
     """A port stays reserved while the process that drew it lives, even if nothing listens there."""
     mine = ports.free_ports(2)

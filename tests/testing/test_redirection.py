@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftkv_testing.local_cluster import LocalCluster
+
+pytestmark = pytest.mark.long
 
 SUITE = """
 import asyncio, os, pytest

@@ -324,6 +324,7 @@ def test_threads_are_turns_of_the_virtual_loop() -> None:
     run_virtual(work())
 
 
+@pytest.mark.long
 def test_the_virtual_loop_does_not_wait_for_ever() -> None:
     """An endless wait, a loop that never pauses and unbounded work each fail with an explanation."""
 

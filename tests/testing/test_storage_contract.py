@@ -265,6 +265,7 @@ METHODS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wrong", METHODS, ids=lambda wrong: wrong.by.__name__)
 def test_a_broken_engine_is_told(wrong: Wrong, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The matching test fails and names the contract's rule. Without the bug it passes."""
@@ -342,6 +343,7 @@ ENGINES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("false", ENGINES, ids=lambda false: f"{false.engine}-{false.test}")
 def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An engine whose claim about other processes or crashes is false fails the test of that claim."""
@@ -355,12 +357,14 @@ def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: p
         try_it()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("test", [COMMIT, NO_ROOM, REOPENING, MAINTAIN, SYNCED])
 def test_a_right_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The journal on which the broken engines are built passes the tests that catch them."""
     _run(_of_broken_storages("Journal", monkeypatch), test, tmp_path / "right")
 
 
+@pytest.mark.long
 def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No reader is blamed for them, and the copy that simulates a crash does not fail."""
     contract = _of_broken_storages("TidiesUp", monkeypatch)
@@ -398,6 +402,7 @@ def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     return _contract("durable", "shared_readers", load=load, schema=schema)
 
 
+@pytest.mark.long
 def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
     """An engine that claims durability but has no files fails each test of that claim."""
     contract = _contract("durable")
@@ -408,6 +413,7 @@ def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
             _run(contract, test, tmp_path / str(number))
 
 
+@pytest.mark.long
 def test_an_engine_without_readers_elsewhere_is_told(tmp_path: Path) -> None:
     """An engine that claims shared readers but cannot be read from other processes fails."""
     with pytest.raises(AssertionError, match="open_reader must work in another process"):
@@ -421,6 +427,7 @@ def test_what_is_not_claimed_is_not_tested() -> None:
     assert _contract("durable").test_a_reader_elsewhere_sees_each_commit is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps"])
 def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
     """They must run where only the core and the engine are installed, and start quickly."""

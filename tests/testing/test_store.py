@@ -16,6 +16,8 @@ from raftkv_client.transactions import put
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from raftkv_testing.local_cluster import LocalCluster
 
+pytestmark = pytest.mark.long
+
 KILLED = """
 import os, signal
 from raftkv_testing.local_cluster import LocalCluster
@@ -63,7 +65,6 @@ def test_an_interrupted_test_does_not_harm_the_next(raftkv: LocalCluster, monkey
     assert raftkv.client.put("a", "1")
 
 
-@pytest.mark.long
 def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: LocalCluster) -> None:
     """Writes survive the kill of one node, and of all nodes once they are restarted."""
     first, second, third = raftkv_cluster.nodes

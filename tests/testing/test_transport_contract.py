@@ -32,6 +32,7 @@ class TestInProcess(ReferenceContract):
     """The reference transport on the node's loop."""
 
 
+@pytest.mark.long
 class TestProcess(ReferenceContract):
     """The same in two workers."""
 
@@ -155,6 +156,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:loop is closed:ResourceWarning")  # connections that one of them left open
 @pytest.mark.parametrize(("transport", "test", "arguments", "asked"), BROKEN, ids=[row[0].__name__ for row in BROKEN])
 def test_a_broken_transport_is_caught(
@@ -205,6 +207,7 @@ def test_a_refused_request_that_reaches_the_store_is_caught(tmp_path: Path, roun
         contract._assert_refused(served)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("program", "test", "asked"),
     [
@@ -276,6 +279,7 @@ def test_a_claim_that_is_none_is_refused() -> None:
         type("Misspelt", (ReferenceContract,), {"claims": frozenset({"wach"})})
 
 
+@pytest.mark.long
 def test_a_process_under_test_needs_no_test_library() -> None:
     """Client and reference are imported by processes that have only the core."""
     program = "import sys, tests.testing.reference_transport; print('pytest' in sys.modules)"

@@ -48,9 +48,9 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
         ("--suite rest", ["other"]),
         ("--suite gate", ["first", "other"]),
         ("cases/test_other.py", ["other", "other_slowly"]),
-        ("--suite gate cases/test_first.py cases/test_other.py::test_other_slowly", ["first", "other_slowly"]),
         ("-k other_slowly", ["other_slowly"]),
         ("-m long", ["first_slowly", "other_slowly"]),
+        ("--suite gate cases/test_first.py cases/test_other.py::test_other_slowly", ["first", "other_slowly"]),
     ],
 )
 def test_command_line_chooses_the_tests(run, words: str, ran: list[str]) -> None:
