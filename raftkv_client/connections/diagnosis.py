@@ -20,7 +20,7 @@ _BY_DATE: Final = {
 
 
 def speaks_tls(node: Node, timeout: float) -> bool:
-    """Whether the server expects TLS. Called after a plain request got no answer."""
+    """Probe whether the server expects TLS. Called after a plain HTTP request got no response."""
     import ssl  # noqa: PLC0415 - takes a third as long as all other imports here
 
     context = ssl.create_default_context()
@@ -36,8 +36,7 @@ def speaks_tls(node: Node, timeout: float) -> bool:
 
 
 def diagnose(node: Node, raised: BaseException) -> str:
-    """Explain why the server cannot have read the request, and what to do. Empty if it may have, or if none
-    answers."""
+    """Return an explanation and remedy if the error indicates a wrong protocol or TLS set-up; otherwise ""."""
     error = raised.__cause__ if isinstance(raised, NotSent) else raised
     if isinstance(error, SpeaksTls):
         return (
@@ -45,10 +44,10 @@ def diagnose(node: Node, raised: BaseException) -> str:
         )
     if isinstance(error, NoHttp):
         return f"the server at {node.url} does not speak HTTP. {LISTENERS}"
-    return "" if node.tls is None else _refusal(node, error)
+    return "" if node.tls is None else _explain_tls_error(node, error)
 
 
-def _refusal(node: Node, error: BaseException | None) -> str:
+def _explain_tls_error(node: Node, error: BaseException | None) -> str:
     """Explain why a TLS handshake failed; empty for other errors."""
     import ssl  # noqa: PLC0415 - already imported, as the node uses TLS
 

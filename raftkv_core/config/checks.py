@@ -1,6 +1,7 @@
-"""Rejects configurations that contradict themselves, such as a promise that a part cannot keep or a port used twice.
+"""Rejects inconsistent configurations, such as a feature that the engine lacks or a port used twice.
 
-Each check returns an error message, or "". `where("log.sync")` returns the place that set a key, for the message.
+Each check returns an error message, or "". `where("log.sync")` returns the file and line or the variable that set a
+key, for the message.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ def listeners(config: Config, registry: Registry) -> list[tuple[str, Listener]]:
 
 
 def _guess_protection(listener: Listener, settings: Mapping[str, Any]) -> Listener:
-    """Fill in what a listener does not say. `is_encrypted` stays None for a plugin without the usual settings."""
+    """Infer a listener's unset `asks_for_credential` and `is_encrypted` from the plugin's settings.
+
+    `is_encrypted` stays None for a plugin without the standard listener settings.
+    """
     asks, is_encrypted = listener.protected, None
     if "access" in settings:
         keys = ["token_file", "tls_client_ca_file", *(["join_token_file"] if listener.name == "management" else [])]
@@ -81,7 +85,7 @@ def insecure_listeners(config: Config, registry: Registry) -> list[str]:
         for transport, listener in listeners(config, registry)
         if not listener.protected and not Address.parse(listener.bind).is_loopback
     ]
-    return found + ([f"raft ({config.node.raft_bind})"] if _lets_any_peer_in(config, registry) else [])
+    return found + ([f"raft ({config.node.raft_bind})"] if _accepts_unauthenticated_peers(config, registry) else [])
 
 
 def load_selected(config: Config, registry: Registry) -> None:
@@ -95,8 +99,7 @@ def load_selected(config: Config, registry: Registry) -> None:
 
 
 def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
-    """Raise ConfigError if this machine lacks something that the configuration needs, such as a token file or a
-    program.
+    """Raise ConfigError if this host lacks a file or program that the configuration needs.
 
     `prepare`: first let the consensus engine install or build missing programs, which may take minutes.
     """
@@ -122,15 +125,15 @@ def check_machine(config: Config, registry: Registry, *, prepare: bool) -> None:
 
 
 def check_config(config: Config, registry: Registry, where: Where) -> list[str]:
-    """Raise ConfigError for the first contradiction; return warnings."""
-    for fault in _faults(config, registry, where):
+    """Validate the whole configuration: raise ConfigError for the first error, or return the warnings."""
+    for fault in _run_checks(config, registry, where):
         if fault:
             raise ConfigError(fault)
     return list(config_warnings(config, registry))
 
 
-def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
-    """Yield the result of each check. Later checks rely on earlier ones having passed."""
+def _run_checks(config: Config, registry: Registry, where: Where) -> Iterator[str]:
+    """Yield each check's error message, or "". Later checks rely on earlier ones having passed."""
     replicated = "replicated" in capabilities(config, registry)
     yield _addresses(config, where)
     yield _auto_join(config, where)
@@ -145,7 +148,7 @@ def _faults(config: Config, registry: Registry, where: Where) -> Iterator[str]:
     yield _bypasses_write_checks(config, registry)
 
 
-def _lets_any_peer_in(config: Config, registry: Registry) -> bool:
+def _accepts_unauthenticated_peers(config: Config, registry: Registry) -> bool:
     """Return whether hosts other than this one can connect to raft_bind without any credential."""
     plugin = registry.consensus(config.consensus.name)
     return (
@@ -185,7 +188,7 @@ def _auto_join(config: Config, where: Where) -> str:
         "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
         "needs cluster.secret_file, with which a node proves that it may take a member's place; `raftkv config "
         "secret` creates one": not config.cluster.secret_file,
-        "needs node.raft_advertise: an address at which the others reach this node": _is_nowhere(config),
+        "needs node.raft_advertise: an address at which the others reach this node": _advertises_wildcard(config),
     }
     fault = next((text for text, applies in faults.items() if applies), "")
     return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
@@ -238,16 +241,16 @@ def _addresses(config: Config, where: Where) -> str:
         "node.join_addr": config.node.join_addresses,
     }
     for key, texts in named.items():
-        for fault in filter(None, map(_fault_of_address, texts)):
+        for fault in filter(None, map(_address_error, texts)):
             return f"{key}{where(key)}: {fault}"
     for member, text in config.cluster.members.items():
-        fault = _fault_of_address(text)
+        fault = _address_error(text)
         if fault:
             return f"cluster.members.{member}{where('cluster.members')}: {fault}"
     return ""
 
 
-def _fault_of_address(text: str) -> str:
+def _address_error(text: str) -> str:
     try:
         address = Address.parse(text)
     except ValueError as error:
@@ -276,7 +279,8 @@ def _ports(config: Config, registry: Registry, replicated: bool) -> str:
         bound.append((f"consensus.{config.consensus.name} listener {listener.name!r}", Address.parse(listener.bind)))
     for (first, one), (second, other) in combinations(bound, 2):
         if one.overlaps(other):
-            return f"{first} and {second} both bind {_shown(one)} ({_shown(other)}); change one of the ports"
+            addresses = f"{_format_address(one)} ({_format_address(other)})"
+            return f"{first} and {second} both bind {addresses}; change one of the ports"
     return ""
 
 
@@ -287,7 +291,7 @@ def _engine_listeners(config: Config, registry: Registry) -> Sequence[Listener]:
 
 
 def _bypasses_users(config: Config, registry: Registry) -> str:
-    """Refuse a transport or engine listener that would let anybody bypass names and rights."""
+    """Return an error message if one transport requires users, but another listener accepts anonymous clients."""
     named = [selected.name for selected in config.transports if selected.settings.get("access") == "names"]
     for other in config.transports if named else ():
         if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
@@ -306,7 +310,7 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
 
 
 def _bypasses_write_checks(config: Config, registry: Registry) -> str:
-    """Checks run in workers, so refuse every way in that leads straight to the node."""
+    """Return an error message if a listener bypasses the write-check plugins, which run only in workers."""
     if "write_check" not in config.extensions:
         return ""
     fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
@@ -321,7 +325,7 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
-    """Name every listener that is open to the network, so that the user can fix all of them at once.
+    """Return one error message that lists every listener exposed to the network without authentication.
 
     If the environment set the address, as in a container, the remedies name environment variables too.
     """
@@ -330,7 +334,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
         return variable(tuple(key.split("."))) if where(bind_key).startswith(" (environment ") else key
 
     faults = []
-    if not config.node.raft_insecure and _lets_any_peer_in(config, registry):
+    if not config.node.raft_insecure and _accepts_unauthenticated_peers(config, registry):
         secret, insecure = (spelt(key, "node.raft_bind") for key in ("cluster.secret_file", "node.raft_insecure"))
         faults.append(
             f"node.raft_bind = {config.node.raft_bind}{where('node.raft_bind')} accepts peers from other machines "
@@ -362,7 +366,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
         bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
         faults.append(
             f"A new node waits until a member adds it; to begin a cluster, set {bootstrap} to true"
-            + (f", and {advertise} to an address that other nodes can reach" if _is_nowhere(config) else "")
+            + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
         )
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
 
@@ -372,16 +376,16 @@ _REMEDIES: Final = {
     "tls_cert_file": "set {}",
     "insecure": "set {} to true if the network is trusted",
 }
-"""Remedies by the setting that they use; a transport may lack some of these settings."""
+"""Hints for securing a listener, keyed by the setting they mention. A transport may lack some of these settings."""
 
 
-def _is_nowhere(config: Config) -> bool:
-    """Return whether this node would give others a wildcard as its address."""
+def _advertises_wildcard(config: Config) -> bool:
+    """Return whether this node would advertise a wildcard address, such as 0.0.0.0, to its peers."""
     return Address.parse(config.node.raft_advertise or config.node.raft_bind).is_wildcard
 
 
 def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[str]:
-    """Warn of each transport, and of the engine, if it lets everybody in while another asks for a credential."""
+    """Yield a warning for each transport or engine that needs no authentication while another one does."""
     bound = listeners(config, registry)
     tables = {
         f"transport.{selected.name}": (selected.settings, [each for name, each in bound if name == selected.name])
@@ -402,19 +406,19 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:
-    """Return the addresses at which clients need no credential; only the first if one setting closes them all."""
+    """Return the addresses that need no authentication; only the first if one setting secures them all."""
     addresses = [listener.bind for listener in bound if not listener.asks_for_credential]
     return addresses[:1] if "access" in settings else addresses
 
 
 def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
-    """Yield a sentence for each risk of a valid configuration."""
+    """Yield a warning for each risky setting in a valid configuration."""
     yield from _unauthenticated_listeners(config, registry)
     for listener in insecure_listeners(config, registry):
         yield f"listener {listener} is open to the network without a credential (insecure = true)"
     node, members = config.node, config.cluster.members
     if "replicated" in capabilities(config, registry):
-        if (node.join_addr or node.id not in members) and _is_nowhere(config):
+        if (node.join_addr or node.id not in members) and _advertises_wildcard(config):
             at = node.raft_advertise or node.raft_bind
             yield f"other members cannot connect to {at}; set node.raft_advertise to an address that they can reach"
         for member, at in members.items():
@@ -425,10 +429,10 @@ def config_warnings(config: Config, registry: Registry) -> Iterator[str]:
 
 
 def config_finding(warning: str) -> Finding:
-    """Return a risk of the configuration as a finding of the node."""
+    """Convert a configuration warning to a `Finding` for `raftkv doctor`."""
     remedy = "Correct it on that machine, and check the result there"
     return Finding("configuration", "warning", warning, remedy, "raftkv config check FILE", listed_in="warnings")
 
 
-def _shown(address: Address) -> str:
+def _format_address(address: Address) -> str:
     return address.host if address.port == -1 else f"{address.host or '*'}:{address.port}"

@@ -37,12 +37,12 @@ __all__ = ["Loader", "choose_plugins", "settings_of"]
 
 
 def choose_plugins(path: Path | None, environ: Mapping[str, str], registry: Registry) -> None:
-    """Apply `[plugins]` alone to the registry, even if the rest of the configuration is invalid."""
+    """Apply only the `[plugins]` table to the registry, even if the rest of the configuration is invalid."""
     Loader(path, environ, {}, registry).choose_plugins()
 
 
 class Loader:
-    """Resolves one configuration. Use it once."""
+    """Merges the file, the environment and command-line options into a `Config`. Single use."""
 
     def __init__(
         self, path: Path | None, environ: Mapping[str, str], options: Mapping[str, Any], registry: Registry
@@ -80,7 +80,7 @@ class Loader:
             if section != "plugins":
                 self._collect(section, tree_of(schema))
                 if section == "security":
-                    self._place_audit_file(Path(tables["node"]["data_dir"]))
+                    self._resolve_audit_file(Path(tables["node"]["data_dir"]))
                 tables[section] = self._table((section,), schema)
         if (node := tables["node"])["auto_join"] and self._origins["node.id"] == "default":
             node["id"] = find_node_id(Path(node["data_dir"]), node["raft_advertise"] or node["raft_bind"])
@@ -98,11 +98,14 @@ class Loader:
         self._warnings += check_config(config, self._registry, self._where)
         return Resolution(config, self._origins, self._warnings)
 
-    def _place_audit_file(self, data_dir: Path) -> None:
-        """Start a relative `audit_file` from the data directory if its own folder is read-only, as under systemd."""
+    def _resolve_audit_file(self, data_dir: Path) -> None:
+        """Resolve a relative `audit_file` against the data directory if it would land on a read-only file system.
+
+        That is the case under systemd.
+        """
         given = self._given.get(("security", "audit_file"))
         if system.IS_LINUX and given is not None and (path := _convert(given)):
-            with suppress(OSError):  # the node reports a missing folder
+            with suppress(OSError):  # the node reports a missing directory
                 if os.statvfs(path if Path(path).exists() else Path(path).parent).f_flag & os.ST_RDONLY:
                     self._given[given.path] = given._replace(base=data_dir)
 

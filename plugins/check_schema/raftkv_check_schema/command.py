@@ -1,4 +1,4 @@
-"""`raftkv schema`: set, get, list and remove schemas. They are ordinary keys, which the nodes' checks guard."""
+"""`raftkv schema`: set, get, list and remove schemas, which are ordinary keys guarded by the write check."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def set_schema(
     dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
-    """Set a schema, and list the keys that already break it. They keep their values. Needs an admin."""
+    """Set a schema, and list the keys that already violate it. They keep their values. Needs an admin."""
     _set(connect, prefix, file.read(), dry_run=dry_run, as_json=as_json)
 
 
@@ -51,7 +51,7 @@ def set_from_model(
     dry_run: DryRun = False,
     as_json: Json = False,
 ) -> None:
-    """Hold a folder of typed settings to a pydantic model, and say what stays unchecked. Needs an admin."""
+    """Set a prefix's schema from a pydantic model, and list what it cannot check. Needs an admin."""
     if not prefix.endswith("/"):
         raise InvalidRequest(f"the prefix must name a folder, such as 'shop/', not {prefix!r}")
     model = import_model(name)
@@ -73,7 +73,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
             revision = db.put(SCHEMAS + prefix, schema, content_type="application/json")
             if not as_json:
                 typer.echo(f"revision {revision}: puts under {printable(repr(prefix))} must fit the schema")
-        broken = asyncio.run(_broken(schema, prefix, db.range(prefix)))
+        broken = asyncio.run(_find_violations(schema, prefix, db.range(prefix)))
     lines = [printable(f"{each['key']}: {each['fault']}") for each in broken]
     lines.append(f"{len(broken) or 'no'} {'key breaks' if len(broken) < 2 else 'keys break'} it")
     print_result({"prefix": prefix, "revision": revision, "broken": broken}, "\n".join(lines), as_json=as_json)
@@ -93,7 +93,7 @@ def get_schema(connect: Connect, prefix: Prefix) -> None:
 @app.command("list")
 @client_command
 def list_schemas(connect: Connect, as_json: Json = False) -> None:
-    """List the prefixes that have a schema. A team sees those of the keys that it may read."""
+    """List the prefixes that have a schema. Users see only those for keys that they may read."""
     with connect() as db:
         try:
             entries = [*db.range(SCHEMAS, keys_only=True)]
@@ -117,7 +117,7 @@ def remove_schema(connect: Connect, prefix: Prefix) -> None:
     """Remove the schema of a prefix. Needs an admin."""
     with connect() as db:
         answers = ask_node(db).answers
-        if any(map(_checks, answers.values())):  # otherwise it is left over
+        if any(map(_has_schema_check, answers.values())):  # otherwise the schema is an unused leftover
             _require_checks(answers)
         if not db.delete(SCHEMAS + prefix):
             raise _missing(prefix)
@@ -128,13 +128,13 @@ def _missing(prefix: str) -> ClientError:
     return ClientError(f"there is no schema for {prefix!r}; `raftkv schema list` shows the prefixes")
 
 
-def _checks(status: Mapping[str, Any]) -> bool:
+def _has_schema_check(status: Mapping[str, Any]) -> bool:
     return SCHEMA.name in status.get("write_checks", ())
 
 
 def _require_checks(statuses: Mapping[str, Mapping[str, Any]]) -> None:
-    """A member without the check treats a schema like any value, so the command must look too."""
-    if lacking := [each for each, status in statuses.items() if not _checks(status)]:
+    """Raise ClientError unless all members run the schema check. Others would store a schema without enforcing it."""
+    if lacking := [each for each, status in statuses.items() if not _has_schema_check(status)]:
         raise ClientError(
             f"nothing was changed, because these members do not check schemas: {', '.join(sorted(lacking))}. Add "
             f"{SCHEMA.name!r} to [write_check] use there, and restart them"
@@ -150,9 +150,9 @@ async def _require_usable(schema: bytes) -> None:
         await validator.close()
 
 
-async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
-    """Return key and fault of each entry that breaks the schema. Schemas and the claims of locks are not checked."""
-    checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_claim(each)))
+async def _find_violations(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[dict[str, str]]:
+    """Return the key and error of each entry that violates the schema. Schemas and lock keys are skipped."""
+    checked = (each for each in entries if not (each.key.startswith(SCHEMAS) or _is_lock_key(each)))
     validator, broken = Validator(), []
     try:
         while batch := [*islice(checked, _BATCH_KEYS)]:
@@ -164,6 +164,6 @@ async def _broken(schema: bytes, prefix: str, entries: Iterable[Entry]) -> list[
     return broken
 
 
-def _is_claim(entry: Entry) -> bool:
+def _is_lock_key(entry: Entry) -> bool:
     is_bare = not entry.value or b'"request":"' in entry.value
     return is_bare and entry.lease is not None and entry.key.endswith(f"/{entry.lease}")

@@ -65,10 +65,9 @@ def mv(
 ) -> None:
     """Rename a key or a folder.
 
-    Each key is written and removed in one transaction, and only if nobody has
-    changed it meanwhile. Keys with a lease are refused. Up to 512 keys and 2 MiB
-    are one transaction. More are moved in parts; after a failure, run the command
-    again.
+    Each key is written and removed in one transaction, and only if no other client has changed it meanwhile. Keys
+    with a lease are refused. Up to 512 keys and 2 MiB are one transaction. More are moved in parts; after a failure,
+    run the command again.
     """
     names = _names(source, destination, prefix=prefix)
     with connect(if_missing=IfMissing.READ_EMPTY) as db:
@@ -76,7 +75,10 @@ def mv(
 
 
 def _names(source: str, destination: str, *, prefix: bool) -> _Names:
-    """Resolve the arguments. Raises InvalidRequest."""
+    """Validate the source and destination of `cp` or `mv`, and resolve them to keys or prefixes.
+
+    Raises InvalidRequest.
+    """
     old, new = os.fsencode(source), os.fsencode(destination)
     if not (old and new):
         raise InvalidRequest("neither the source nor the destination may be empty")
@@ -117,7 +119,7 @@ def _execute(db: CliClient, names: _Names, *, moves: bool, overwrite: bool, dry_
 
 
 def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> syncing.Plan:
-    """Read both sides, and check all keys before any is written. Raises ClientError."""
+    """Read the source and destination keys, validate them all, and return the writes to make. Raises ClientError."""
     sources = {
         names.destination + octets(entry.key)[len(names.source) :]: entry for entry in _read_sources(db, names)
     }
@@ -130,8 +132,8 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
     stored, revision = syncing.read_keys(db, sources)
     if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
         raise ClientError(
-            f"{_some(leased)} a lease or a time to live, so nothing was changed. Wait until it ends, or put the key "
-            "again without one"
+            f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it "
+            "ends, or put the key again without one"
         )
     same = {
         key
@@ -139,7 +141,9 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
         if (entry.value, entry.content_type) == (sources[key].value, sources[key].content_type)
     }
     if not overwrite and (others := [entry for key, entry in stored.items() if key not in same]):
-        raise ClientError(f"{_some(others)} another value, so nothing was changed. Pass --overwrite to replace it")
+        raise ClientError(
+            f"{_format_subject(others)} another value, so nothing was changed. Pass --overwrite to replace it"
+        )
     writes = []
     for key, entry in sources.items():
         if moves or key not in same:
@@ -161,7 +165,7 @@ def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
     raise ClientError(f"{key_name(names.source)}: the key does not exist; for a folder, end both names with /")
 
 
-def _some(entries: list[Entry]) -> str:
-    """Begin a sentence about what these keys have."""
+def _format_subject(entries: list[Entry]) -> str:
+    """Return the start of an error message, such as "'a' has" or "'a' and 2 more have"."""
     others = len(entries) - 1
     return f"{key_name(octets(entries[0].key))} {f'and {others:,} more have' if others else 'has'}"

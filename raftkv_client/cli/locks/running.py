@@ -78,7 +78,7 @@ def run(
                 signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         try:
             terminate, kill = (partial(ours.send, bytes([number])) for number in (reaper.END_ALL, signal.SIGKILL))
-            was_lost = lost is not None and _end_with(lost, ttl, partial(_can_read, ours), terminate, kill)
+            was_lost = lost is not None and _terminate_when_lost(lost, ttl, partial(_can_read, ours), terminate, kill)
             complaint = _read_all(ours)
         finally:
             ours.close()  # makes the reaper end all processes, if there was an error
@@ -97,7 +97,7 @@ def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
 def _run_without_reaper(
     command: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, lost: Flag | None, ttl: float
 ) -> int:
-    """Like `run`, but only the command's own process is awaited and ended."""
+    """Like `run`, for systems other than Linux: only the command's own process is awaited or terminated."""
     if lost is not None:
         sys.stderr.write(_WITHOUT_REAPER)
     process = _start(command[0], [shutil.which(command[0]) or command[0], *command[1:]], environ, stdin_data)
@@ -110,7 +110,7 @@ def _run_without_reaper(
     with ExitStack() as undo:
         for number in (signal.SIGINT, signal.SIGTERM):
             undo.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: process.terminate()))
-        was_lost = lost is not None and _end_with(lost, ttl, has_ended, process.terminate, process.kill)
+        was_lost = lost is not None and _terminate_when_lost(lost, ttl, has_ended, process.terminate, process.kill)
         return _exit_status(process.wait(), was_lost=was_lost)
 
 
@@ -133,15 +133,17 @@ def _exit_status(status: int, *, was_lost: bool) -> int:
     return 128 - status if status < 0 else status
 
 
-def _end_with(
+def _terminate_when_lost(
     lost: Flag,
     ttl: float,
     has_ended: Callable[[float], bool],
     terminate: Callable[[], object],
     kill: Callable[[], object],
 ) -> bool:
-    """Wait until the command ends or the lock is lost, and then end the command. Returns whether the lock was
-    lost. `has_ended` takes the seconds to wait."""
+    """Wait for the command to exit, or terminate it when the lock is about to be lost. Returns True in that case.
+
+    `has_ended` takes the seconds to wait.
+    """
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
         if has_ended(min(_POLL_INTERVAL_S, left_s - warning_s)):
@@ -161,7 +163,7 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 
 
 def _read_all(reaping: socket.socket) -> bytes:
-    """Read until the reaper ends. It only writes something if the command cannot be run: the reason."""
+    """Read from the reaper process until it exits. Returns its error message if the command could not be started."""
     reason = b""
     with suppress(ConnectionResetError):  # it ended before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):

@@ -1,4 +1,4 @@
-"""Applies the grant, the renewal and the end of leases. `fsm/leases.py` keeps their rows."""
+"""Handlers that grant, renew, revoke and expire leases. `fsm/leases.py` stores the leases."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 LEASED_KEY_ROWS: Final = 20
-"""The work of removing a key with its lease. Its steps must stay at a few milliseconds: a heartbeat and its answer
-wait for several of them, and on a busy machine each takes many times as long."""
+"""Cost of deleting one leased key, in rows of work.
+
+Each step between yields must stay at a few milliseconds: a heartbeat and its response wait for several steps, and on
+a busy host each takes many times as long.
+"""
 
 
 @applies(leases.LeaseGrant)
@@ -34,7 +37,7 @@ def _revoke(context: ApplyContext, revoke: leases.LeaseRevoke) -> Steps[int]:
     if not context.leases.exists(revoke.lease):
         raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: it ended, or never was")
     context.leases.check_revoke(revoke.lease)
-    return (yield from _end(context, revoke.lease))
+    return (yield from _remove_lease(context, revoke.lease))
 
 
 @applies(leases.Expire, leases.ExpirePart)
@@ -42,11 +45,14 @@ def _expire(context: ApplyContext, expire: leases.Expire) -> Steps[int]:
     if not context.leases.is_over(expire.lease, expire.expiry_ms, context.settings["tick_ms"]):
         return 0
     part_keys = expire.keys_max if isinstance(expire, leases.ExpirePart) else None
-    return (yield from _end(context, expire.lease, part_keys))
+    return (yield from _remove_lease(context, expire.lease, part_keys))
 
 
-def _end(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
-    """Remove the lease and its keys, up to `part_keys` and the limits of a command. Returns their number."""
+def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = None) -> Steps[int]:
+    """Remove the lease and its keys, up to `part_keys` and the limits of a command.
+
+    Returns the number of keys deleted.
+    """
     keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
     if context.state.form >= LEASE_RULES_FORM:
         keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX

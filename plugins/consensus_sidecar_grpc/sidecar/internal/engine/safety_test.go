@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 
+	"raftkv/sidecar/internal/config"
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
@@ -38,7 +40,9 @@ func TestLeaderServesNoReadBeforeItsFirstCommit(t *testing.T) {
 	c := &cluster{t: t, members: []*member{leader, follower}}
 	go voteButStoreNothing(openTransport(t, follower))
 	leader.open()
-	c.bootstrap(leader)
+	if err := leader.engine.Bootstrap(c.wanted(), &pb.Position{}); err != nil {
+		t.Fatal(err)
+	}
 	leader.start()
 	waitFor(t, "the election", func() bool { return leader.engine.Status().GetRole() == pb.Role_ROLE_LEADER })
 	if response := leader.engine.ReadIndex(context.Background(), 300); response.GetReason() == "" {
@@ -62,5 +66,19 @@ func TestEntryForwardedForAnEarlierTermIsRefused(t *testing.T) {
 	})
 	if err != nil || response.GetResults()[0].GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED {
 		t.Fatal(response, err)
+	}
+}
+
+// An entry that stalls every node, such as a large delete, causes no transfer of leadership.
+func TestStallOnAllMembersKeepsTheLeader(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, func(c *config.Config) { c.NodePatienceMS = 100 })
+	for _, m := range c.members {
+		defer m.node.Stall()()
+	}
+	term := leader.mustSubmit("stalls")[0].GetTerm()
+	time.Sleep(time.Second) // ten times the patience; that nothing happens cannot be awaited
+	if now := leader.engine.Standing().GetTerm(); now != term {
+		t.Fatal(term, now)
 	}
 }

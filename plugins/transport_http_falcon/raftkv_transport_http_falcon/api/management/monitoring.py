@@ -33,7 +33,7 @@ __all__ = [
 ]
 
 
-async def _reasons(store: Store) -> tuple[bool, list[str]]:
+async def _readiness(store: Store) -> tuple[bool, list[str]]:
     """Return whether the node is ready, with its alarms, or the reasons why it is not."""
     try:
         status = await store.status()
@@ -64,7 +64,8 @@ class ClusterResource(Resource):
         errors=frozenset({406}),
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        from raftkv_client.health import Survey, report  # noqa: PLC0415 - a node starts beside any client
+        # a node must start with any client version installed
+        from raftkv_client.health import Survey, report  # noqa: PLC0415
 
         with_statuses = req.query().flag("statuses")
         statuses, members = await asyncio.gather(req.store.statuses(), req.store.members())
@@ -76,7 +77,7 @@ class ClusterResource(Resource):
 
 
 class TopResource(Resource):
-    """GET `/v1/top`: what each caller uses, over all members."""
+    """GET `/v1/top`: request rates and resource usage per user or address, summed over all members."""
 
     @reports("[who uses what](../run/limits.md#who-uses-what)", document(schemas.Top), right="any")
     async def on_get(self, req: Request, resp: Response) -> None:
@@ -87,7 +88,7 @@ class TopResource(Resource):
 
 
 class LiveResource(Resource):
-    """GET `/livez`: the supervisor works. It ignores the other processes, as the supervisor replaces them."""
+    """GET `/livez`: liveness probe. Checks only the supervisor process, which restarts the others itself."""
 
     @reports("whether the node can do without a restart", text(), text(503), right="open")
     async def on_get(self, _req: Request, resp: Response) -> None:
@@ -105,7 +106,7 @@ class ReadyResource(Resource):
     @Operation("whether the node is ready", "open", (text(), text(503)), ("verbose",))
     async def on_get(self, req: Request, resp: Response) -> None:
         verbose = req.query().flag("verbose")
-        ready, reasons = await _reasons(self._service.node)
+        ready, reasons = await _readiness(self._service.node)
         resp.content_type = TEXT
         if not ready:
             resp.status = HTTP_503
@@ -127,7 +128,7 @@ class HealthResource(Resource):
         "the same in etcd's format", document(schemas.Health), document(schemas.Health, status=503), right="open"
     )
     async def on_get(self, req: Request, resp: Response) -> None:
-        ready, reasons = await _reasons(self._service.node)
+        ready, reasons = await _readiness(self._service.node)
         answer: dict[str, Any] = {"health": "true" if ready else "false"}
         if not ready:
             resp.status = HTTP_503

@@ -1,5 +1,7 @@
-"""Routes that manage users with their rights, roles, limits and tokens, for `raftkv token` and `raftkv role`.
-`/v1/whoami` tells any caller its own."""
+"""Routes that manage users, permissions, roles, limits and tokens, for `raftkv token` and `raftkv role`.
+
+`/v1/whoami` returns the caller's own user and permissions.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ class UsersResource(Resource):
 
 
 class UserResource(Resource):
-    """POST: create a user or add to it. DELETE: remove it, or parts of it."""
+    """POST: create a user, or add permissions or tokens. DELETE: remove the user, or some of these."""
 
     @writes(
         "create a user, or add permissions or a token to it",
@@ -56,7 +58,7 @@ class UserResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
-        wants_msgpack(req)  # raises 406 before a token is made that nobody would see
+        wants_msgpack(req)  # raises 406 before creating a token that could not be returned
         grant = await _read_fields(req, schemas.Grant)
         respond(req, resp, await Administration(req.store).add(_text(caller), **grant))
 
@@ -72,7 +74,9 @@ class RolesResource(Resource):
     """GET: list the roles."""
 
     @reads(
-        "[list roles](#users-and-permissions) with their rules and holders", document(schemas.Roles), right="admin"
+        "[list roles](#users-and-permissions) with their permissions and users",
+        document(schemas.Roles),
+        right="admin",
     )
     async def on_get(self, req: Request, resp: Response) -> None:
         req.query()
@@ -82,10 +86,10 @@ class RolesResource(Resource):
 
 
 class RoleResource(Resource):
-    """POST: create a role or add rules to it. DELETE: remove it, or some of its rules."""
+    """POST: create a role or add permissions to it. DELETE: remove the role, or some of its permissions."""
 
     @writes(
-        "create a role, or add rules to it",
+        "create a role, or add permissions to it",
         document(schemas.RoleChanged),
         body={JSON: schemas.RoleRules, MSGPACK: None},
         right="admin",
@@ -96,14 +100,16 @@ class RoleResource(Resource):
         rules = await _read_fields(req, schemas.RoleRules)
         respond(req, resp, await Administration(req.store).add_role(_text(role_name), **rules))
 
-    @writes("remove a role, or some of its rules", document(schemas.RoleChanged), "read", "write", right="admin")
+    @writes(
+        "remove a role, or some of its permissions", document(schemas.RoleChanged), "read", "write", right="admin"
+    )
     async def on_delete(self, req: Request, resp: Response, role_name: bytes) -> None:
         wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_parts(req)))
 
 
 class GrantsResource(Resource):
-    """POST: give a role to a user. DELETE: take it away."""
+    """POST: grant a role to a user. DELETE: revoke it."""
 
     @writes("give a role to a user", document(schemas.RoleChanged), "role.granted", right="admin")
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
@@ -117,7 +123,7 @@ class GrantsResource(Resource):
 
 
 class TokensResource(Resource):
-    """DELETE: end exchanged tokens, of all users."""
+    """DELETE: revoke, for all users, tokens that were issued in exchange for external credentials."""
 
     @writes(
         "end the exchanged tokens of an issuer or a person",
@@ -134,7 +140,7 @@ class TokensResource(Resource):
 
 
 class LimitsResource(Resource):
-    """PATCH: change a user's limits. The clients' listener has it too, for the console."""
+    """PATCH: change a user's rate and resource limits. Also served on the client listener, for the web console."""
 
     @writes(
         "[set or lift a user's limits](../run/limits.md#rates)",
@@ -152,7 +158,7 @@ class LimitsResource(Resource):
 
 
 class CanResource(Resource):
-    """GET: whether a user has a right."""
+    """`GET /v1/can`: check whether a user has a permission."""
 
     @reads(
         "whether a user has a permission",
@@ -183,7 +189,7 @@ class WhoamiResource(Resource):
 
 
 class ExchangeResource(Resource):
-    """POST: exchange the request's own credential."""
+    """`POST /v1/exchange`: trade the request's external credential, such as a JWT, for a longer-lived token."""
 
     @writes("exchange a sign-in's token for one that lasts longer", document(schemas.Exchanged), right="any")
     async def on_post(self, req: Request, resp: Response) -> None:
@@ -210,12 +216,12 @@ def _role_in_query(req: Request) -> str:
 
 
 def _parts(req: Request) -> dict[str, Any]:
-    """Read which parts of a user or a role to remove.
+    """Parse which permissions or credentials to remove from a user or role.
 
-    Raises Problem 400 for a parameter that selects nothing, because a request without parts removes the whole.
+    Raises Problem 400 for an empty parameter, because a request that selects nothing deletes the whole user or role.
     """
     parts: dict[str, Any] = {"read": [], "write": []}
-    for pair in req.scope["query_string"].split(b"&"):  # one by one, because rules may be repeated
+    for pair in req.scope["query_string"].split(b"&"):  # one by one, because `read` and `write` may be repeated
         query = Query(pair, req.limits)
         for name, value in query:
             selected = query.flag(name) if name in _FLAGS else _text(value)
@@ -232,4 +238,4 @@ def _text(raw: bytes) -> str:
     try:
         return raw.decode()
     except UnicodeDecodeError:
-        raise Problem(400, "bad_parameter", "names and rules must be UTF-8 text") from None
+        raise Problem(400, "bad_parameter", "users, roles and permissions must be UTF-8 text") from None
