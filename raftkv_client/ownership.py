@@ -20,7 +20,8 @@ that is handling the error of a failed attempt counts as failed, whoever made th
 
 In `await asyncio.to_thread(LOCK.acquire)`, nothing that the thread records returns to the task. But the task itself
 evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the table is applied when a task evaluates
-`LOCK.release`.
+`LOCK.release`. One look-up stands for one attempt: a stored `acquire` may serve many tasks, so its second call
+discards the record.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum, auto
 from functools import wraps
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary, WeakSet, ref
 
@@ -109,6 +111,8 @@ class Acquisition(Generic[F]):
         self.is_for_block = hold.block is not None
         self.was_released_for_task = False
         """Whether a thread released it for its task. That thread cannot remove it from the task's context."""
+        self.is_discarded = False
+        """Whether this is the placeholder of a stored `acquire` method, which belongs to no particular task."""
         self.replaced_by: Acquisition[F] | None = None
         """The claim that replaces this record: its block has released the lock and acquired it again, or this record
         is a task's placeholder and the call has succeeded."""
@@ -164,9 +168,12 @@ class Ledger(Generic[F]):
         """Record a placeholder for the running task. It counts as failed until the returned function succeeds."""
         placeholder = Acquisition(self._unused.hold, self._unused.lost, bound)
         self.register(placeholder)
+        earlier_calls = count()
 
         @wraps(acquire)
         def call(*arguments: P.args, **options: P.kwargs) -> R:
+            if next(earlier_calls):
+                placeholder.is_discarded = True
             previous = TASK_RECORD.set((self, placeholder))
             try:
                 return acquire(*arguments, **options)
@@ -182,12 +189,13 @@ class Ledger(Generic[F]):
         if own is None:
             return release
         was_granted = own.state is _State.GRANTED
+        is_owner = own.caller == _identify_caller()
 
         @wraps(release)
         def call(*arguments: P.args, **options: P.kwargs) -> R:
             # A program may store the method and call it for later claims, so an outdated choice does not count.
             is_outdated = own.replaced_by is not None or was_granted != (own.state is _State.GRANTED)
-            if own.current.state is _State.GRANTED and find_running_task() is None:
+            if is_owner and own.current.state is _State.GRANTED and find_running_task() is None:
                 own.current.was_released_for_task = True
             previous = TASK_RECORD.set((self, None if is_outdated else own))
             try:
@@ -228,8 +236,8 @@ class Ledger(Generic[F]):
                 if not is_paired:
                     self._unpaired.add(attempt)
             else:
+                self._replace_placeholder(attempt)  # first, as it determines the caller
                 self._resume_block(attempt, bound)
-                self._replace_placeholder(attempt)
             self._granted.append(attempt)
             attempt.state, self._last = _State.GRANTED, attempt
 
@@ -288,7 +296,7 @@ class Ledger(Generic[F]):
 
     def _read_task_record(self) -> Acquisition[F] | None:
         ledger, record = TASK_RECORD.get() or (None, None)
-        return record if ledger is self else None
+        return record if ledger is self and record and not record.is_discarded else None
 
     def _replace_placeholder(self, claim: Acquisition[F]) -> None:
         """Credit a claim to the task that looked up `acquire`, if there is one."""
@@ -387,7 +395,7 @@ class Ledger(Generic[F]):
 
     def _read_context(self) -> list[Acquisition[F]]:
         key = _KEYS.get({}).get(ref(self))
-        return self._attempts[key] if key else []
+        return [each for each in self._attempts[key] if not each.is_discarded] if key else []
 
     def _write_context(self, attempts: list[Acquisition[F]]) -> None:
         keys = _KEYS.get({}).copy()

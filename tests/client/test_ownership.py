@@ -479,3 +479,77 @@ def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
             lock.release()
         assert db.txn([lock.fence]).succeeded
     assert not lock.locked()
+
+
+def test_tasks_that_share_a_stored_acquire_leave_each_others_claims_alone(db):
+    """Neither a task that failed nor a former holder releases the holder, and the former holder's fence fails."""
+    lock = db.lock("a", ttl=TTL_S, wait=0)
+
+    async def fail(acquire):
+        try:
+            await asyncio.to_thread(acquire)
+        finally:
+            await asyncio.to_thread(lock.release)
+
+    async def main():
+        acquire = lock.acquire
+        first = await asyncio.to_thread(acquire)
+        with releases_nothing(), pytest.raises(Held):
+            await asyncio.create_task(fail(acquire))
+        assert db.delete(f"locks/a/{first.lease}")
+        successor = await asyncio.create_task(asyncio.to_thread(acquire))
+        assert not db.txn([lock.fence]).succeeded
+        with pytest.raises(Lost):
+            await asyncio.to_thread(lock.release)
+        successor.release()
+
+    asyncio.run(main())
+
+
+def test_stored_methods_release_a_successful_retry(db):
+    """The failed first call of a stored `acquire` does not keep the claim of its second call."""
+    lock = db.lock("a", ttl=TTL_S)
+    held = Context().run(lock.acquire)
+
+    async def main():
+        acquire, release = lock.acquire, lock.release
+        assert not await asyncio.to_thread(acquire, False)
+        held.release()
+        assert await asyncio.to_thread(acquire, False)
+        await asyncio.to_thread(release)
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+def test_block_reacquires_its_lock_on_a_thread(db):
+    """A task's block follows the claim that `to_thread` makes for it, and releases that claim."""
+    lock = db.lock("a", ttl=TTL_S)
+
+    async def main():
+        with lock as held:
+            for _ in range(2):
+                await asyncio.to_thread(lock.release)
+                await asyncio.to_thread(lock.acquire)
+                assert db.txn([held.fence, lock.fence]).succeeded
+
+    asyncio.run(main())
+    assert not lock.locked()
+
+
+@pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
+def test_task_whose_claim_another_task_released_leaves_its_successor_alone(db, in_thread):
+    """A release that another task runs on a thread does not count as the owner's release."""
+    lock = db.lock("a", ttl=TTL_S)
+
+    async def release(held):
+        await in_thread(held.release)
+
+    async def main():
+        await asyncio.create_task(release(await in_thread(lock.acquire)))
+        successor = Context().run(Lock.acquire, lock)
+        with pytest.raises(RuntimeError, match="not held"):
+            await in_thread(lock.release)
+        successor.release()
+
+    asyncio.run(main())
