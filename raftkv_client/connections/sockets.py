@@ -13,7 +13,7 @@ from typing import Final, TypeVar, cast
 
 from raftkv_client import system
 from raftkv_client.connections.addresses import Addresses, Race
-from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.attempts import ATTEMPT_S, Pause, Steps
 from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.overdue import POLL_INTERVAL_S, Silent
@@ -64,6 +64,20 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         node.routes.retire(route)  # a hung node accepts connections, but completes no TLS handshake
         raise NotSent(str(error) or type(error).__name__) from error
+
+
+def _connect_with_retries(node: Node, timeout: float) -> BlockingConnection:
+    """Connect, and retry after a timeout, as the address may also lead to healthy members. Raises NotSent."""
+    left_s, attempt_s = timeout, min(ATTEMPT_S, timeout / 4)
+    while attempt_s < left_s:
+        try:
+            return connect(node, attempt_s, NO_RIVALS)
+        except NotSent as error:
+            if not isinstance(error.__cause__, TimeoutError):
+                raise
+        left_s -= attempt_s
+        attempt_s *= 2  # a single node may just be slow
+    return connect(node, left_s, NO_RIVALS)
 
 
 def _look_up(node: Node) -> Addresses:
@@ -187,6 +201,8 @@ class BlockingPool:
 
     def reach(self, nodes: Nodes, timeout: float) -> None:
         """Connect to the first node that accepts, for the next request. Raises NotSent if none does."""
+        if len(nodes.all) == 1 and not nodes.local:
+            return self._keep(nodes.current, _connect_with_retries(nodes.current, timeout))
         untried = nodes.rivals
         while True:
             node = nodes.current

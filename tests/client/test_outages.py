@@ -15,11 +15,12 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from raftkv_client import AsyncClient, Client, OutcomeUnknown, Unavailable
-from raftkv_client.connections import addresses, attempts, retry_rules, routes
+from raftkv_client.connections import addresses, attempts, retry_rules, routes, sockets
 from raftkv_client.steps import batches, keepalive, leases
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.client.answers import NO_LEADER
+from tests.support.commands import said_here
 from tests.support.waiting import until
 
 TTL_S = 600
@@ -292,23 +293,34 @@ def test_probes_keep_a_waiters_place(use, db, served, store_url, monkeypatch, cl
     assert all(results)
 
 
-@pytest.mark.usefixtures("short_attempts")
-def test_first_request_is_retried_after_a_hung_tls_handshake(use, monkeypatch):
-    """A new client reaches the second member behind its address, which here turns out not to speak TLS."""
-    monkeypatch.setattr(retry_rules, "REFUSED_S", 0.0)
+def call_with_hung_first_handshake(function):
+    """Return the result of `function(url)`. The URL's first connection hangs, and later ones respond without TLS."""
     with socket.create_server(("127.0.0.1", 0)) as server, ThreadPoolExecutor(1) as thread, ExitStack() as peers:
         server.settimeout(0.05)
-        url = f"https://127.0.0.1:{server.getsockname()[1]}"
-        call, accepted = thread.submit(use, url, lambda client: resolve(client.get("k"))), 0
+        call, accepted = thread.submit(function, f"https://127.0.0.1:{server.getsockname()[1]}"), 0
         while not call.done():
             with suppress(TimeoutError, ConnectionError):
                 peer = peers.enter_context(server.accept()[0])
                 accepted += 1
                 if accepted > 1:
                     peer.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-        with pytest.raises(Unavailable) as raised:
-            call.result()
+        return call.result()
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_first_request_is_retried_after_a_hung_tls_handshake(use, monkeypatch):
+    """A new client reaches the second member behind its address, which here turns out not to speak TLS."""
+    monkeypatch.setattr(retry_rules, "REFUSED_S", 0.0)
+    with pytest.raises(Unavailable) as raised:
+        call_with_hung_first_handshake(lambda url: use(url, lambda client: resolve(client.get("k"))))
     assert raised.value.code == "wrong_address"
+
+
+def test_command_reconnects_after_a_hung_tls_handshake(monkeypatch):
+    """A command reaches the second member behind its address, and so learns that the address needs `http://`."""
+    monkeypatch.setattr(sockets, "ATTEMPT_S", 0.1)
+    result = call_with_hung_first_handshake(lambda url: said_here("get", "k", "--url", url))
+    assert "http://" in result.stderr
 
 
 @pytest.mark.usefixtures("short_attempts")
