@@ -48,7 +48,6 @@ def stranger() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
-@pytest.mark.long
 def test_it_is_named(serve: Any, stranger: str, ask: Callable[[str], None]) -> None:
     """The error also tells how to correct the URL."""
     plain, secure = serve(), serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)

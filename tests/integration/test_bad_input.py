@@ -28,8 +28,6 @@ from tests.integration.bad_clients import (
     raw,
 )
 
-pytestmark = pytest.mark.long
-
 # ------------------------------------------------------------------ framing
 
 
@@ -62,6 +60,7 @@ def test_no_request_is_smuggled(node: Deployment) -> None:
     assert node.request("GET", "/v1/kv/smuggled").status == 404
 
 
+@pytest.mark.long
 def test_nothing_is_decompressed(node: Deployment) -> None:
     """A gzip bomb is refused for its encoding, whatever it would expand to. So is a compressed transfer encoding."""
     bomb = gzip.compress(bytes(256 << 20), 1)
@@ -173,6 +172,7 @@ def test_transactions_beyond_the_limits(node: Deployment, document: Any, status:
     assert_problem(node.request("POST", "/v1/txn", json.dumps(document).encode(), JSON), status, code)
 
 
+@pytest.mark.long
 def test_a_transaction_of_a_million_operations(node: Deployment) -> None:
     """It is too large as a body and, in the densest encoding, too large as a transaction."""
     put = {"op": "put", "key": "a", "value": ""}
@@ -344,6 +344,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.long
 def test_requests_with_a_few_wrong_bytes(node: Deployment) -> None:
     """A randomly corrupted request is carried out or refused, and never causes an internal error."""
     chance = random.Random(1)

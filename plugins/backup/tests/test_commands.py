@@ -64,7 +64,6 @@ def test_each_moment_can_be_fetched(rig: Rig) -> None:
 
 @pytest.mark.parametrize("harm", [flip, Path.unlink])
 @pytest.mark.parametrize("what", ["part", "manifest"])
-@pytest.mark.long
 def test_damage_is_named_with_the_newest_moment_left(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
     """No file appears, and the moment in the message can be restored."""
     *_, broken, last = rig.catalog.cuts
@@ -204,7 +203,6 @@ def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any,
     assert api.ask_epoch(api.list_epochs(str(rig.target))).id == EPOCH
 
 
-@pytest.mark.long
 def test_mistakes_name_their_remedy(rig: Rig) -> None:
     """None quotes a secret."""
     (other := rig.folder / "other.key").write_text(api.make_key()[0])

@@ -25,7 +25,6 @@ DAY_S = 86_400
 
 
 @pytest.mark.parametrize("keys", ["x", "xy", "xyz"])
-@pytest.mark.long
 def test_a_store_that_went_back_begins_a_new_chain(play: Any, keys: str) -> None:
     """Whether it is behind the target, level or past it. The next leader continues there, and both restore."""
 

@@ -101,7 +101,6 @@ def test_the_next_leader_continues_the_chain(play: Any) -> None:
     assert play(scenario).answer("verify")["keys"] == 2
 
 
-@pytest.mark.long
 def test_two_leaders_overwrite_nothing(play: Any, monkeypatch: Any) -> None:
     """Each name is written once, and the newest moment can be restored."""
     names, put = [], Target.put
@@ -278,7 +277,6 @@ def test_a_target_that_is_away_is_reported_and_catches_up(play: Any, monkeypatch
     play(scenario)
 
 
-@pytest.mark.long
 def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any) -> None:
     """The service stops reading. If the history is gone by then, a full backup follows."""
     monkeypatch.setattr(uploads, "QUEUE_BYTES_MAX", 20_000)

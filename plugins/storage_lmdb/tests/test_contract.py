@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-import pytest
 from raftkv_storage_lmdb import plugin as lmdb_plugin
 
 from raftkv_core.hookspecs import StoragePlugin
@@ -36,22 +35,22 @@ class TestByDefault(StorageContract):
     settings: ClassVar = {"reserve_bytes": 1 << 20}
 
 
-@pytest.mark.long
 class TestMetasync(StorageContract):
     """The contract with each commit fully synced. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
+    long_tests = TestByDefault.long_tests
     test_a_crash_in_creation_leaves_a_store_or_none = None
     test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
     test_a_crash_in_activation_beside_a_reader = None
     settings: ClassVar = {"metasync": True, "reserve_bytes": 1 << 20}
 
 
-@pytest.mark.long
 class TestNewEngine(StorageContract):
     """The contract with LMDB 1.0. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
+    long_tests = TestByDefault.long_tests
     test_a_crash_in_creation_leaves_a_store_or_none = None
     test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
     test_a_crash_in_activation_beside_a_reader = None

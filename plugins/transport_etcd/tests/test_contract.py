@@ -92,7 +92,6 @@ class TestGrpc(TransportContract):
             shared.put(b"first", b"")
 
 
-@pytest.mark.long
 class TestJson(TestGrpc):
     def connect(self, address, *, credential):
         return EtcdClient(Json(address, ROUTES, token="secret" * credential))

@@ -171,7 +171,6 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     wait_for(lambda: server.store.commands, "the put")
 
 
-@pytest.mark.long
 def test_half_a_request_is_freed_when_its_client_leaves(server):
     """It must not wait for the garbage collector, which a worker runs seldom."""
     with open_socket(server.address) as client:

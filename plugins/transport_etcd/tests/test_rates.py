@@ -43,7 +43,6 @@ def test_a_name_in_debt_is_refused_but_keeps_and_releases_its_locks(server):
     assert red("KV/Range", key=b"red/", range_end=b"red0", keys_only=True).count == 1
 
 
-@pytest.mark.long
 def test_a_refusal_leaves_nothing_to_collect(server):
     """A flood of them would keep its bodies in memory, and then stall the worker for a collection."""
 

@@ -181,7 +181,7 @@ def test_every_method_has_a_row():
     ("row", "way"),
     [
         *((row, "grpc") for row in ROWS),
-        *(pytest.param(row, "json", marks=pytest.mark.long) for row in ROWS if row.method in ROUTES),
+        *((row, "json") for row in ROWS if row.method in ROUTES),
     ],
     ids=lambda each: getattr(each, "method", each),
 )

@@ -35,7 +35,6 @@ def within(stored, key, end):
 
 
 @pytest.mark.parametrize("stored", [SHORT, SHORT + LONG], ids=["short keys", "long keys"])
-@pytest.mark.long
 def test_long_bounds_choose_exactly_their_keys(server, etcd, needs, stored):
     server.put(*stored)
     for key, end in SPANS:

@@ -115,7 +115,6 @@ def test_a_large_event_reaches_all_its_watchers(
     [[0] * 300_000, [""] * 300_000, [dict.fromkeys(map(str, range(1_000)), 0)] * 60],
     ids=["numbers", "strings", "fields"],
 )
-@pytest.mark.long
 def test_documents_of_countless_tiny_parts_are_refused(document: Any) -> None:
     """Decoding them would occupy the worker, and no request needs them. A string may contain any characters."""
     with pytest.raises(ValueError, match="send it in parts"):

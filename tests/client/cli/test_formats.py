@@ -176,7 +176,6 @@ TEXTS = st.lists(st.sampled_from(PIECES), max_size=4).map("".join)
 @pytest.mark.parametrize("chosen", [each for each in Format if each is not Format.ndjson])
 @settings(max_examples=15)
 @given(data=st.data())
-@pytest.mark.long
 def test_an_export_comes_back_as_the_same_bytes(chosen: Format, data: st.DataObject) -> None:
     """Any text fits, except into .env where a shell would run it."""
     names = (

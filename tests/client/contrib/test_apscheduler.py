@@ -389,7 +389,6 @@ def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: t
     assert [*runs.queue] == [(second, "job")]
 
 
-@pytest.mark.long
 def test_a_scheduler_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Neither a turn, nor a run that is given back, nor the shutdown creates a store."""
     folder = tmp_path / "store"

@@ -257,7 +257,6 @@ def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture
     assert [name for name in wrong if f"the task {name!r}" not in caplog.text] == []
 
 
-@pytest.mark.long
 def test_beat_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Beat creates its store at the start, but not again, and sends the due task once the folder is back."""
     folder = tmp_path / "store"

@@ -138,7 +138,6 @@ def test_a_removed_host_that_hangs_is_not_waited_for(
     assert "node4: not stopped (it does not answer)" in capsys.readouterr().out
 
 
-@pytest.mark.long
 def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
     """As several issuers of JWTs do. The operator hears that git would take the secret."""
     (tmp_path / "raftkv.toml").write_text('[[sign_in.own.issuers]]\nkeys_file = "ci.pem"\nclient_secret = "hush"\n')

@@ -55,7 +55,6 @@ def test_beyond_the_wide_limits_expiry_removes_the_rest(
 @pytest.mark.parametrize(
     ("count", "size", "needs"), [(1_024, 0, False), (1_025, 0, True), (16, 10**6, False), (17, 10**6, True)]
 )
-@pytest.mark.long
 def test_only_a_lease_beyond_the_older_limits_needs_format_5(begun: Node, count: int, size: int, needs: bool) -> None:
     """Exactly then, a revoke in the older format leaves keys."""
     for command in (c.lease_grant(7, 9_000), *attach(count, bytes(size))):
