@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import pytest
 
-from tests.simulation.mutations import MUTATIONS, Mutation, mutated
+from tests.simulation.mutations import MUTATIONS, mutated
 from tests.simulation.world import run_seed
 
 pytestmark = pytest.mark.timeout(900)
@@ -18,12 +20,23 @@ SLOW = (
 """Bugs that take long to find. Similar ones are found quickly."""
 
 
-def case(name: str, bug: Mutation):
+def is_quick(name: str) -> bool:
+    bug = MUTATIONS[name]
     cost = bug.seeds * (CLIENTS_COST if bug.conditions.keys() & {"holders", "writers", "tenants"} else 1)
-    return pytest.param(name, marks=[pytest.mark.long] if name in SLOW or cost > QUICK_SEEDS else [])
+    return name not in SLOW and cost <= QUICK_SEEDS
 
 
-@pytest.mark.parametrize("name", [case(name, bug) for name, bug in MUTATIONS.items()])
+def cases(names: Iterable[str]):
+    return [pytest.param(name, marks=[] if is_quick(name) else [pytest.mark.long]) for name in names]
+
+
+CONTROLS = {
+    str(MUTATIONS[name].conditions): name for name in sorted(MUTATIONS, key=is_quick) if MUTATIONS[name].conditions
+}
+"""One bug for each set of conditions. A quick bug is preferred, so that its control run is in the gate too."""
+
+
+@pytest.mark.parametrize("name", cases(MUTATIONS))
 def test_a_planted_bug_is_noticed(name: str) -> None:
     """Each bug is found within the number of seeds that it states."""
     with mutated(name) as bug:
@@ -32,8 +45,9 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
         assert any(noticed), f"{bug.what}: nothing was noticed in {bug.seeds} seeds"
 
 
-def test_without_a_planted_bug_nothing_is_noticed() -> None:
+@pytest.mark.parametrize("name", cases(CONTROLS.values()))
+def test_without_a_planted_bug_nothing_is_noticed(name: str) -> None:
     """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
-    for conditions in {str(bug.conditions): bug.conditions for bug in MUTATIONS.values() if bug.conditions}.values():
-        result = run_seed(1, conditions=conditions)
-        assert not result.complaint, f"{dict(conditions)}: {result.complaint}"
+    conditions = MUTATIONS[name].conditions
+    result = run_seed(1, conditions=conditions)
+    assert not result.complaint, f"{dict(conditions)}: {result.complaint}"
