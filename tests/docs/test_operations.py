@@ -33,7 +33,7 @@ SOURCES = "".join(
     path.read_text("utf-8")
     for folder in ("raftkv_core", "raftkv_ops", "raftkv_server", "plugins")
     for path in sorted([*(ROOT / folder).rglob("*.py"), *(ROOT / folder).rglob("*.go")])
-    if "tests" not in path.parts and not path.name.endswith("_test.go")
+    if "tests" not in path.relative_to(ROOT).parts and not path.name.endswith("_test.go")
 )
 JOINED_SOURCES = re.sub(r"\"\s*\+?\s*\n\s*f?\"", "", SOURCES)  # split literals, in Python or Go
 

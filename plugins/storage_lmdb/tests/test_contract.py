@@ -39,7 +39,12 @@ class TestMetasync(StorageContract):
     """The contract with each commit fully synced. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
-    long_tests = TestByDefault.long_tests
+    long_tests = (
+        *TestByDefault.long_tests,
+        "test_a_killed_writer_leaves_whole_commits",
+        "test_keys_of_every_length_are_distinct",
+        "test_keys_that_begin_alike_are_in_order",
+    )
     test_a_crash_in_creation_leaves_a_store_or_none = None
     test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
     test_a_crash_in_activation_beside_a_reader = None
@@ -50,7 +55,7 @@ class TestNewEngine(StorageContract):
     """The contract with LMDB 1.0. Creation and activation take the same steps as by default."""
 
     plugin = _registered()
-    long_tests = TestByDefault.long_tests
+    long_tests = TestMetasync.long_tests
     test_a_crash_in_creation_leaves_a_store_or_none = None
     test_a_crash_in_activation_leaves_the_old_store_or_the_new = None
     test_a_crash_in_activation_beside_a_reader = None
