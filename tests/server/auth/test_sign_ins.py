@@ -37,7 +37,7 @@ async def test_changes_of_the_name_act_at_once(teams):
         with pytest.raises(Forbidden):
             await watching
         await teams.names.remove("red")
-        with pytest.raises(Unauthorized, match="name 'red', which does not exist"):
+        with pytest.raises(Unauthorized, match="user 'red', which does not exist"):
             await store.propose(commands.put(b"red/a", b"1"))
         with pytest.raises(Unauthorized):
             door.enter(b"badge")
