@@ -114,6 +114,10 @@ def _own_link(survey: Survey) -> Iterator[Finding]:
         yield Finding("member_away", "warning", survey.asked, summary, remedy)
 
 
+def _is_reported_impaired(survey: Survey, node_id: str) -> bool:
+    return any(each["summary"].startswith(f"{node_id} is impaired") for each in survey.own.get("findings", ()))
+
+
 def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
         node_id, address = member["node_id"], member["address"]
@@ -148,6 +152,9 @@ def _absences(survey: Survey) -> Iterator[Finding]:
                 remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"
                 command = f"raftkv members replace {node_id} NEW_ID"
             yield Finding("member_away", "warning", node_id, summary, remedy, command)
+        elif node_id not in survey.statuses and _is_reported_impaired(survey, node_id):
+            summary = f"{node_id} is connected, but {survey.asked} has only its health report, and no status"
+            yield Finding("member_away", "warning", node_id, summary, "Another finding names the cause")
         elif survey.has_asked_all and node_id not in survey.statuses:
             summary = f"{node_id} is connected, but its node did not answer {survey.asked} in time"
             remedy = (

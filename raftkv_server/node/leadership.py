@@ -38,6 +38,8 @@ FASTER_FACTOR: Final = 5
 """How many times faster than a slow leader's disk the disks of a majority must be."""
 TRANSFER_FSYNC_S_MAX: Final = 1.0
 """A transfer stops writes for two of the leader's fsyncs. If each takes longer than this, an election is quicker."""
+AFTER_SNAPSHOT_S: Final = 5.0
+"""For this long after a snapshot or backup, the newest fsyncs may still be those that it slowed."""
 IDLE_S: Final = 3
 ABSTAIN_S: Final = 5.0
 BACKOFF_S: Final = 5.0
@@ -73,7 +75,8 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
     if reason in ("cannot_commit", "unreachable"):
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
         waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
-        if max(facts.commit_stalled_s, facts.no_requests_s) >= 2 * STALL_S:  # the fault may block reports too
+        # The fault may block reports too. But a leader that still commits must not count on a member that is down.
+        if facts.commit_stalled_s >= 2 * STALL_S or (facts.no_requests_s >= 2 * STALL_S and not responses):
             waiting += len(reports) - len(responses)
         return Move(steps_down=True) if is_majority(waiting) else None
     if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
@@ -95,6 +98,25 @@ def _has_slow_disk(report: HealthReport) -> bool:
 
 def _best(reports: Mapping[str, HealthReport]) -> str | None:
     return max(sorted(reports), key=lambda member: reports[member].leader_priority, default=None)
+
+
+class _RecentReports:
+    """A saturated link delays some reports. That must not make a busy follower look like one that is cut off."""
+
+    def __init__(self) -> None:
+        self._newest: dict[str, tuple[float, HealthReport]] = {}
+
+    def fill_gaps(self, reports: Reports, now: float) -> Reports:
+        """Replace a missing report with one of the last `STALL_S`, if its member was busy."""
+        filled = dict(reports)
+        for member, report in reports.items():
+            if report is not None:
+                self._newest[member] = now, report
+            elif member in self._newest:
+                received_at, newest = self._newest[member]
+                if now - received_at < STALL_S and newest.is_known and newest.idle_s < IDLE_S:
+                    filled[member] = newest
+        return filled
 
 
 class Leadership:
@@ -154,11 +176,14 @@ class Leadership:
     ) -> None:
         """`is_sending_snapshot` includes backups. `note` keeps a finding for `raftkv doctor`."""
         backoff_s, impaired_at, next_move_at = BACKOFF_S, -inf, -inf
+        sending_at, recent = -inf, _RecentReports()
         while self._is_enabled:
             await self._clock.sleep(IMPAIRED_POLL_INTERVAL_S)
+            now = self._clock.monotonic()
+            if is_sending_snapshot():
+                sending_at = now
             if not health.reason:
                 continue
-            now = self._clock.monotonic()
             if now - impaired_at >= RECOVERED_S:
                 backoff_s, next_move_at = BACKOFF_S, -inf
             impaired_at, term = now, self._led_term()
@@ -167,7 +192,9 @@ class Leadership:
             reports = await ask_reports()
             if health.impairment is None or self._led_term() != term:
                 continue
-            tolerates_slowness = self.held_s() > 0 or is_sending_snapshot()
+            if health.reason == "cannot_commit":
+                reports = recent.fill_gaps(reports, now)
+            tolerates_slowness = self.held_s() > 0 or now - sending_at < AFTER_SNAPSHOT_S
             move = choose_move(health.reason, health.collector.facts, reports, tolerates_slowness=tolerates_slowness)
             if move is not None:
                 await self._leave(move, health.impairment, note)

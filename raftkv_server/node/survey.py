@@ -18,9 +18,12 @@ __all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "memb
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
+PROMPT_S: Final = 0.3
+"""If a health report takes longer, load can explain a missing status."""
 
 Status = dict[str, Any]
-AskHealth = Callable[[str], Awaitable[HealthReport | None]]
+AskHealth = Callable[[str, str], Awaitable[HealthReport | None]]
+"""Takes a member, and the member that relays the request or ""."""
 
 
 def member_ids(engine: Consensus) -> list[str]:
@@ -54,11 +57,11 @@ async def ask_members(
     about that member."""
     now = asyncio.get_running_loop().time
     deadline = now() + TIMEOUT_S
-    reports: dict[str, HealthReport | None] = {}
+    members = list(dict.fromkeys([node_id, *member_ids(engine)]))
+    findings: list[Finding] = []
 
-    async def ask(member: str) -> Status | None:
+    async def ask_status(member: str) -> Status | None:
         status = None
-        reports[member] = await ask_health(member)  # first, as a status may block a link that drops large packets
         with suppress(Unavailable):
             while True:
                 if member == node_id:
@@ -70,18 +73,37 @@ async def ask_members(
                 await asyncio.sleep(POLL_INTERVAL_S)
         return status
 
-    members = list(dict.fromkeys([node_id, *member_ids(engine)]))
+    async def ask(member: str) -> Status | None:
+        began = now()
+        report = await ask_health(member, "")  # first, as a status may block a link that drops large packets
+        is_prompt = report is not None and report.is_known and now() - began < PROMPT_S
+        if report is None:
+            relays = [each for each in members if each not in (node_id, member)]
+            status, report = await asyncio.gather(ask_status(member), _ask_relays(ask_health, member, relays))
+        elif report.impairment and report.impairment.reason == "no_entries":
+            status = None  # it would probably block this connection, and with it the next report
+        else:
+            status = await ask_status(member)
+        if status is None and report is not None and report.impairment is not None:
+            findings.append(report.impairment.finding(f"{member} is impaired, as"))
+        elif status is None and is_prompt and now() - began > TIMEOUT_S / 2:  # not a member that has just stopped
+            findings.append(_large_packets(member))
+        return status
+
     answers = await asyncio.gather(*map(ask, members))
     statuses = {member: status for member, status in zip(members, answers, strict=True) if status is not None}
-    for member, report in reports.items():
-        if member not in statuses and report is not None and report.is_known:
-            statuses[node_id]["findings"].append(_explain_missing_status(member, report)._asdict())
+    for finding in sorted(findings):
+        statuses[node_id]["findings"].append(finding._asdict())
     return statuses
 
 
-def _explain_missing_status(member: str, report: HealthReport) -> Finding:
-    if report.impairment is not None:
-        return report.impairment.finding(f"{member} is impaired, as")
+async def _ask_relays(ask_health: AskHealth, member: str, relays: Sequence[str]) -> HealthReport | None:
+    """Request a report through other members, as a large entry may block the leader's own connection."""
+    reports = await asyncio.gather(*(ask_health(member, via) for via in relays))
+    return next((report for report in reports if report is not None and report.is_known), None)
+
+
+def _large_packets(member: str) -> Finding:
     summary = f"a small response from {member} arrived, but a large one did not"
     return Finding("large_packets", "warning", summary, "If this lasts, check the MTU of the network between the two")
 

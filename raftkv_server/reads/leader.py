@@ -70,6 +70,10 @@ class LeaderTimer:
         self._timer: asyncio.TimerHandle | None = None
         """Set for as long as there is no leader."""
 
+    def is_leaderless(self) -> bool:
+        """Return whether the node has had no leader for `CUT_OFF_S`."""
+        return self._state is LeaderState.CUT_OFF
+
     def set_starved(self, is_starved: bool) -> None:
         """A node that receives no entries counts as cut off, even though it knows a leader."""
         self._is_starved = is_starved

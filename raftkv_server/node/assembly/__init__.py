@@ -83,7 +83,7 @@ class Assembly:
                 state, self._engine_callbacks(spawn), opened, make_engine=make_engine, begins_log=begins_log
             )
             self.engine = proposer.engine = consensus.engine
-            self.reads = reads = ReadParts(state, consensus, proposer, node_machine)
+            self.reads = reads = ReadParts(state, consensus, proposer, node_machine, self._leader_timer.is_leaderless)
             self.writes = writes = WriteParts(state, consensus, proposer, reads)
             self.damage = damage = RepairParts(
                 state, consensus, node_machine, reads, writes, spawn=spawn, on_hiding=self._on_visible
@@ -103,6 +103,7 @@ class Assembly:
 
             reads.health.on_change = self._on_impairment
             damage.member_service.health = lambda: report_health(self.status.health_report, env.logger)
+            damage.member_service.health_of = consensus.ask_health
             state.on_watches = self._on_watches
             state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
             node_machine.on_applied += (

@@ -150,12 +150,12 @@ class ConsensusParts:
         others = (each for each in members if each in reports and each != self._env.config.node.id)
         return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
 
-    async def ask_health(self, member: str) -> HealthReport | None:
-        """Return another voter's health report; None if it does not respond."""
-        if member not in self.askable_ids() or type(self.engine).ask_member is Consensus.ask_member:
+    async def ask_health(self, member: str, via: str = "") -> HealthReport | None:
+        """Return another voter's health report, directly or through the voter `via`; None without a response."""
+        if (via or member) not in self.askable_ids() or type(self.engine).ask_member is Consensus.ask_member:
             return HealthReport()
         try:
-            return await ask_health(self.engine, member, HEALTH_TIMEOUT_S)
+            return await ask_health(self.engine, member, HEALTH_TIMEOUT_S, via)
         except Unavailable:
             return None
 

@@ -28,10 +28,16 @@ __all__ = ["ReadParts"]
 
 class ReadParts:
     def __init__(
-        self, state: StateParts, consensus: ConsensusParts, proposer: Proposer, node_machine: NodeMachine
+        self,
+        state: StateParts,
+        consensus: ConsensusParts,
+        proposer: Proposer,
+        node_machine: NodeMachine,
+        is_leaderless: Callable[[], bool],
     ) -> None:
         env, machine, config = state.env, state.machine, state.env.config
         self._state, self._consensus, self._node_machine = state, consensus, node_machine
+        self._is_leaderless = is_leaderless
         self._has_replayed = False
         self.on_faulty: Callable[[], None] = lambda: None
         """Called when this node's digests differ from those of the majority."""
@@ -94,6 +100,7 @@ class ReadParts:
             barrier_wait_s=self.lag_monitor.barrier_wait_s,
             is_installing=bool(self._state.incoming.reason()),
             hung_storage=self.hang_monitor.reason(),
+            is_leaderless=self._is_leaderless(),
         )
 
     def _on_faulty(self, reason: str) -> None:

@@ -58,7 +58,8 @@ class _Digests(msgspec.Struct, tag="digests", array_like=True):
 
 
 class _Health(msgspec.Struct, tag="health", array_like=True):
-    pass
+    of: str = ""
+    """A third member, whose report the receiver relays."""
 
 
 class Readability(msgspec.Struct, array_like=True):
@@ -103,9 +104,10 @@ async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, positi
     return digests
 
 
-async def ask_health(engine: Consensus, node_id: str, timeout_s: float) -> HealthReport:
-    """Return a member's report, which is empty if its release sends none. Raises Unavailable."""
-    answer = await _exchange(engine, node_id, _Health(), timeout_s)
+async def ask_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
+    """Return a member's report. It is empty if its release sends none, or if the member `via` cannot relay it.
+    Raises Unavailable."""
+    answer = await _exchange(engine, via or node_id, _Health(node_id if via else ""), timeout_s)
     return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)
 
 
@@ -137,7 +139,8 @@ class MemberService:
         digests_at: Callable[[bytes, Position], Digests | None],
     ) -> None:
         self.health: Callable[[], HealthReport] = HealthReport
-        """Set once the node's status exists."""
+        self.health_of: Callable[[str], Awaitable[HealthReport | None]]
+        """This member's report, and another's. Both are set once the node's status exists."""
         self._digests_at = digests_at
         self._can_read = can_read
         self._bad_keys = bad_keys
@@ -155,7 +158,8 @@ class MemberService:
             if isinstance(asked := _REQUESTS.decode(request), _Scrub):
                 self._scrub()
             elif isinstance(asked, _Health):
-                answer.chunk = msgspec.msgpack.encode(self.health())
+                report = await self.health_of(asked.of) if asked.of else self.health()
+                answer.chunk = msgspec.msgpack.encode(report or HealthReport())
             elif isinstance(asked, _Rows):
                 answer.chunk = msgspec.msgpack.encode(await self._try_rows(asked))
             elif isinstance(asked, _Digests):

@@ -19,8 +19,6 @@ POLL_INTERVAL_S: Final = 1.0
 FSYNC_POLLS_KEPT: Final = 5
 FSYNC_AGE_S_MAX: Final = 30
 """An idle member forgets its fsyncs after this long, or it would stay impaired until the next write."""
-LEADERLESS_S: Final = 3
-"""A member that has no leader for this long is not ready, and its silence says nothing about its own health."""
 
 
 class Sample(NamedTuple):
@@ -36,6 +34,8 @@ class Sample(NamedTuple):
     is_installing: bool = False
     """Whether it receives or installs a snapshot."""
     hung_storage: str = ""
+    is_leaderless: bool = False
+    """It has had no leader for seconds, not even between polls. Its silence then says nothing about its health."""
 
 
 class FactCollector:
@@ -47,7 +47,6 @@ class FactCollector:
         """How long the member has had no entries to receive, sync or apply."""
         self._previous: Sample | None = None
         self._elapsed_s = 0.0
-        self._leaderless_s = 0.0
         self._fsyncs: deque[tuple[float, float]] = deque(maxlen=FSYNC_POLLS_KEPT)
         """The time of a poll, and the fsync latency that it saw."""
 
@@ -55,7 +54,6 @@ class FactCollector:
         before, now, facts = (self._previous or sample).engine, sample.engine, self.facts
         self._previous = sample
         self._elapsed_s += POLL_INTERVAL_S
-        self._leaderless_s = _extend(self._leaderless_s, now.leader is None)
         if latency_s := _fsync_latency_s(before, now):
             self._fsyncs.append((self._elapsed_s, latency_s))
 
@@ -68,7 +66,7 @@ class FactCollector:
         self.idle_s = _extend(self.idle_s, not (is_working or is_receiving))
 
         leads = now.role == "leader" and now.term == before.term and sample.voters > 1
-        follows = now.role not in ("leader", "learner") and self._leaderless_s < LEADERLESS_S
+        follows = now.role in ("follower", "candidate", "observer") and not sample.is_leaderless
         is_stalled = before.commit_index == now.commit_index < now.last_index and not is_working
         is_uncalled = "peer_probes" in now.figures and not has_changed("peer_probes")
         barrier_fails = sample.barrier_wait_s > POLL_INTERVAL_S

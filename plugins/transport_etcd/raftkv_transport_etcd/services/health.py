@@ -53,7 +53,7 @@ class Health:
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:
-        """As in etcd, only the server as a whole has a status, and it does not depend on a quorum."""
+        """As in etcd, only the server as a whole has a status: whether it can serve serializable reads."""
         if request.service:
             raise InvalidRequest('unknown service; ask for "", the whole server', code="no_such_route")
         is_down = await self.failure_of("serializable_read")
