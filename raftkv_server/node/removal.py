@@ -6,7 +6,7 @@ With `auto_join`, all of them may have been replaced too; it then asks at `join_
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from raftkv_core.config import NodeSettings
@@ -32,10 +32,12 @@ class RemovalCheck:
         self._serving_members: list[str] = []
         """The members at `join_addr`, while no peer answers. They may be those of a restored or a new cluster."""
 
-    async def run(self) -> None:
+    async def run(self, is_starved: Callable[[], bool]) -> None:
+        """A starved node hears its leader now and then, but gets no entries. Statuses would block its other links."""
         while True:
             await self._clock.sleep(INTERVAL_S)
-            await self.check()
+            if not is_starved():
+                await self.check()
 
     async def check(self) -> None:
         if self._engine.status().leader is not None:

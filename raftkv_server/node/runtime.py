@@ -173,7 +173,9 @@ class NodeRuntime:
             self._spawn(self._housekeeping(), "housekeeping")
             self._spawn(self.parts.reads.lag_monitor.run(), "catching up")
             self._spawn(self.parts.status.catch_up.run(), "members that are behind")
-            self._spawn(self.parts.status.removal_check.run(), "check for a removal")
+            self._spawn(
+                self.parts.status.removal_check.run(self.parts.reads.health.is_starved), "check for a removal"
+            )
             self._spawn(self.parts.damage.scrubber.run(), "scrub")
             self._spawn(self._repair(), "repair")
             self._spawn(self.parts.reads.compare_digests(), "comparing digests")

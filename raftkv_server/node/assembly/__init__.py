@@ -255,7 +255,7 @@ class Assembly:
     def _on_impairment(self, reason: str) -> None:
         self.store.leader_monitor().impairment = reason
         self.server.publish_impairment(reason)
-        self._leader_timer.set_starved(reason == "no_entries")
+        self._leader_timer.set_starved(self.reads.health.is_starved())
 
     def _publish_standing(self) -> None:
         machine = self.machine

@@ -33,6 +33,9 @@ class HealthMonitor:
     def reason(self) -> str:
         return self.impairment.reason if self.impairment else ""
 
+    def is_starved(self) -> bool:
+        return self.reason == "no_entries"
+
     async def run(self) -> None:
         while True:
             self.poll()

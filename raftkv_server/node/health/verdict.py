@@ -22,7 +22,7 @@ _CHECK_MTU: Final = "Check the network between the members, including whether la
 _REMEDIES: Final = {
     "slow_disk": "Find what else writes to that disk, or use a faster one",
     "cannot_commit": f"{_CHECK_MTU}, and the followers' disks",
-    "unreachable": "Check the firewall in front of its Raft port",
+    "unreachable": "Check the firewall in front of its Raft port, and whether large packets reach it (MTU)",
     "no_entries": _CHECK_MTU,
     "no_read_barrier": "Check that it can open connections to the leader's Raft port",
     "lagging": "Check the load on its CPU, its storage and its network",
@@ -68,7 +68,10 @@ def judge(facts: Facts) -> Impairment | None:
     elif facts.commit_stalled_s >= STALL_S:
         reason, detail = "cannot_commit", "writes cannot commit: no majority acknowledges this leader's entries"
     elif facts.no_requests_s >= STALL_S:
-        reason, detail = "unreachable", "the other members cannot connect to this leader"
+        reason, detail = (
+            "unreachable",
+            "the other members cannot connect to this leader, or keep losing their connections",
+        )
     elif facts.no_entries_s >= STALL_S:
         reason, detail = "no_entries", "it receives no log entries from the leader"
     elif len(slow_s) >= SLOW_POLLS:

@@ -14,6 +14,7 @@ from raftkv_server.node.damage.copies import ask_health
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.leadership import Leadership
+from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.survey import ask_members
 from raftkv_server.reads.leader import LeaderTimer
 from raftkv_testing.simulation.clock import SimulatedClock
@@ -131,6 +132,21 @@ def test_member_without_entries_is_not_asked_for_its_status():
     statuses = run_virtual(ask_members(engine, "a", AsyncMock(return_value={"findings": []}), report))
     assert statuses["a"]["findings"][0]["summary"].startswith("b is impaired")
     engine.ask_description.assert_not_called()
+
+
+@pytest.mark.parametrize("is_starved", [False, True])
+def test_starved_member_does_not_check_for_its_removal(is_starved):
+    """The statuses that it would request could block the connections on which it is asked for its report."""
+
+    async def scenario():
+        removal = RemovalCheck(NodeSettings(), Mock(), SimulatedClock())
+        removal.check = AsyncMock()
+        task = asyncio.ensure_future(removal.run(lambda: is_starved))
+        await asyncio.sleep(10)
+        assert task.cancel()
+        assert removal.check.called != is_starved
+
+    run_virtual(scenario())
 
 
 def test_member_relays_a_report(run, start_node):

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"google.golang.org/grpc/codes"
+	grpcpeer "google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
 	pb "raftkv/sidecar/internal/consensuspb"
@@ -75,7 +76,10 @@ func (s *peerService) ListMembers(ctx context.Context, request *pb.ListMembersRe
 	return &pb.ListMembersResponse{Members: s.engine.ListMembers(ctx, request.GetTimeoutMs())}, nil
 }
 
-func (s *peerService) Probe(context.Context, *peerpb.ProbeRequest) (*peerpb.ProbeResponse, error) {
+func (s *peerService) Probe(ctx context.Context, _ *peerpb.ProbeRequest) (*peerpb.ProbeResponse, error) {
+	if from, ok := grpcpeer.FromContext(ctx); ok && !s.engine.port.IsFlapping(from.Addr) {
+		s.engine.counters.peerProbes.Add(1)
+	}
 	return s.engine.probed(), nil
 }
 

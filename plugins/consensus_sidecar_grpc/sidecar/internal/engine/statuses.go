@@ -63,7 +63,6 @@ func (e *Engine) probe(ctx context.Context, address peers.Address) (*peerpb.Prob
 
 // probed returns this member's answer to a probe.
 func (e *Engine) probed() *peerpb.ProbeResponse {
-	e.counters.peerProbes.Add(1)
 	answer := &peerpb.ProbeResponse{Last: &pb.Position{}, DirectoryId: e.config.DirectoryID}
 	running, err := e.now()
 	if err != nil {

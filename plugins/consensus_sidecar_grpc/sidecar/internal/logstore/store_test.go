@@ -385,3 +385,21 @@ func TestWhatWasLetGoIsNotFound(t *testing.T) {
 		}
 	}
 }
+
+// A running sync shows its age, and one above a second is reported with its duration.
+func TestSlowSyncIsReported(t *testing.T) {
+	s, d := open(t, t.TempDir(), testnode.NewFaults(), 0)
+	var reported time.Duration
+	s.OnSlowSync = func(took time.Duration) { reported = took }
+	d.stall = make(chan struct{})
+	go func() {
+		for s.Figures().WaitingSeconds < 2 {
+			time.Sleep(10 * time.Millisecond)
+		}
+		close(d.stall)
+	}()
+	store(t, s, entries(1, 1, 1))
+	if waiting := s.Figures().WaitingSeconds; reported < time.Second || waiting != 0 {
+		t.Fatal(reported, waiting)
+	}
+}

@@ -40,6 +40,7 @@ type Port struct {
 	end      context.CancelFunc
 	clones   clones
 	spares   spares
+	callers  callers
 	resolver *resolver
 
 	// BulkBytes grows while large entries or a snapshot arrive, but not with heartbeats.
@@ -188,6 +189,10 @@ func (p *Port) receive(connection net.Conn) {
 	p.noteOtherEnd(tracked, otherEnd{greeting.GetNodeId(), greeting.GetIntroduction().GetProcess(), isRaft, onlyAsks})
 	if isRaft {
 		accepted = &raftConnection{Conn: accepted, patience: p.timeout, bulkBytes: &p.BulkBytes}
+	}
+	if greeting.GetKind() == peerpb.Kind_KIND_CALLS {
+		process := greeting.GetIntroduction().GetProcess()
+		p.callers.note(greeting.GetNodeId(), process, connection.RemoteAddr().String(), time.Now())
 	}
 	waiting := p.lines[greeting.GetKind()]
 	if waiting == nil {

@@ -1,0 +1,55 @@
+package peers
+
+// On a link that drops large packets, a forwarded large write blocks a member's connection until DropSilent replaces
+// it. A few small calls then pass before the next large one, and must not count as a sign that the link works.
+
+import (
+	"net"
+	"sync"
+	"time"
+)
+
+const (
+	// silentAfter is the least time until a blocked connection is replaced.
+	silentAfter = 3 * time.Second
+	// stableAfter is the age from which the end of a connection is no longer a repeated failure.
+	stableAfter = 10 * time.Second
+)
+
+// callers holds the newest connection that each member has opened for its calls.
+type callers struct {
+	mu     sync.Mutex
+	newest map[string]caller // by node id
+}
+
+type caller struct {
+	process, address string
+	opened           time.Time
+	followsFailure   bool // the same process had to replace its previous connection within seconds
+}
+
+func (c *callers) note(nodeID, process, address string, now time.Time) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.newest == nil {
+		c.newest = map[string]caller{}
+	}
+	previous := c.newest[nodeID]
+	lasted := now.Sub(previous.opened)
+	hasFailed := previous.process == process && lasted >= silentAfter && lasted < stableAfter
+	c.newest[nodeID] = caller{process, address, now, hasFailed}
+}
+
+func (c *callers) isFlapping(address string, now time.Time) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, each := range c.newest {
+		if each.address == address {
+			return each.followsFailure && now.Sub(each.opened) < silentAfter
+		}
+	}
+	return false
+}
+
+// IsFlapping reports whether the connection from an address is new, and has replaced one that lasted only seconds.
+func (p *Port) IsFlapping(from net.Addr) bool { return p.callers.isFlapping(from.String(), time.Now()) }
