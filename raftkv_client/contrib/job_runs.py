@@ -29,23 +29,23 @@ _SKIP_S: Final = 10.0
 """How long a process leaves a job alone that it cannot run."""
 _OFFERS_MAX: Final = 1_000
 _NEVER: Final = b"inf\n"
-"""Begins the list of offers, so that a leader of any release takes it for a paused job."""
+"""The first line of the list of offered jobs, so that a leader of any release treats that key as a paused job."""
 
 
 class DueJob(Job):  # type: ignore[misc]  # APScheduler has no types
-    """A job whose due runs are recorded. With jitter, its trigger would give other times when asked again."""
+    """A job with the run times that were recorded in the store. With jitter, its trigger would not reproduce them."""
 
     run_times: list[datetime]
     replaced: Entry
     revision: int
-    """Of the record; 0 if that removed the key."""
+    """The revision of the recording write; 0 if it deleted the key."""
 
     def _get_run_times(self, _now: datetime) -> list[datetime]:
         return self.run_times
 
 
 class Runs:
-    """One process's share of the runs. The leader takes all that it can run, and offers the rest to the others.
+    """Claims due job runs for this process. The leader claims all jobs it can load, and offers the rest to others.
 
     For one thread at a time. `load` returns None for a job that this process cannot run.
     """
@@ -57,14 +57,16 @@ class Runs:
         self._leadership = Leadership(client, prefix, ttl)
         self._outage_log = OutageLog()
         self._timetable: Timetable | None = None
-        self._unfit: dict[str, float] = {}
+        self._unrunnable: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
         self._offered: list[str] | None = None
         """None if the list in the store must be read again."""
         self._has_more = False
 
     def take_due(self, now: datetime) -> Iterator[DueJob]:
-        """Yield due jobs. Each is recorded only when it is asked for, so whatever ends the turn loses one at most."""
+        """Yield due jobs, recording each run just before it is yielded, so that an interruption loses at most one
+        run.
+        """
         jobs = self._take_due(now)
         while True:
             with background_work(self._leadership.has_reached_store):  # not around `yield`: jobs would inherit it
@@ -90,7 +92,7 @@ class Runs:
         self._has_more = False
 
     def next_turn_s(self) -> float:
-        """Return when to ask again: at the next run, and often enough to take over."""
+        """Return when to poll again: at the next run, and often enough to take over from a failed leader."""
         if self._has_more:
             return time()
         return min(time() + POLL_INTERVAL_S, self._timetable.first()[0] if self._timetable else math.inf)
@@ -109,7 +111,7 @@ class Runs:
         self._has_more = False
 
     def _forget(self) -> None:
-        timetable, self._timetable, self._unfit = self._timetable, None, {}
+        timetable, self._timetable, self._unrunnable = self._timetable, None, {}
         if timetable is not None:
             timetable.view.close()
 
@@ -118,21 +120,24 @@ class Runs:
             self._timetable = Timetable(self._client.view(self._prefix, decode=read_next_run_s), self._wake)
             self._offered = None
         timetable, now_s = self._timetable, now.timestamp()
-        self._offer(timetable, now_s)  # here too, as a busy leader may never finish a turn
+        self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
-            if name in self._unfit:  # nobody took the job; a revert or a delete may have removed the offer
+            if name in self._unrunnable:  # nobody took the job; a revert or a delete may have removed the offer
                 self._offered = None
             job = self._record(name, now)
-            timetable.move(name, self._unfit.get(name, now_s + POLL_INTERVAL_S))
+            timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))
             if job is not None:
                 yield job
         self._offer(timetable, now_s)
 
     def _offer(self, timetable: Timetable, now_s: float) -> None:
-        """List the jobs that are left to others, in the key that is the prefix itself. No job has an empty id."""
-        due = {name: at for name in self._unfit if (at := timetable.view.get(name, math.inf)) <= now_s}
-        self._unfit = {name: self._unfit[name] for name in due}
+        """Publish the due jobs that this leader cannot run, so that other processes can claim them.
+
+        The list is stored under the bare prefix, as no job has an empty id.
+        """
+        due = {name: at for name in self._unrunnable if (at := timetable.view.get(name, math.inf)) <= now_s}
+        self._unrunnable = {name: self._unrunnable[name] for name in due}
         names = sorted(due, key=lambda name: (due[name], name))[-_OFFERS_MAX:]
         if names != self._offered:
             listing = _NEVER + json.dumps(names).encode() if names else None
@@ -150,15 +155,18 @@ class Runs:
             names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
         except (TypeError, ValueError):
             raise ClientError(f"the key {self._prefix!r} is no list of jobs; delete it") from None
-        self._unfit = {name: until_s for name, until_s in self._unfit.items() if now.timestamp() < until_s}
+        self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
         for name in names:
-            if name not in self._unfit and (job := self._record(name, now)):
+            if name not in self._unrunnable and (job := self._record(name, now)):
                 yield job
 
     def _record(self, name: str, now: datetime) -> DueJob | None:
-        """Return the job if its due runs are recorded. Raises RequestError if the store takes no record now."""
+        """Record a job's due runs in the store and return the job, or None if it must not start.
+
+        Raises RequestError.
+        """
         key = self._prefix + name
-        self._unfit.pop(name, None)
+        self._unrunnable.pop(name, None)
         if (entry := self._client.get(key)) is None:
             return None
         try:
@@ -173,14 +181,14 @@ class Runs:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start
             log.exception("the next run of the job %r is unknown, so it does not start", key)
-        self._unfit[name] = now.timestamp() + _SKIP_S
+        self._unrunnable[name] = now.timestamp() + _SKIP_S
         return None
 
     def _advance(self, job: DueJob, entry: Entry, now: datetime) -> DueJob | None:
         following, job.run_times = copy(job), []
         while next_run_s(following) <= now.timestamp():
             job.run_times.append(following.next_run_time)
-            following.next_run_time = _ask_trigger(following, now)
+            following.next_run_time = _following_run_time(following, now)
         if not job.run_times:
             return None
         change = put(entry.key, encode(following, now)) if following.next_run_time else delete(entry.key)
@@ -190,8 +198,8 @@ class Runs:
         return job if done.succeeded else None
 
 
-def _ask_trigger(job: Job, now: datetime) -> Any:
-    """Return the run after the next, or None. Raises ValueError for a trigger that would stop all jobs."""
+def _following_run_time(job: Job, now: datetime) -> Any:
+    """Return the run time after the job's next one, or None. Raises ValueError if the trigger does not advance."""
     try:
         later = job.trigger.get_next_fire_time(job.next_run_time, now)
     except SystemExit as error:

@@ -1,5 +1,8 @@
-"""`python -m raftkv_server.frontend SETTINGS TRANSPORT`, each `module:Class`: the first process of a transport that
-`in_workers` describes. The users' settings come from the resolved configuration, not from the command line."""
+"""Entry point of the parent process of a transport that was registered with `in_workers`.
+
+Run as `python -m raftkv_server.frontend SETTINGS TRANSPORT`, where each argument is `module:Class`. The users'
+settings come from the resolved configuration, not from the command line.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         try:
             uvloop.run(serve(number))
         except RaftkvError as error:
-            _end(error)
+            _exit_with_error(error)
 
     def close() -> None:
         for each in sockets:
@@ -75,12 +78,12 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
 
 
 def preload(*classes: str) -> None:
-    """Import the classes of the command line. The supervisor calls this before it forks."""
+    """Import the classes named on the command line. The supervisor calls this before it forks."""
     for name in classes:
         resolve_name(name)
 
 
-def _end(error: RaftkvError) -> None:
+def _exit_with_error(error: RaftkvError) -> None:
     logging.getLogger("raftkv.transport").error(str(error))
     sys.exit(error.exit_code)
 
@@ -90,4 +93,4 @@ if __name__ == "__main__":
         _ = node_registry(resolved_config().disabled).rows  # imports plugins that are files
         sys.exit(main(resolve_name(sys.argv[1]), resolve_name(sys.argv[2])))
     except RaftkvError as error:
-        _end(error)
+        _exit_with_error(error)

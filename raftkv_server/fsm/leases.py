@@ -6,20 +6,20 @@
 | lease_keys | id, key | - |
 | lease_expiry | expiry, id | - |
 
-A lease ends with its keys in one revision, up to the limits of a wide transaction; in a store below format 5, those
-of an ordinary one. A larger lease has expiry 0 while it ends: no client can use it any more, and further `expire`
-commands remove the rest.
+A lease is removed with its keys in one revision, up to the limits of a wide transaction; in a store below format 5,
+those of an ordinary one. A larger lease has expiry 0 while it is being removed: no client can use it any more, and
+further `expire` commands remove the rest.
 
-A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the rights
+A lease belongs to the user that made it. Its row keeps that principal (`commands/principal.py`) with the permissions
 version at which its keys were last found writable, so renewals check the keys again only after the user has lost a
-right. A revoke always does from format 5 on, because an admin may have attached any key.
+permission. A revoke always does from format 5 on, because an admin may have attached any key.
 
-A lease from a move belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
+A lease from a migration belongs to `ANYONE`: to each user that may write all its keys, as in etcd.
 
 From format 10 on, a lease without an owner, or whose owner was deleted, passes to the first user that renews it or
-attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it.
-The program that granted it may still attach any key, so its row gets a label, which has no rights version, and
-every renewal checks the keys.
+attaches a key, if it has keys and the user may write them all. Admins need no ownership, so they never take it. The
+program that granted it may still attach any key, so its row gets a label, which has no permissions version, and every
+renewal checks the keys.
 """
 
 from __future__ import annotations
@@ -47,34 +47,32 @@ from raftkv_server.fsm.users import Principal, Users
 __all__ = ["ANYONE", "LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
 _ROW: Final = Struct(">BBQQB")
-_NOTHING: Final = bytes((FORMAT, 0))
+_EMPTY_ROW: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
 LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
 _TAKEOVER_FORM: Final = format_of(Op.FORMAT_10)
 _PAGE_KEYS: Final = 256
 ANYONE: Final = "*"
-"""No user can have this name."""
+"""Owner of migrated leases, usable by any user who may write their keys. It is not a valid user name."""
 _ANYONE: Final = encode_principal(ANYONE, 0)
 
 
 class LeaseRow(NamedTuple):
     ttl_ms: int
     expiry_ms: int
-    """By the cluster's clock. 0 while the lease is ending."""
+    """Expiry time on the replicated clock; 0 while the lease's keys are being deleted."""
     own: bool
     principal_id: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
-        """Return when the lease expires. After a new epoch began on existing data, it first gets its full time to
-        live again."""
+        """Return when the lease expires. After a restore or migration, it first gets its full TTL again."""
         if not state.lease_grace_ms:
             return self.expiry_ms
         return max(self.expiry_ms, state.lease_grace_ms + given_ms(self.ttl_ms) + tick_ms)
 
 
 def given_ms(ttl_ms: int) -> int:
-    """Return the time that a lease really gets: 1 % more, so that it does not end early even if the cluster's clock
-    runs that much too fast."""
+    """Return the effective TTL: 1 % longer, so that a clock that is 1 % fast does not expire a lease early."""
     return ttl_ms + -(-ttl_ms // 100)
 
 
@@ -89,7 +87,7 @@ def decode_lease(row: bytes) -> LeaseRow:
 
 
 class Leases:
-    """The leases of one store. `tick_ms` is the current value of the setting."""
+    """The state machine's lease table. `tick_ms` arguments are the current tick interval of the replicated clock."""
 
     def __init__(self, buffer: WriteBuffer, state: State, aux: AuxRows, users: Users) -> None:
         self._users = users
@@ -100,21 +98,23 @@ class Leases:
         self.principal: Principal | None = None
         """The user that sent the current command."""
         self.counts: Counter[str] = Counter()
-        """The number of leases of each user that has some."""
+        """The number of leases per user, for users with at least one."""
         self._added: dict[str, int] = {}
-        """How far the current command has changed those numbers."""
+        """The current command's changes to `counts`."""
         rows = buffer.txn.scan("lease", b"", None) if buffer.get("meta", USERS_KEY) else ()
         for principal_id, count in Counter(row[_ROW.size :] for _key, row in rows).items():
             self._count(principal_id, count)
 
     def begin(self, principal: Principal | None) -> None:
-        """Call this before each command, and afterwards `check_limit` or `forget`."""
+        """Start a command sent by `principal`. Afterwards call `check_limit`, or `forget` if it is rejected."""
         self.principal = principal
         self._added.clear()
 
     def check_limit(self) -> None:
-        """Raise CommandRefused if the command has left its user with more leases than before, and more than its
-        limit. So a key with a time to live can always be put again."""
+        """Raise CommandRefused if the command increased its user's lease count beyond the limit.
+
+        Only a net increase counts, so a key with a TTL can always be overwritten.
+        """
         user = self.principal
         if user is None or user.leases_max is None:
             return
@@ -126,7 +126,7 @@ class Leases:
             )
 
     def forget(self) -> None:
-        """Take back the counts of a refused command."""
+        """Roll back the per-user lease counts after a rejected command."""
         if self._added:
             self.counts.subtract(self._added)
             self.counts = +self.counts
@@ -150,7 +150,7 @@ class Leases:
         self._state.leases += 1
 
     def adopt(self, lease: int, ttl_ms: int, tick_ms: int) -> None:
-        """Create or replace a lease for a move."""
+        """Create or replace a lease that is migrated from another store."""
         self.drop(lease)
         self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, given_ms(ttl_ms), tick_ms), False, _ANYONE))
         self._state.leases += 1
@@ -159,22 +159,22 @@ class Leases:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
         for another user's lease.
 
-        Clients renew all their leases together. So among several, one counts as gone if the user may no longer
-        write its keys, or cannot take it over within its limit. The others go on.
+        Clients renew all their leases together. So among several, one counts as gone if the user may no longer write
+        its keys, or cannot take it over within its limit. The other leases are still renewed.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
         lost = set()
         for lease in dict.fromkeys(leases):
             if not self._may_take_over(row := self._row(lease), lease):
-                if self._has_lost(lease, row):
+                if self._has_lost_permission(lease, row):
                     lost.add(lease)
             elif len(leases) > 1 and self._is_at_limit(self.principal):
                 lost.add(lease)
             else:
                 self._take_over(lease)
         if lost and len(leases) == 1:
-            self._check_rights(*leases)
+            self._check_permissions(*leases)
         return [0 if lease in lost else self._keep_alive(lease, tick_ms) for lease in leases]
 
     def _keep_alive(self, lease: int, tick_ms: int) -> int:
@@ -184,15 +184,19 @@ class Leases:
         user, owner = self.principal, row.principal_id
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
-        self._move(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
+        self._set_expiry(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
-        """Raise CommandRefused if the current user may not end the lease."""
+        """Raise CommandRefused if the current user may not revoke the lease."""
         if self._may_take_over(self._row(lease), lease):
             return
-        self._check_rights(lease)
-        if self.principal and self._state.form >= LEASE_RULES_FORM and self._has_foreign_key(lease, self.principal):
+        self._check_permissions(lease)
+        if (
+            self.principal
+            and self._state.form >= LEASE_RULES_FORM
+            and self._has_unwritable_key(lease, self.principal)
+        ):
             raise CommandRefused(
                 Status.FORBIDDEN,
                 f"lease {lease:x} has a key that {self.principal.name} may not write; let it expire, or ask an "
@@ -200,15 +204,17 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether ending the lease now, as `principal`, has another result from format 5 on. It
-        may be called while an entry is paused."""
+        """Return whether store format 5 would change the result of removing this lease as `principal`.
+
+        May be called while an entry is partly applied.
+        """
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             return False
         if principal is not None and not principal.is_admin:
             if user_of(row.principal_id) != principal.name:
                 return False
-            if self._has_foreign_key(lease, principal):
+            if self._has_unwritable_key(lease, principal):
                 return row.principal_id == principal.encoded
         if self.weight(lease) < COMMAND_WEIGHT_MAX:
             return False
@@ -225,7 +231,7 @@ class Leases:
             return False
         if self._state.form < _TAKEOVER_FORM or user_of(row.principal_id) in self._users.by_name:
             return False
-        return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_foreign_key(lease, user)
+        return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_unwritable_key(lease, user)
 
     def _is_at_limit(self, user: Principal) -> bool:
         return user.leases_max is not None and self.counts[user.name] >= user.leases_max
@@ -236,15 +242,15 @@ class Leases:
         assert row is not None
         self._count(row.principal_id, -1)
         self._count(user.encoded, 1)
-        self._move(lease, row._replace(principal_id=encode_principal(user.name, 0)), row.expiry_ms)
+        self._set_expiry(lease, row._replace(principal_id=encode_principal(user.name, 0)), row.expiry_ms)
 
-    def _check_rights(self, lease: int) -> None:
-        if self.principal is not None and self._has_lost(lease, self._row(lease)):
+    def _check_permissions(self, lease: int) -> None:
+        if self.principal is not None and self._has_lost_permission(lease, self._row(lease)):
             raise CommandRefused(
                 Status.FORBIDDEN, f"{self.principal.name} may no longer write all keys of lease {lease:x}"
             )
 
-    def _has_lost(self, lease: int, row: LeaseRow | None) -> bool:
+    def _has_lost_permission(self, lease: int, row: LeaseRow | None) -> bool:
         """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
         another user's."""
         principal = self.principal
@@ -252,9 +258,9 @@ class Leases:
             return False
         if row.principal_id != _ANYONE:
             self._check_owner(lease, row)
-        return self._has_foreign_key(lease, principal)
+        return self._has_unwritable_key(lease, principal)
 
-    def _has_foreign_key(self, lease: int, principal: Principal) -> bool:
+    def _has_unwritable_key(self, lease: int, principal: Principal) -> bool:
         at = None if principal.is_admin else b""
         while at is not None and (key := next(self.keys(lease, at), None)) is not None:
             if key not in principal.writable:
@@ -271,13 +277,12 @@ class Leases:
             raise CommandRefused(Status.FORBIDDEN, f"lease {lease:x} does not belong to {self.principal.name}")
 
     def attach(self, lease: int, key: bytes) -> None:
-        """Make the key end with the lease. Raises CommandRefused if the lease does not exist or belongs to another
-        key."""
+        """Attach a key to a lease. Raises CommandRefused if the lease does not exist or belongs to another key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
             raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
         if row.principal_id == _ANYONE:
-            self._check_rights(lease)
+            self._check_permissions(lease)
         elif self._may_take_over(row, lease):
             self._take_over(lease)
         else:
@@ -286,12 +291,12 @@ class Leases:
             raise CommandRefused(
                 Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both"
             )
-        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
+        self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 
     def own(self, lease: int, key: bytes, ttl_ms: int, tick_ms: int) -> None:
-        """Create a lease for this key alone."""
+        """Create a lease dedicated to one key, for a put with a TTL."""
         self.grant(lease, ttl_ms, tick_ms, own=True)
-        self._aux.put("lease_keys", lease_key(lease) + key, _NOTHING)
+        self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 
     def detach(self, lease: int, key: bytes) -> None:
         """Remove the key from the lease, after it was deleted or put without this lease."""
@@ -320,7 +325,10 @@ class Leases:
             start = page[-1] + b"\0"
 
     def is_readable(self, lease: int) -> bool:
-        """Return whether apply would meet no bad or hidden row in the lease. Apply itself must not depend on this."""
+        """Return whether the lease and its keys can be read without hitting corruption.
+
+        The result is local to this node, so applying a command must not depend on it.
+        """
         try:
             self._row(lease)
             return all(self._buffer.get("kv", table_key(key)) for key in self.keys(lease))
@@ -328,8 +336,7 @@ class Leases:
             return False
 
     def weight(self, lease: int) -> int:
-        """Return the weight of a command that ends the lease, like `TypedOperation.weight`: one for each key, up to
-        the maximum.
+        """Return the memory cost (`TypedOperation.weight`) of removing the lease: one per key, up to the maximum.
 
         Keys attached before that command is applied were written by commands with a weight of their own.
         """
@@ -348,14 +355,16 @@ class Leases:
             self._state.leases -= 1
 
     def end(self, lease: int) -> None:
-        """End the lease now. Later commands remove its remaining keys."""
+        """Mark the lease as expired. Later commands remove its remaining keys."""
         row = self._row(lease)
         if row is not None:
-            self._move(lease, row, 0)
+            self._set_expiry(lease, row, 0)
 
     def is_over(self, lease: int, seen_expiry_ms: int, tick_ms: int) -> bool:
-        """Return whether the lease still has the expiry that the leader saw, and that time has passed. A new epoch
-        may have extended it."""
+        """Return whether the lease has expired, and was not renewed since the leader saw `seen_expiry_ms`.
+
+        A restore may have extended the lease.
+        """
         row = self._row(lease)
         if row is None or row.expiry_ms != seen_expiry_ms:
             return False
@@ -363,7 +372,7 @@ class Leases:
             return True
         due = row.due_ms(self._state, tick_ms)
         if due != row.expiry_ms:
-            self._move(lease, row, due)
+            self._set_expiry(lease, row, due)
         return due <= self._state.clock_ms
 
     def exists(self, lease: int) -> bool:
@@ -376,7 +385,7 @@ class Leases:
         return row.ttl_ms if row is not None and row.expiry_ms and user_of(row.principal_id) in (name, ANYONE) else 0
 
     def of_key(self, key: bytes, compares: Sequence[TypedCompare] = ()) -> int:
-        """Return the lease of a key; 0 if it has none, does not exist, or fails one of these compares of it."""
+        """Return a key's lease id; 0 if the key has no lease, does not exist, or fails one of `compares`."""
         record = self._buffer.get("kv", table_key(key))
         if record is None or not all(holds(record, compare) for compare in compares):
             return 0
@@ -397,6 +406,6 @@ class Leases:
         self._aux.put("lease", key, _ROW.pack(FORMAT, 0, row.ttl_ms, row.expiry_ms, row.own) + row.principal_id)
         self._expiries.add(row.expiry_ms, key)
 
-    def _move(self, lease: int, row: LeaseRow, expiry: int) -> None:
+    def _set_expiry(self, lease: int, row: LeaseRow, expiry: int) -> None:
         self._expiries.remove(row.expiry_ms, lease_key(lease))
         self._set(lease, LeaseRow(row.ttl_ms, expiry, row.own, row.principal_id))

@@ -1,4 +1,4 @@
-"""The node's accounts: the rates and watches of each user over all workers, and what callers used lately."""
+"""The node's accounting across its workers: each user's token buckets and watch count, and recent usage."""
 
 from __future__ import annotations
 
@@ -15,24 +15,27 @@ from raftkv_server.rates.top import WINDOW_S, shortened
 __all__ = ["Ledger"]
 
 DRAWS_PER_S: Final = 20
-"""A worker gets this part of a second's rate at a time. So much may lie unused in each."""
+"""A worker gets one second's credit divided by this number at a time. That much may lie unused in each worker."""
 WAIT_MIN_S: Final = 0.01
 SILENT_S: Final = 4.5
-"""A worker that has not reported for this long has ended, and so have its watches."""
+"""A worker that has not reported for this long is considered dead, and its watches closed."""
 
 _Caller = tuple[str, str]
 
 
 class Ledger:
-    """Implements `Accountant`, except for `waive`."""
+    """The node's token buckets, watch counts and usage statistics. Implements `Accountant`, except for `waive`."""
 
     def __init__(self, machine: StateMachine, now: Callable[[], float]) -> None:
         self._machine = machine
         self._now = now
         self._buckets: dict[tuple[str, str], tuple[int, float]] = {}
-        """The rate of each user and kind, and the time up to which it is spent. It saves up one second's worth."""
+        """Token buckets by (user, kind): the rate, and the time up to which it is spent.
+
+        The burst is one second's worth.
+        """
         self._watches: dict[int, tuple[float, dict[_Caller, int]]] = {}
-        """When each worker was last heard, and its watches."""
+        """Each worker's last report time and watch counts."""
         self._reports: deque[tuple[float, list[Use]]] = deque()
         self._totals: dict[str, list[int]] = {}
         """The `COUNTS` and refusals of each limited user."""
@@ -48,15 +51,15 @@ class Ledger:
         return granted, 0.0 if granted else max(WAIT_MIN_S, (1 - saved) / rate)
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:
-        now = self._forget()
+        now = self._prune()
         own = self._watches.pop(worker, (now, {}))[1]
-        others = sum(its.get((name, ""), 0) for _heard, its in self._watches.values())
+        others = sum(its.get((name, ""), 0) for _reported_at, its in self._watches.values())
         own[name, ""] = watches
         self._watches[worker] = now, own
         return others
 
     async def tell_use(self, worker: int, uses: list[Use]) -> None:
-        now, limits = self._forget(), self._machine.users.limits
+        now, limits = self._prune(), self._machine.users.limits
         self._watches[worker] = now, {(use.name, use.address): use.watches for use in uses if use.watches}
         for use in uses:
             use.watches = 0
@@ -67,8 +70,8 @@ class Ledger:
         self._totals = {name: totals for name, totals in self._totals.items() if name in limits}
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
 
-    def _forget(self) -> float:
-        """Drop old reports and dead workers. Returns the time."""
+    def _prune(self) -> float:
+        """Drop expired usage reports and dead workers. Returns the current time."""
         now = self._now()
         while self._reports and self._reports[0][0] <= now - WINDOW_S:
             self._reports.popleft()
@@ -76,15 +79,17 @@ class Ledger:
         return now
 
     def _watching(self) -> list[Use]:
-        self._forget()
+        self._prune()
         return [
-            Use(*caller, watches=count) for _heard, its in self._watches.values() for caller, count in its.items()
+            Use(*caller, watches=count)
+            for _reported_at, its in self._watches.values()
+            for caller, count in its.items()
         ]
 
     def usage(self, *, with_prefixes: bool = True) -> Any:
-        """Return this node's part of `top`, ready for JSON."""
+        """Return this node's recent per-caller usage for `raftkv top`, ready for JSON."""
         limits, leases = self._machine.users.limits, self._machine.leases.counts
-        rows = self._watching() + [use for _told, uses in self._reports for use in uses]
+        rows = self._watching() + [use for _reported_at, uses in self._reports for use in uses]
         rows += [Use(name, "", leases=leases[name], limits=limits.get(name, {})) for name in {*limits, *leases}]
         rows += [
             Use(name, "", scan_debt_s=round(max(0.0, spent_until - self._now()), 1))
@@ -98,7 +103,7 @@ class Ledger:
         return msgspec.to_builtins(uses)
 
     def limited_names(self) -> list[dict[str, Any]]:
-        """Describe each limited user, for metrics."""
+        """Return the limits and usage counters of each user who has limits, for metrics."""
         machine = self._machine
         if not machine.users.limits:
             return []

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv_core.limits import FORMATS_REPORTED
-from tests.etcd.servers import EtcdNode, Gateway, text
+from tests.etcd.gateway import Gateway, text
+from tests.support.cluster import EtcdNode
 
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entries.go"
 
@@ -19,9 +20,6 @@ def test_the_program_accepts_the_newest_format() -> None:
     assert re.findall(r"FormatMost += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
 
 
-@pytest.mark.etcd
-@pytest.mark.http
-@pytest.mark.lmdb
 @pytest.mark.long
 def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
     """A nested transaction and a new name pass through the real program."""

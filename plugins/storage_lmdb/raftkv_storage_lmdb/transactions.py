@@ -39,13 +39,13 @@ _ROW_COST_BYTES: Final = 16
 """Size of a node header and its slot in the page."""
 
 _UNREAD_BYTES_MIN: Final = 8 << 10
-"""Smaller values cost less to read than to leave out."""
+"""Values up to this size are cheaper to read in full than to skip."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
 
 
 class Owner(Protocol):
-    """The part of the store that a transaction uses."""
+    """The part of `Database` that its transactions use."""
 
     lock: Lock
     reads: set[LmdbRead]
@@ -66,8 +66,8 @@ class Owner(Protocol):
     def commit_failure(self, error: lmdb.Error) -> StorageError: ...
 
 
-class _Scanned(ReadTransaction):
-    """The common part of both transactions. Each has its own `_scan`."""
+class _BaseTransaction(ReadTransaction):
+    """Base class of the read and write transactions: implements `scan` on top of their `_scan`."""
 
     __slots__ = ()
     _tables: Tables
@@ -88,9 +88,12 @@ class _Scanned(ReadTransaction):
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows: ...
 
 
-class LmdbRead(_Scanned):
-    """A snapshot. When the map grows, the store may replace its LMDB transaction by a new one of the same commit. A
-    call that fails for that reason is repeated."""
+class LmdbRead(_BaseTransaction):
+    """A read transaction on a consistent snapshot.
+
+    When the map grows, the store may replace its LMDB transaction by a new one of the same commit. A call that fails
+    for that reason is repeated.
+    """
 
     __slots__ = ("_owner", "_tables", "ended", "txn")
 
@@ -99,7 +102,7 @@ class LmdbRead(_Scanned):
         self._tables = tables
         self.txn = txn
         self.ended = ""
-        """The reason why it has ended; empty while it is open."""
+        """Why the transaction is no longer usable; empty while it is open."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         db = self._tables[table]
@@ -143,8 +146,11 @@ class LmdbRead(_Scanned):
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
     def count_keys(self, table: str, start: bytes, end: bytes) -> Iterator[int]:
-        """Add up what the leaves state, unless the range is short. A long key is no row of its table, and on Windows
-        a second map would keep the file from growing."""
+        """Count keys from the leaf page headers, or with a cursor if the range is short.
+
+        The cursor is also used if the store has long keys, which are not rows of their table, and outside Linux: on
+        Windows a second map would keep the file from growing.
+        """
         if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
             return iter([len(keys)])
         heads = self._owner.heads(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
@@ -161,13 +167,17 @@ class LmdbRead(_Scanned):
             return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
-        """Use the cursor up to the first large value: for small rows it is twice as quick as `Heads`."""
+        """Scan a range without loading large values in full.
+
+        Uses the cursor up to the first large value, because for small rows it is twice as fast as `Heads`.
+        """
         db = self._tables[table]
         for row in self._scan(db, start, end, reverse):
             yield row
             if len(row[1]) > _UNREAD_BYTES_MIN:
                 start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
-                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))  # so that none is a note
+                # so that no truncated value looks like a chunk pointer
+                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))
                 yield from self._scan(db, start, end, reverse, heads)
                 return
 
@@ -212,13 +222,13 @@ class LmdbRead(_Scanned):
             raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one")
 
     def _check(self, txn: Transaction[bytes], error: lmdb.Error) -> None:
-        """Return if the call can be repeated. Otherwise raises StorageError."""
+        """Raise `error` as a StorageError, unless a map resize renewed the transaction for a retry."""
         if not self._owner.renewed(self, txn):
             self.check_open()
             raise to_storage_error(error, "reading") from error
 
 
-class LmdbWrite(_Scanned, WriteTransaction):
+class LmdbWrite(_BaseTransaction, WriteTransaction):
     """The only write transaction. Like LMDB's writer lock, it belongs to the thread that began it.
 
     The map cannot grow during a write transaction. If the map is full, the LMDB transaction is therefore aborted, and
@@ -232,12 +242,12 @@ class LmdbWrite(_Scanned, WriteTransaction):
         self._room = room
         self._broken: StorageError | None = None
         self._written: list[Callable[[], Any]] = []
-        self._notes = 0
-        """The number of rows that it has split into pieces."""
-        self._has_notes = has_pieces(txn)
+        self._chunked_rows = 0
+        """The number of values that this transaction has split into chunks."""
+        self._has_chunks = has_pieces(txn)
 
     def _live(self) -> Transaction[bytes]:
-        """LMDB's transaction. Raises StorageError if this one has ended."""
+        """Return the underlying LMDB transaction. Raises StorageError after commit or close."""
         if self._txn is None:
             raise StorageError("lmdb: this write transaction has ended; begin a new one")
         return self._txn
@@ -273,18 +283,18 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 rows = [row for row in rows if len(row[0]) < BRANCH_BYTES]
             self._put_values(db, rows, sizes)
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"writing to table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"writing to table {table}")) from error
 
     def delete(self, table: str, key: bytes) -> bool:
         db = self._tables[table]
         try:
             if len(key) >= BRANCH_BYTES:
                 return self._delete_long(table, key)
-            if self._has_notes:
-                self._delete_pieces(db, [key])
+            if self._has_chunks:
+                self._delete_chunks(db, [key])
             return bool(self._write(lambda: self._live().delete(key, b"", db)))
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def delete_many(self, table: str, keys: Iterable[bytes]) -> None:
         db = self._tables[table]
@@ -295,11 +305,11 @@ class LmdbWrite(_Scanned, WriteTransaction):
                     if len(key) >= BRANCH_BYTES:
                         self._delete_long(table, key)
                 keys = [key for key in keys if len(key) < BRANCH_BYTES]
-            if self._has_notes:
-                self._delete_pieces(db, keys)
+            if self._has_chunks:
+                self._delete_chunks(db, keys)
             self._delete(db, keys)
         except lmdb.Error as error:
-            raise self._break(to_storage_error(error, f"deleting from table {table}")) from error
+            raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def commit(self) -> None:
         self._live()
@@ -374,42 +384,42 @@ class LmdbWrite(_Scanned, WriteTransaction):
 
     def _delete_long(self, table: str, key: bytes) -> bool:
         branches, leaf = split(table, key)
-        if self._has_notes:
-            self._delete_pieces(None, [leaf])
+        if self._has_chunks:
+            self._delete_chunks(None, [leaf])
         if not self._write(lambda: self._live().delete(leaf)):
             return False
         self._write(lambda: prune(self._live(), self._tables[table], branches))
         return True
 
-    # ---------------------------------------------------------------- rows in pieces
+    # ---------------------------------------------------------------- chunked values
 
     def _put_values(self, db: _Database | None, rows: list[tuple[bytes, bytes]], sizes: list[int]) -> None:
-        """Put rows in place of older ones and their pieces. `sizes` has the size of each value."""
-        if self._has_notes:
-            self._delete_pieces(db, [key for key, _value in rows])
+        """Write rows, deleting the chunks of any values they replace. `sizes` has the size of each value."""
+        if self._has_chunks:
+            self._delete_chunks(db, [key for key, _value in rows])
         if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
             rows = self._split_long_rows(rows)
         self._put(db, rows)
 
     def _split_long_rows(self, rows: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Split the rows that do not fit, and replace them by notes: see `pieces`."""
+        """Chunk the large values for which the file cannot grow, and return the rows with pointers in their place."""
         fitting = []
         for key, value in dict(rows).items():
             fits = len(value) <= self._room.piece_bytes
             if not fits:
                 self._room.growth_bytes -= len(value) + self._room.piece_bytes
                 fits = self._room.growth_bytes >= 0
-            fitting.append((key, value if fits and not is_note(value) else self._cut(value)))
+            fitting.append((key, value if fits and not is_note(value) else self._put_chunks(value)))
         return fitting
 
-    def _cut(self, value: bytes) -> bytes:
-        note, rows = cut(value, self._live().id(), self._notes, self._room.piece_bytes)
-        self._notes += 1
-        self._has_notes = True
+    def _put_chunks(self, value: bytes) -> bytes:
+        note, rows = cut(value, self._live().id(), self._chunked_rows, self._room.piece_bytes)
+        self._chunked_rows += 1
+        self._has_chunks = True
         self._put(None, rows)
         return note
 
-    def _delete_pieces(self, db: _Database | None, keys: list[bytes]) -> None:
+    def _delete_chunks(self, db: _Database | None, keys: list[bytes]) -> None:
         for key in keys:
             value = self._live().get(key, None, db)
             if value is not None and is_note(value):
@@ -424,19 +434,19 @@ class LmdbWrite(_Scanned, WriteTransaction):
             return 0, []
         key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]
         if not 1 <= min(key_sizes) <= (longest_key := max(key_sizes)) <= LONG_TABLE_KEY_BYTES_MAX:
-            raise self._break(
+            raise self._mark_failed(
                 StorageError(
                     f"lmdb: a key for table {table} is empty or longer than {LONG_TABLE_KEY_BYTES_MAX} bytes"
                 )
             )
         if max(value_sizes) > LARGE_ROW_BYTES_MAX:
-            raise self._break(
+            raise self._mark_failed(
                 StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
             )
         if self._room.put_bytes is not None:
             self._room.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
             if self._room.put_bytes < 0:
-                raise self._break(
+                raise self._mark_failed(
                     StorageFull(
                         "lmdb: only the reserve is left; delete rows, free space on the file system, or raise"
                         " [storage.lmdb] size_max if it is set"
@@ -444,6 +454,6 @@ class LmdbWrite(_Scanned, WriteTransaction):
                 )
         return longest_key, value_sizes
 
-    def _break(self, error: StorageError) -> StorageError:
+    def _mark_failed(self, error: StorageError) -> StorageError:
         self._broken = error
         return error

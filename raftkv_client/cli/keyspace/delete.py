@@ -73,7 +73,7 @@ def delete(
 
 
 def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, as_json: bool) -> None:
-    """Print the keys that the command would remove. Raises PreconditionFailed if it would."""
+    """Print the keys that the command would remove. Raises PreconditionFailed if `if_revision` does not match."""
     entries: Iterable[Entry]
     if key:
         done = db.txn(then=[transactions.get(os.fsencode(key))])
@@ -83,7 +83,7 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
             raise PreconditionFailed(f"the key is at revision {changed}, not at the requested one")
     else:
         keys = db.range(os.fsencode(prefix), keys_only=True)
-        entries, revision = _outlast_compaction(db, os.fsencode(prefix), keys), keys.revision
+        entries, revision = _iterate_across_compaction(db, os.fsencode(prefix), keys), keys.revision
     count, rows = 0, []
     for entry in entries:
         count += 1
@@ -96,7 +96,9 @@ def _preview(db: CliClient, key: str, prefix: str, if_revision: int | None, *, a
         if key
         else (
             each.key
-            for each in _outlast_compaction(db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True))
+            for each in _iterate_across_compaction(
+                db, os.fsencode(prefix), db.range(os.fsencode(prefix), keys_only=True)
+            )
         )
     )
     ask_checks(db, map(transactions.delete, names))
@@ -109,14 +111,14 @@ def _deletion(answer: Response) -> tuple[int, int]:
 
 
 def _delete_all(db: CliClient, prefix: str) -> tuple[int, int]:
-    """Remove a range part by part, and report progress."""
+    """Delete all keys with the prefix in batches, showing progress. Returns their number and the last revision."""
     keys = db.range(os.fsencode(prefix), keys_only=True)
     removed: list[int] = []
     leased = undo_bytes = 0
 
     def deletions() -> Iterator[Operation]:
         nonlocal leased, undo_bytes
-        for count, entry in enumerate(_outlast_compaction(db, os.fsencode(prefix), keys)):
+        for count, entry in enumerate(_iterate_across_compaction(db, os.fsencode(prefix), keys)):
             leased += entry.lease is not None
             undo_bytes += _CHANGE_BYTES + len(octets(entry.key))
             if count % _REPORT_EVERY == 0:
@@ -153,7 +155,7 @@ def _count(db: CliClient, prefix: str) -> int:
         return 0
 
 
-def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
+def _iterate_across_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> Iterator[Entry]:
     """Iterate over `keys`, even if their revision is compacted meanwhile, as deleted values fill the history.
 
     The rest then comes from a newer list, without the keys that were created since: a steady writer would otherwise
@@ -174,7 +176,7 @@ def _outlast_compaction(db: CliClient, prefix: bytes, keys: Stream[Entry]) -> It
 
 
 def _undo_advice(db: CliClient, prefix: str, before: int, count: int, *, leased: int, undo_bytes: int) -> str:
-    """Say how to bring back the `count` keys that were deleted after a revision, if that is possible."""
+    """Return a hint on how to restore the `count` keys deleted after revision `before`, or why that is impossible."""
     command = _undo_command(db, prefix, before)
     try:
         first = db.ask("GET", f"/v1/revert{query(prefix=os.fsencode(prefix), to=before)}", read=document)

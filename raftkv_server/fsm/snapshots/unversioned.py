@@ -1,7 +1,7 @@
-"""The replicated rows that have no history: names, granted leases, settings, quotas, and any other row of `meta`.
+"""The replicated rows that have no history: users, granted leases, settings, quotas, and any other row of `meta`.
 
-Increments find their changes by comparing ids, which are hashes of their contents. So that one change is one small
-row, the list of names is split by name, and leases lose their expiry, which every keep-alive moves. A lease that
+Incremental backups find their changes by comparing ids, which are hashes of their contents. So that one change is one
+small row, the user list is split by user, and leases lose their expiry, which every keep-alive moves. A lease that
 belongs to one key is not among them: it changes only with its key.
 """
 
@@ -40,29 +40,29 @@ __all__ = [
 ]
 
 NAMES: Final = "names"
-"""Takes the place of a table in the rows of single names."""
+"""Pseudo table name for the rows of individual users."""
 
-_LEFT_OUT: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
+_EXCLUDED_KEYS: Final = (LABEL_KEY, ENGINE_KEY, STATE_KEY)
 _EXPIRY: Final = slice(10, 18)
 _OWN: Final = 18
-"""Places in the row of a lease."""
+"""Offsets in a lease row."""
 
 
 def read_unversioned(txn: ReadTransaction) -> Iterator[TableRow]:
-    """Yield all unversioned rows of a store."""
+    """Yield the rows that have no revision history: users, granted leases, settings, quotas and other metadata."""
     yield from unversioned_in("meta", chain(txn.scan("meta", b"", TIMES_START), txn.scan("meta", TIMES_END)))
     yield from unversioned_in("lease", txn.scan("lease"))
 
 
 def unversioned_in(table: str, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[TableRow]:
-    """Yield the unversioned rows that these rows of a table contain."""
+    """Extract the rows without revision history (users, leases, settings, quotas) from one table's rows."""
     if table == "lease":
         yield from ((table, key, with_expiry(row, 1)) for key, row in rows if not row[_OWN])
     elif table == "meta":
         for key, row in rows:
             if key == USERS_KEY:
-                yield from _split_names(row)
-            elif key not in _LEFT_OUT and not TIMES_START <= key < TIMES_END:
+                yield from _split_users(row)
+            elif key not in _EXCLUDED_KEYS and not TIMES_START <= key < TIMES_END:
                 yield table, key, row
 
 
@@ -76,7 +76,7 @@ def add_ids(ids: Iterable[bytes]) -> int:
 
 
 def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> BackupPosition:
-    """Return the position of a store, given `add_ids` of its unversioned rows if that is known."""
+    """Build a store's `BackupPosition`. `ids_sum` is the sum of its unversioned row hashes, or None if unknown."""
     state, identity = meta.state, meta.identity
     return BackupPosition(
         identity.cluster_id.hex(),
@@ -91,29 +91,29 @@ def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> Bac
 
 
 def is_own(lease: bytes) -> bool:
-    """Return whether the row is that of a lease which a put made for its key."""
+    """Return whether a lease row is dedicated to one key, having been created by a put with a TTL."""
     return bool(lease[_OWN])
 
 
 def with_expiry(lease: bytes, expiry_ms: int) -> bytes:
-    """Return the row of a lease with another expiry, unless the lease is ending."""
+    """Return a lease row with its expiry replaced, unless the lease is already being removed."""
     if not any(lease[_EXPIRY]):
         return lease
     return lease[: _EXPIRY.start] + expiry_ms.to_bytes(8, "big") + lease[_EXPIRY.stop :]
 
 
 def join_names(frame: bytes, names: Iterable[bytes]) -> bytes:
-    """Return the list of names, given its row without names and the rows of the names in order."""
-    return _with_names(frame, [msgspec.Raw(name) for name in names])
+    """Reassemble the user list row from its empty `frame` and the encoded users, in order."""
+    return _with_users(frame, [msgspec.Raw(name) for name in names])
 
 
-def _split_names(row: bytes) -> Iterator[TableRow]:
-    yield "meta", USERS_KEY, _with_names(row, [])
+def _split_users(row: bytes) -> Iterator[TableRow]:
+    yield "meta", USERS_KEY, _with_users(row, [])
     for user in _elements(_elements(row[2:])[1]):
         yield NAMES, msgspec.msgpack.decode(_elements(user)[0], type=str).encode(), bytes(user)
 
 
-def _with_names(row: bytes, names: list[msgspec.Raw]) -> bytes:
+def _with_users(row: bytes, names: list[msgspec.Raw]) -> bytes:
     number, _names, *rest = _elements(row[2:])
     return row[:2] + msgspec.msgpack.encode([number, names, *rest])
 

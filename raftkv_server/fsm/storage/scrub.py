@@ -4,7 +4,7 @@
     while not scrub.is_done:
         with storage.read() as txn:
             scrub.step(txn)         # between two commits; before each commit, call `follow_commit`
-    scrub.damage                    # "" if the store is whole
+    scrub.damage                    # "" if the store is intact
 
 Each step may use a newer view, so a scrub pins no pages. The sums cover the rows behind the cursor, and
 `follow_commit` corrects them for those that a commit replaces. At the end they are the sums of the newest view.
@@ -40,15 +40,15 @@ __all__ = ["UNREADABLE", "Scrub", "find_damage", "read_step"]
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 256 << 10
 UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowError)
-"""What the decoders raise for a damaged row that has no checksum."""
+"""What the decoders raise for a corrupt row that has no checksum."""
 _EXPIRY: Final = slice(10, 18)
-"""Its place in the rows of leases and of idempotency keys."""
+"""Offset of the expiry time in the rows of leases and idempotency keys."""
 _ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
 """The counted tables come last, because commits cost more while the cursor is past their rows."""
 
 
 def find_damage(txn: ReadTransaction) -> str:
-    """Scrub one view without a pause. Returns the first damage, in one sentence, or ""."""
+    """Check the integrity of the whole store in one go. Returns a description of the first corruption, or ""."""
     scrub = Scrub()
     while not scrub.is_done:
         scrub.step(txn)
@@ -71,14 +71,17 @@ def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None 
 
 
 class Scrub:
-    """One pass over one store. It ends at the first damage. Other errors of storage are raised."""
+    """An incremental integrity scan of a store, which stops at the first corruption.
+
+    Other storage errors propagate.
+    """
 
     def __init__(self) -> None:
         self.is_done = False
         self.damage = ""
         self.miscount = ""
         """If only the sums are wrong: by how much. Later writes do not change that, so members can compare it."""
-        self._place = 0
+        self._table_index = 0
         self._cursor = b""
         """The first key of the current table that was not read."""
         self._recount = Recount()
@@ -86,26 +89,30 @@ class Scrub:
         """Newer changes are left to the next pass, or quick writers would keep this one from ending."""
 
     def step(self, txn: ReadTransaction) -> None:
-        """Check the next few rows."""
-        table = _ORDER[self._place]
+        """Verify the next few rows, and advance the scan."""
+        table = _ORDER[self._table_index]
         with self._noting_damage(table):
             state = read_state(txn)
             if rows := self._read(txn, table, state):
                 if table in COUNTED_TABLES:
                     self._recount.add(table, rows)
-                if (fits := _FITS.get(table)) and not all(fits(txn, state, table, *row) for row in rows):
+                if (check := _ROW_CHECKS.get(table)) and not all(check(txn, state, table, *row) for row in rows):
                     raise StorageDamaged(f"a row of table {table} contradicts the other rows")
             elif table == _ORDER[-1]:
                 self._finish(txn)
             else:
-                self._place, self._cursor = self._place + 1, b""
+                self._table_index, self._cursor = self._table_index + 1, b""
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
-        """Correct the sums for rows that are about to replace those of the newest view."""
+        """Adjust the running totals for a commit that is about to change rows already scanned."""
         for table in COUNTED_TABLES:
-            if self.is_done or (place := _ORDER.index(table)) > self._place:
+            if self.is_done or (table_index := _ORDER.index(table)) > self._table_index:
                 return
-            passed = {key: row for key, row in written[table].items() if place < self._place or key < self._cursor}
+            passed = {
+                key: row
+                for key, row in written[table].items()
+                if table_index < self._table_index or key < self._cursor
+            }
             with self._noting_damage(table):
                 self._recount.add(table, [*txn.get_many(table, [*passed]).items()], sign=-1)
                 self._recount.add(table, [(key, row) for key, row in passed.items() if row is not None])
@@ -135,8 +142,8 @@ class Scrub:
             self.is_done, self.damage = True, f"a row near table {table} cannot be decoded ({type(error).__name__})"
 
 
-def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
-    """A change must lead to the following one, and link the previous and the next state of its key."""
+def _is_change_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+    """Return whether a history row agrees with the next row, and with its key's previous and next versions."""
     at, change = CHANGE_KEY.unpack(key), decode_change(row)
     if at[0] <= state.compacted:
         return True
@@ -157,7 +164,7 @@ def _change_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, ro
     return record is not None and change_that_made(record) == at
 
 
-def _next_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+def _is_next_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     if (at := CHANGE_KEY.unpack(key))[0] <= state.compacted:
         return True
     earlier, later = txn.get("changes", key), txn.get("changes", change_key(*decode_pointer(row)))
@@ -167,7 +174,7 @@ def _next_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row:
     return (change.key, change.prev) == (decode_change(earlier).key, at)
 
 
-def _tombstone_fits(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
+def _is_tombstone_consistent(txn: ReadTransaction, state: State, _table: str, key: bytes, row: bytes) -> bool:
     if (at := decode_pointer(row))[0] <= state.compacted:
         return True
     change = txn.get("changes", change_key(*at))
@@ -178,16 +185,16 @@ def _is_indexed(txn: ReadTransaction, _state: State, table: str, key: bytes, row
     return txn.get(f"{table}_expiry", row[_EXPIRY] + key) is not None
 
 
-def _expiry_fits(txn: ReadTransaction, _state: State, table: str, key: bytes, _row: bytes) -> bool:
+def _is_expiry_consistent(txn: ReadTransaction, _state: State, table: str, key: bytes, _row: bytes) -> bool:
     return len(key) > 8 and (txn.get(table.removesuffix("_expiry"), key[8:]) or b"")[_EXPIRY] == key[:8]
 
 
-_FITS: Final[dict[str, Callable[[ReadTransaction, State, str, bytes, bytes], bool]]] = {
-    "changes": _change_fits,
-    "next": _next_fits,
-    "tombstones": _tombstone_fits,
+_ROW_CHECKS: Final[dict[str, Callable[[ReadTransaction, State, str, bytes, bytes], bool]]] = {
+    "changes": _is_change_consistent,
+    "next": _is_next_consistent,
+    "tombstones": _is_tombstone_consistent,
     "lease": _is_indexed,
     "dedupe": _is_indexed,
-    "lease_expiry": _expiry_fits,
-    "dedupe_expiry": _expiry_fits,
+    "lease_expiry": _is_expiry_consistent,
+    "dedupe_expiry": _is_expiry_consistent,
 }

@@ -1,4 +1,4 @@
-"""Gathers the renewals that one caller's streams send in one turn of the event loop into one command."""
+"""Batches a user's lease renewals from one event loop iteration, across streams, into one command."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ __all__ = ["Renewals"]
 LEASES_MAX: Final = 1_000
 
 _Renewed = tuple[int, dict[int, int]]
-"""The revision, and each lease's time to live in ms; 0 if it has ended."""
+"""The revision, and each lease's time to live in ms; 0 if it has expired."""
 
 
-class _Group:
+class _Batch:
     def __init__(self) -> None:
         self.leases: set[int] = set()
         self.waiters: list[asyncio.Future[_Renewed | None]] = []
@@ -26,12 +26,12 @@ class _Group:
 
 class Renewals:
     def __init__(self) -> None:
-        self._gathering: dict[LimitedStore, _Group] = {}
+        self._open_batches: dict[LimitedStore, _Batch] = {}
 
     async def renew(self, store: LimitedStore, leases: Collection[int]) -> _Renewed:
-        """Raises RequestError. If the common command fails for any reason, each stream gets its own outcome alone."""
-        if (group := self._gathering.get(store)) is None:
-            renewed = await self._lead(store, leases)
+        """Renew leases in a shared batch. If the batch fails, the other streams retry alone. Raises RequestError."""
+        if (group := self._open_batches.get(store)) is None:
+            renewed = await self._run_batch(store, leases)
         elif len(group.leases) + len(leases) <= LEASES_MAX:
             group.leases.update(leases)
             group.waiters.append(waiter := asyncio.get_running_loop().create_future())
@@ -40,15 +40,15 @@ class Renewals:
             renewed = None
         return renewed or await _propose(store, leases)
 
-    async def _lead(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
-        group = self._gathering[store] = _Group()
+    async def _run_batch(self, store: LimitedStore, leases: Collection[int]) -> _Renewed | None:
+        group = self._open_batches[store] = _Batch()
         renewed = None
         try:
             group.leases.update(leases)
             try:
                 await asyncio.sleep(0)
             finally:
-                del self._gathering[store]
+                del self._open_batches[store]
             if group.waiters:
                 renewed = await _propose(store, group.leases)
         except Forbidden:  # perhaps for another stream's lease

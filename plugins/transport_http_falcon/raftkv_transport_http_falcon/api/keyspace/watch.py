@@ -1,7 +1,8 @@
 """Changes as they happen: `/v1/watch` as server-sent events, `/v1/changes` page by page.
 
-Both resume after a revision. If changes after it have been compacted, the answer is 410, never a silent gap. A node
-that is cut off from its peers sends the error `no_leader` instead of waiting, so that the client goes to another.
+Both resume after a revision. If changes after it have been compacted, the status is 410, never a silent gap. A node
+that is partitioned from its peers sends the error `no_leader` instead of waiting, so that the client fails over to
+another node.
 
     id: 8
     event: put
@@ -68,7 +69,7 @@ class WatchResource(Resource):
         start, end = read_range(query)
         after = query.number("after")
         if last := req.text_field(b"last-event-id"):
-            after = _resumed(last)  # an EventSource reconnects with the same URL and this header
+            after = _parse_last_event_id(last)  # an EventSource reconnects with the same URL and this header
         store = req.store
         await req.scope[CONNECTION].require_room_to_wait()
         if after is None:
@@ -79,7 +80,7 @@ class WatchResource(Resource):
         first = await store.changes(after, start=start, end=end, limit=_CHANGES_LIMIT, is_early=True)
         if first.revision <= after:
             store.leader_monitor().raise_if_cut_off()
-        await _check_reached(req.store, start, end, after, first)
+        await _reject_future_revision(req.store, start, end, after, first)
         resp.content_type = EVENTS
         resp.set_header("x-accel-buffering", "no")  # otherwise nginx buffers events
         resp.stream = _events(
@@ -109,14 +110,15 @@ class ChangesResource(Resource):
         if wait_s is not None:
             req.scope[WATCHING] = True
             await req.scope[CONNECTION].require_room_to_wait()
-        if store.is_limited and wait_s is not None:  # refuse one too many before its reads hurry a storage commit
+        # reject an excess watch before its reads force an early storage commit
+        if store.is_limited and wait_s is not None:
             (await store.open_watch())()
         if after is None:
             after = await _current_revision(store, start, end)
         page = await store.changes(after, start=start, end=end, limit=limit, is_early=wait_s is not None)
         if wait_s is not None and page.revision <= after:
             store.leader_monitor().raise_if_cut_off()
-        await _check_reached(req.store, start, end, after, page)
+        await _reject_future_revision(req.store, start, end, after, page)
         clock = asyncio.get_running_loop().time
         until = clock() + _SEARCH_S
         while not page.changes and page.revision > after and clock() < until:  # there may be changes after this page
@@ -126,7 +128,7 @@ class ChangesResource(Resource):
             pages = store.watch(page.revision, start=start, end=end, is_patient=False, heartbeat_s=wait_s)
             with store.leader_monitor().guard():
                 page = _limited(await _wait(page, pages, wait_s), limit)
-        req.scope.pop(WATCHING, None)  # a stop must not cut into the answer
+        req.scope.pop(WATCHING, None)  # a shutdown must not interrupt the response
         binary = wants_msgpack(req)
         with_previous = query.flag("previous")
         rows = (change_row(change, binary=binary, with_previous=with_previous) for change in page.changes)
@@ -136,21 +138,23 @@ class ChangesResource(Resource):
 
 
 def _limited(page: ChangesPage, limit: int) -> ChangesPage:
-    """End a page with the revision in which it reaches `limit` changes."""
+    """Truncate a page to about `limit` changes, without splitting a revision."""
     if len(page.changes) <= limit:
         return page
     last = page.changes[limit - 1].revision
     return ChangesPage([change for change in page.changes if change.revision <= last], last)
 
 
-def _resumed(last: str) -> int:
+def _parse_last_event_id(last: str) -> int:
     """Parse Last-Event-ID. Raises Problem 400 if it is invalid, because ignoring it would lose changes silently."""
     if not (last.isascii() and last.isdigit() and len(last) <= 19 and int(last) <= REVISION_MAX):
         raise Problem(400, "bad_last_event_id", "Last-Event-ID must be the id of an event, which is a revision")
     return int(last)
 
 
-async def _check_reached(store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage) -> None:
+async def _reject_future_revision(
+    store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage
+) -> None:
     """Raise InvalidRequest if the revision `after` does not exist yet. `page`: the changes after it on this node.
 
     If only this node is behind, the watch waits for it, and also if the cluster's revision cannot be determined.
@@ -172,7 +176,7 @@ async def _check_reached(store: Store, start: bytes, end: bytes | None, after: i
 
 
 async def _current_revision(store: Store, start: bytes, end: bytes | None) -> int:
-    """The present revision, after which a watch gets all new changes. The caller may only read its own range."""
+    """Return the store's current revision. Reads the watched range, because the caller may have no other access."""
     page = await store.range(start, end, limit=1, keys_only=True)
     return page.info.revision
 
@@ -202,9 +206,12 @@ async def _events(
     *,
     with_previous: bool,
 ) -> AsyncGenerator[bytes, None]:
-    """The body of a watch: `page`, then `pages`. An error, such as a withdrawn right, is the last event.
+    """Yield the server-sent events of a watch: `page`, then `pages`.
 
-    Pages are dropped before they are sent, because a slow client would keep them in memory for long."""
+    An error, such as a revoked permission, is sent as the last event.
+
+    Pages are dropped before they are sent, because a slow client would keep them in memory for long.
+    """
     try:
         parts = [_RETRY]
         if page.changes:
@@ -214,7 +221,8 @@ async def _events(
         while True:
             del page
             while parts:
-                if len(parts[0]) >= STEP_BYTES:  # all watchers of a large event would write it in the same turn
+                # all watchers of a large event would write it in the same loop iteration
+                if len(parts[0]) >= STEP_BYTES:
                     await events.pause()
                 yield parts.pop(0)
             with guard:
