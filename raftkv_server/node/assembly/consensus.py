@@ -146,13 +146,16 @@ class ConsensusParts:
 
     def askable_ids(self) -> list[str]:
         """Return the other voters that may be sent the requests of `damage/copies.py`."""
-        reports, members = self._machine.members, [] if self.stopping else self.voter_ids()
-        others = (each for each in members if each in reports and each != self._env.config.node.id)
-        return [each for each in others if QUESTIONS_FORMAT in reports[each].formats]
+        return [] if self.stopping else [each for each in self.voter_ids() if self._is_askable(each)]
+
+    def _is_askable(self, member: str) -> bool:
+        report = self._machine.members.get(member)
+        return member != self._env.config.node.id and report is not None and QUESTIONS_FORMAT in report.formats
 
     async def ask_health(self, member: str, via: str = "") -> HealthReport | None:
-        """Return another voter's health report, directly or through the voter `via`; None without a response."""
-        if (via or member) not in self.askable_ids() or type(self.engine).ask_member is Consensus.ask_member:
+        """Return another member's health report, directly or through the member `via`; None without a response."""
+        engine_can_ask = type(self.engine).ask_member is not Consensus.ask_member
+        if self.stopping or not engine_can_ask or not self._is_askable(via or member):
             return HealthReport()
         try:
             return await ask_health(self.engine, member, HEALTH_TIMEOUT_S, via)

@@ -164,6 +164,22 @@ def test_member_relays_a_report(run, start_node):
     run(scenario())
 
 
+def test_observer_is_asked_for_its_report(run, start_node, monkeypatch):
+    """A member that has reported its formats is asked, although it has no vote."""
+
+    async def scenario():
+        async with start_node() as node:
+            parts = node.parts
+            with monkeypatch.context() as patched:
+                patched.setattr(type(parts.engine), "ask_member", AsyncMock())
+                patched.setattr("raftkv_server.node.assembly.consensus.ask_health", AsyncMock(return_value=STARVED))
+                patched.setitem(parts.machine.members, "observer", Mock(formats=[8]))
+                assert await parts.consensus.ask_health("observer") == STARVED
+                assert parts.consensus.askable_ids() == []
+
+    run(scenario())
+
+
 def test_slow_fsync_is_logged(run, start_node, logger, monkeypatch):
     """A node logs a write to its log with the duration, if it takes longer than the threshold."""
     monkeypatch.setattr(logger, "warning", warning := Mock())
