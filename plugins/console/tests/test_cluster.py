@@ -57,7 +57,7 @@ def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCl
     expect(tab.row("leader")).to_have_count(1)
     expect(tab.row("node2")).to_contain_text(re.compile(r"entr.+ used .+ free\d+\.\d+\.\d+"))
     with writing(cluster):
-        writes, delay = (tab.main.locator(".graph", has_text=title) for title in ("a second", "Delay"))
+        writes, delay = (tab.main.locator(".graph", has_text=title) for title in ("a second", "Write latency"))
         expect(writes).to_contain_text(re.compile(r"peak [1-9]"))
         expect(writes.locator(".curve")).to_have_attribute("d", re.compile(r"^M0,"))  # it fills its width
         expect(delay).to_contain_text(re.compile(r"\dms"))

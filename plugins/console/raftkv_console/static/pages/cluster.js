@@ -75,10 +75,7 @@ function graphs() {
     { class: "graphs" },
     graph("Writes", "a second", writes),
     me.metrics
-      ? [
-          graph("Write latency", "ms", latencies),
-          graph("Slowest member's fsync", "ms", series(slowestFsyncMs)),
-        ]
+      ? [graph("Write latency", "ms", latencies), graph("Slowest member's fsync", "ms", series(slowestFsyncMs))]
       : graph(
           "Round trip from this browser",
           "ms",
