@@ -33,9 +33,9 @@ def test_the_settings_shown_are_all_and_their_defaults() -> None:
 
 def test_every_number_is_explained(tmp_path: Path) -> None:
     """The README explains the numbers counted by the node, and those that docs-boundary.md lists for the sidecar."""
-    table = README.partition("## Numbers")[2]
+    table = README.partition("## Metrics")[2]
     explained = set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))))
-    promised = (FOLDER / "docs-boundary.md").read_text("utf-8").partition("## Figures")[2]
+    promised = (FOLDER / "docs-boundary.md").read_text("utf-8").partition("## Metrics")[2]
     sidecars = set(re.findall(r"`([a-z_]+)`", promised)) - {"figures"}
     assert explained == sidecars | set(_counted_here(tmp_path))
 
