@@ -238,7 +238,7 @@ def test_an_import_stores_what_the_command_stores(tab: Tab, store: Store, tmp_pa
         ("app.json", "{}", "has no keys"),
         ("app.json", '{"a/b": 1, "a": {"b": 2}}', "plain/a/b has two values"),
         ("app.ndjson", '{"key": "a", "value": "1"}\n{"key": "b", "value": 2}', "Line 2"),
-        ("app.ndjson", '{"key": "a", "value": "1", "mod_revision": 3}', "may have broken off"),
+        ("app.ndjson", '{"key": "a", "value": "1", "mod_revision": 3}', "may be truncated"),
         ("app.json", text, "Nothing to change"),
     ):
         choose(tab, name, bad)
@@ -293,7 +293,7 @@ def test_history_opens_with_the_latest_changes(tab: Tab, store: Store) -> None:
     tab.press(f"Undo revision {pink}")
     expect(tab.page.get_by_role("dialog")).to_be_visible()
     tab.inspect("undo")
-    agree_to_undo(tab, "also takes back later changes of 1 key", "blue")
+    agree_to_undo(tab, "also reverts later changes of 1 key", "blue")
     assert (store.get("recent/gone"), store.get("recent/theme")) == (b"kept", b"dark")
 
 

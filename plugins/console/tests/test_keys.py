@@ -183,8 +183,8 @@ def test_history_brings_a_key_back(tab: Tab, store: Store) -> None:
     expect(second.locator("del")).to_have_text('removed: "host": "db-1.internal",')
     expect(second.locator("ins")).to_have_text('added: "host": "db-2.internal",')
     tab.inspect("history")
-    tab.press(f"Bring back revision {first}")
-    tab.press("Bring back")
+    tab.press(f"Restore revision {first}")
+    tab.press("Restore")
     tab.shows("Details", "application/json")
     assert store.get("past/database") == json.dumps(DATABASE).encode()
 
@@ -205,16 +205,16 @@ def test_history_brings_a_folder_back(tab: Tab, store: Store) -> None:
     expect(tab.row("gone")).to_be_visible()
     tab.inspect("folder-history")
     store.put("site/theme", "blue")
-    tab.press("Bring the folder back")
+    tab.press("Restore the folder")
     tab.shows("Deletes 1 key created since.")
-    tab.press("Bring back")
+    tab.press("Restore")
     tab.shows("Somebody changed these keys meanwhile")
     tab.inspect("error")
     tab.press("Show")
     expect(tab.main.get_by_role("alert")).to_have_count(0)
-    tab.press("Bring the folder back")
-    tab.press("Bring back")
-    expect(tab.page.locator("#toast")).to_contain_text("Brought back 3 keys")
+    tab.press("Restore the folder")
+    tab.press("Restore")
+    expect(tab.page.locator("#toast")).to_contain_text("Restored 3 keys")
     assert [store.get(f"site/{name}") for name in ("theme", "gone", "extra")] == [b"dark", b"kept", None]
 
 
@@ -241,7 +241,7 @@ def test_a_conflict_tells_what_differs_besides_the_value(tab: Tab, store: Store)
     assert "would stay until somebody deletes it" in tab.main.text_content()
     lease = store.ask("PUT", "/v1/kv/alive?ttl_s=900", b"a", Content_Type="text/csv").headers["raftkv-lease"]
     tab.press("Replace theirs with mine")
-    tab.shows(f"would end with their lease {lease}", "text/csv")
+    tab.shows(f"would expire with their lease {lease}", "text/csv")
 
 
 def test_another_name_ends_the_conflict_of_a_new_key(tab: Tab, store: Store) -> None:

@@ -62,13 +62,13 @@ def test_ending_a_lease_passes_its_lock_on(tab: Tab, store: Store) -> None:
         expect(tab.row("nightly-report").get_by_role("cell")).to_contain_text(["", "worker-1", "ago", "worker-2"])
         expect(tab.row("scheduler")).to_contain_text("worker-3")
         tab.inspect("locks")
-        tab.press(f"End lease {shared}")
+        tab.press(f"Revoke lease {shared}")
         expect(tab.page.get_by_role("dialog")).to_contain_text("the key reports/progress")
         tab.press("Cancel")
-        tab.press(f"End the lease of worker-1 on nightly-report ({lease})")
+        tab.press(f"Revoke the lease of worker-1 on nightly-report ({lease})")
         expect(tab.page.get_by_role("dialog")).to_contain_text("its claim on the lock nightly-report")
         tab.inspect("question")
-        tab.press("End lease")
+        tab.press("Revoke lease")
         assert waiter.result().json()["holder"] == "worker-2"
     assert store.get("reports/progress") == b"40%"
     expect(tab.row("nightly-report").get_by_role("cell")).to_contain_text(["", "worker-2", "ago", "nobody"])

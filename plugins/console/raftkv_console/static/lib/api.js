@@ -65,13 +65,13 @@ export async function request(method, target, options = {}) {
   const { onlyReads = method === "GET" } = options;
   const { response, answer } = await exchange(method, target, options).catch(() => {
     options.signal?.throwIfAborted();
-    throw new ApiError(unanswered(onlyReads, 0, "the node does not answer"));
+    throw new ApiError(unanswered(onlyReads, 0, "the node does not respond"));
   });
   options.signal?.throwIfAborted();
   if (response.ok) return { answer, headers: response.headers };
   const { status } = response;
   const error = new ApiError(
-    answer?.code ? answer : unanswered(onlyReads, status, `the answer has status ${status}`),
+    answer?.code ? answer : unanswered(onlyReads, status, `the response has status ${status}`),
   );
   if (status === 401) events.dispatchEvent(new CustomEvent("refused", { detail: error }));
   throw error;

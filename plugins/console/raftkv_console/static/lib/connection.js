@@ -34,7 +34,7 @@ function report(error) {
       status && [
         el("span", { class: `dot ${isStale ? "warning" : "ok"}` }),
         el("span", {}, status.node_id),
-        el("span", { class: "muted" }, isStale ? "away" : status.version),
+        el("span", { class: "muted" }, isStale ? "offline" : status.version),
       ],
   );
   if (wasStale && !isStale) events.dispatchEvent(new Event("reconnected"));
@@ -42,7 +42,7 @@ function report(error) {
 
 function banner(error) {
   const name = status?.node_id ?? "The node";
-  const what = error.status === 0 ? `${name} does not answer.` : `${name} cannot serve: ${sentence(error.message)}`;
+  const what = error.status === 0 ? `${name} does not respond.` : `${name} cannot serve: ${sentence(error.message)}`;
   return el(
     "div",
     { class: "banner" },

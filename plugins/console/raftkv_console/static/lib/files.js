@@ -81,7 +81,7 @@ function readExport(text, name, prefix, { prunes, chooseSource }) {
     }
   }
   if (!last.end && (prunes || "mod_revision" in last)) {
-    throw new Error('The file lacks its last line, {"end":true}, so it may have broken off. Export again');
+    throw new Error('The file lacks its last line, {"end":true}, so it may be truncated. Export again');
   }
   if (prunes && counted !== rows.length) {
     throw new Error(`The file counts ${counted} keys, but has ${rows.length}. Export again`);

@@ -101,7 +101,7 @@ async function planTransfer(sources, source, destination, { moves, overwrites },
   refuseLong(keys);
   const stored = await readKeys(keys, signal);
   const leased = [...sources, ...stored].flatMap(([key, version]) => (version.lease ? [key] : []));
-  refuse(leased, "a lease or a time to live. Wait until it ends, or remove it in the key's editor");
+  refuse(leased, "a lease or a time to live. Wait until it expires, or remove it in the key's editor");
   const differing = pairs.filter(([from, key]) => !isSame(stored.of(key), sources.of(from)));
   const taken = differing.map(([, key]) => key).filter((key) => stored.has(key));
   if (!overwrites) refuse(taken, "another value. Choose another name, or allow replacing keys");
@@ -143,7 +143,7 @@ export async function planUndo(writes, signal) {
   if (plan.steps.some(([{ wanted }]) => wanted.value === null)) {
     const taken = inverse.filter(({ seen, wanted, made }) => seen.lease && !wanted.lease && made.value === null);
     const names = taken.map(({ key }) => key);
-    refuse(names, "a lease now, so its old value cannot come back. Wait until it ends, or delete the key");
+    refuse(names, "a lease now, so its old value cannot be restored. Wait until it expires, or delete the key");
   }
   return { ...plan, newer: plan.steps.filter(([{ seen, made }]) => !isSame(seen, made)).length };
 }

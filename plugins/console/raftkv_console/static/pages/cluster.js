@@ -116,7 +116,7 @@ function verdict(cluster) {
 }
 
 function stateOf(member) {
-  if (isAway(member)) return badge("away", "critical");
+  if (isAway(member)) return badge("unreachable", "critical");
   if (member.ready === false) return badge("not ready", "warning");
   if (member.space_low) return badge("disk full", "critical");
   if (member.impairment) return badge(`impaired: ${member.impairment.reason.replaceAll("_", " ")}`, "warning");
@@ -124,7 +124,7 @@ function stateOf(member) {
 }
 
 function copyOf({ node_id, copy }) {
-  if (copy.lacking_bytes) return badge(`no room for a snapshot: ${size(copy.lacking_bytes)} missing`, "critical");
+  if (copy.lacking_bytes) return badge(`no space for a snapshot: ${size(copy.lacking_bytes)} missing`, "critical");
   const pace = copy.left_s === null ? "" : `, ${size(copy.rate_bytes)}/s, ${span(copy.left_s)} left`;
   return [
     el("progress", { max: copy.total_bytes, value: copy.done_bytes, "aria-label": `Snapshot for ${node_id}` }),

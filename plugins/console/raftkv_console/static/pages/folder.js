@@ -46,7 +46,7 @@ function result(title, plan, changed, place, home) {
     `${title} ${count(plan.steps.length, "key")}`,
     el("div", { class: "actions" }, open, button("Undo", takeBack)),
     changed.length > 0 &&
-      el("p", { class: "later muted" }, "To undo it later, use History, or bring back the state before it:"),
+      el("p", { class: "later muted" }, "To undo it later, use History, or restore the state before it:"),
     changed.map((folder) => commandLine("revert", `--to ${plan.revision}`, folder)),
   );
 }
@@ -208,7 +208,7 @@ async function exportPage(root, prefix, signal) {
 const ACTIONS = new Map([
   ["rename", ["Rename", (...all) => copyPage(...all, true), "Each key moves with its value and content type."]],
   ["copy", ["Copy", copyPage, "Each key is copied with its value and content type."]],
-  ["delete", ["Delete", deletePage, "You can bring it back for as long as the history keeps it."]],
+  ["delete", ["Delete", deletePage, "You can restore it for as long as the history keeps it."]],
   ["import", ["Import", importPage, "Only the keys that differ are written."]],
   ["export", ["Export", exportPage, "All keys are saved as of one revision."]],
 ]);

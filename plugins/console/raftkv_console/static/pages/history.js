@@ -73,8 +73,8 @@ async function keyHistory(root, { key, before }, signal) {
   const bringBack = async (version) => {
     const text = el("p", {}, "Its value becomes a new version of the key:");
     const agreed = await confirm(
-      `Bring back revision ${version.revision}?`,
-      "Bring back",
+      `Restore revision ${version.revision}?`,
+      "Restore",
       text,
       difference(current.value, version.value),
     );
@@ -84,7 +84,7 @@ async function keyHistory(root, { key, before }, signal) {
     if (version.revision === current.revision) return badge("current");
     // Without its lease, the value of a key that had one would stay for ever.
     const mayReturn = version.value !== null && mayWrite(key) && (!version.lease || current.lease);
-    return mayReturn && button("Bring back", () => bringBack(version), "", `Bring back revision ${version.revision}`);
+    return mayReturn && button("Restore", () => bringBack(version), "", `Restore revision ${version.revision}`);
   };
   const listed = more && versions.length > 1 ? versions.slice(0, -1) : versions; // the last one is only compared with
   const end = more
@@ -160,7 +160,7 @@ async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revis
   }
   const actions = link(href("history", { prefix }), "Latest changes", "button");
   root.append(
-    heading("History", { below: "See a folder as it was, and bring it back.", actions }),
+    heading("History", { below: "See a folder as it was, and restore it.", actions }),
     card(null, null, folderForm(prefix, date, revision)),
   );
   const at = revision ?? (await get("/v1/revision", { time }, signal)).revision;

@@ -14,7 +14,7 @@ function absence(version) {
   if (version === MISSING) return empty("file", "There is no such key", "The history has no version of it either.");
   const details = [version.writer && `by ${version.writer}`, version.time && `on ${moment(version.time)}`];
   const text = ["It was deleted", ...details, `at revision ${version.revision}.`].filter(Boolean).join(" ");
-  return empty("history", "This key is deleted", `${text} Its history can bring it back.`);
+  return empty("history", "This key is deleted", `${text} Its history can restore it.`);
 }
 
 function leaseOf(key, { lease, writer }, signal) {
@@ -51,7 +51,7 @@ export async function keyPage(root, { key = "" }, signal) {
   const exists = version.value !== null;
   const outcome = el("div");
   const remove = async () => {
-    const text = el("p", {}, "You can bring it back for as long as the history keeps this version.");
+    const text = el("p", {}, "You can restore it for as long as the history keeps this version.");
     if (await confirm(`Delete ${shown(key)}?`, "Delete", text)) await change(outcome, key, version, () => MISSING);
   };
   const actions = [

@@ -40,7 +40,7 @@ function nothingHere(prefix) {
       "An admin can give it permissions with raftkv token add.",
     );
   }
-  if (prefix) return empty("folder", "This folder has no keys", "If it had some, its history can bring them back.");
+  if (prefix) return empty("folder", "This folder has no keys", "If it had some, its history can restore them.");
   return empty("keys", "No keys yet", "Create one here, or run ", el("code", {}, "raftkv put hello world"), ".");
 }
 

@@ -30,7 +30,7 @@ const LISTED_MAX = 10;
 const LEASE_KEYS_MAX = 1024;
 const KINDS = {
   locks: { title: "Locks", one: "lock", holder: "Holder", none: "Nobody holds a lock" },
-  elections: { title: "Elections", one: "election", holder: "Leader", none: "Nobody stands for election" },
+  elections: { title: "Elections", one: "election", holder: "Leader", none: "Nobody is campaigning" },
   semaphores: { title: "Semaphores", one: "semaphore", holder: "Holders", none: "Nobody holds a semaphore" },
 };
 
@@ -102,7 +102,7 @@ function namesTable(kind, names, endButton) {
         : lines(holders, (claim) => [claimant(claim), " ", claim.holder && muted(visible(claim.address))]),
       lines(holders, since),
       waiting.length ? lines(waiting, (claim) => [claimant(claim), " ", muted(since(claim))]) : muted("nobody"),
-      lines(holders, (claim) => endButton(claim.lease, `End the lease of ${claimant(claim)} on ${visible(name)}`)),
+      lines(holders, (claim) => endButton(claim.lease, `Revoke the lease of ${claimant(claim)} on ${visible(name)}`)),
     ]),
   );
   return table(titles, el("tbody", {}, rows), "claims");
@@ -115,7 +115,7 @@ function leasesTable(leases, endButton) {
       link(href("locks", { lease }), lease, "key"),
       [el("progress", { value: left, max: ttl, "aria-hidden": "true" }), span(left)],
       span(ttl),
-      endButton(lease, `End lease ${lease}`),
+      endButton(lease, `Revoke lease ${lease}`),
     ]),
   );
   return table(titles, el("tbody", {}, rows), "leases");
@@ -140,11 +140,11 @@ async function endLease(lease, signal) {
       keys.slice(0, LISTED_MAX).map((row) => leasedKey(field(row, "key"), lease)),
       more > 0 && el("li", {}, keys.length < LEASE_KEYS_MAX ? "" : "at least ", count(more, "more key")),
     ),
-    el("p", { class: "muted" }, "Its owner is not asked, and may still be at work when the next holder begins."),
+    el("p", { class: "muted" }, "Its owner is not notified, and may still be working when the next holder starts."),
   ];
-  if (!(await confirm(`End lease ${lease}?`, "End lease", text))) return false;
+  if (!(await confirm(`Revoke lease ${lease}?`, "Revoke lease", text))) return false;
   await request("DELETE", `/v1/leases/${lease}`);
-  toast("The lease has ended.");
+  toast("The lease was revoked.");
   return true;
 }
 
@@ -153,9 +153,9 @@ async function leasePage(root, lease, signal) {
   const end = () => attempt(outcome, async () => (await endLease(lease, signal)) && go(href("locks")));
   const title = ["Lease ", el("span", { class: "key" }, shown(lease))];
   const above = el("nav", { class: "path", "aria-label": "Back" }, link(href("locks"), "Locks"));
-  const actions = rules("write").length > 0 && button("End", end, "danger");
+  const actions = rules("write").length > 0 && button("Revoke", end, "danger");
   root.append(
-    heading(title, { above, actions, below: "Its keys are deleted when it ends." }),
+    heading(title, { above, actions, below: "Its keys are deleted when it expires or is revoked." }),
     problem,
     outcome,
     body,
@@ -205,7 +205,7 @@ async function listsPage(root, parameters, signal) {
     const mayEnd = rules("write").length > 0;
     const endButton = (lease, label) =>
       mayEnd &&
-      button("End", () => end(lease), "quiet danger", label.includes(lease) ? label : `${label} (${lease})`);
+      button("Revoke", () => end(lease), "quiet danger", label.includes(lease) ? label : `${label} (${lease})`);
     const cards = Object.entries(KINDS).map(([kind, { title }], index) => {
       const seesAll = mayUsePrefix("read", `${kind}/`);
       const { names, next } = lists[index];

@@ -83,7 +83,7 @@ function side(title, version, about) {
 /** A write keeps the lease of the version that it replaces, which may not be the one that the user began with. */
 function leaseWarning(seen, mine, theirs) {
   if (mine.value === null || mine.ttlS !== undefined || seen.lease === theirs.lease) return null;
-  if (theirs.lease) return `Your version would end with their lease ${theirs.lease}.`;
+  if (theirs.lease) return `Your version would expire with their lease ${theirs.lease}.`;
   return "The key no longer has a lease, so your version would stay until somebody deletes it.";
 }
 

@@ -86,7 +86,7 @@ function writerOf(prefix, to, plan, report) {
     while (next && written < plan.total) {
       const { answer } = await request("POST", next, { headers: { "Idempotency-Key": `${id}-${part}` } });
       [next, part, written] = [answer.next, part + 1, written + answer.changed];
-      report(`${number(written)} of ${count(plan.total, "key")} brought back`);
+      report(`${number(written)} of ${count(plan.total, "key")} restored`);
     }
   };
 }
@@ -97,28 +97,28 @@ function planView(prefix, to, plan, problem) {
   const progress = el("span", { class: "muted", role: "status" }, `${count(plan.total, "key")}`);
   const write = writerOf(prefix, to, plan, (text) => fill(progress, text));
   const bringBack = async () => {
-    const question = `Bring ${prefix ? shown(prefix) : "all keys"} back to revision ${to}?`;
-    if (!(await confirm(question, "Bring back", consequences(plan)))) return;
+    const question = `Restore ${prefix ? shown(prefix) : "all keys"} to revision ${to}?`;
+    if (!(await confirm(question, "Restore", consequences(plan)))) return;
     await attempt(problem, async () => {
       await write();
-      toast(`Brought back ${count(plan.total, "key")}. To undo that, go back to revision ${plan.revision}.`);
+      toast(`Restored ${count(plan.total, "key")}. To undo that, go back to revision ${plan.revision}.`);
       if (problem.isConnected) go(href("history", { prefix, revision: plan.revision }));
     });
   };
   const mayWrite = mayUsePrefix("write", prefix);
   if (mayWrite && !plan.fits) {
     const remedy = "An admin can raise history_revisions and history_bytes with raftkv settings.";
-    fill(problem, notice("warning", "The history is too short to bring so much back", el("p", {}, remedy)));
+    fill(problem, notice("warning", "The history is too short to restore so much", el("p", {}, remedy)));
   }
   const hasRoom = plan.fullQuota === undefined;
   if (mayWrite && !hasRoom) {
-    const remedy = "Bring back the folders that shrink first, or ask an admin to raise the quota.";
+    const remedy = "Restore the folders that shrink first, or ask an admin to raise the quota.";
     fill(problem, notice("warning", `The quota on ${shown(plan.fullQuota)} would stop this`, el("p", {}, remedy)));
   }
   const hidden = plan.total - plan.changes.length;
   return card(
     "Changes since",
-    [progress, mayWrite && plan.fits && hasRoom && button("Bring the folder back", bringBack, "primary")],
+    [progress, mayWrite && plan.fits && hasRoom && button("Restore the folder", bringBack, "primary")],
     plan.changes.map(changeRow),
     (hidden > 0 || leased) &&
       el(

@@ -12,7 +12,7 @@ const TITLES = {
   compacted: "The history does not reach back so far",
   precondition_failed: "Somebody changed these keys meanwhile",
   check_refused: "The store refuses this value",
-  no_answer: "No answer",
+  no_answer: "No response",
 };
 
 let toastTimer;
