@@ -4,7 +4,7 @@
     with show_progress("Building it", lambda: step):
         step = "compiling fmt"
 
-On a terminal this is one line, which is updated and removed at the end; elsewhere it prints a line now and then. Uses
+On a terminal this is one line, which is updated and removed at the end; elsewhere it prints a line periodically. Uses
 only the standard library.
 """
 

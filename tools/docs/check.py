@@ -79,7 +79,7 @@ def name_of(path: Path) -> str:
 
 
 def check_file(path: Path) -> list[str]:
-    """Return the errors of one document, each with its place."""
+    """Return the errors of one document, each with its location."""
     name = name_of(path)
     faults = [f"{name}: {fault}" for fault in link_faults(path, path.read_text())]
     for example in blocks(path):

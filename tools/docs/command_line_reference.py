@@ -14,7 +14,7 @@ __all__ = ["reference"]
 
 
 def reference() -> str:
-    """A section for each command that is installed, those in groups included."""
+    """Return a section for each installed command, including those in groups."""
     root: Any = typer.main.get_command(app)
     context = root.make_context("raftkv", [], resilient_parsing=True)
     found = (
@@ -36,7 +36,7 @@ def _contexts(command: Any, name: str, parent: Any) -> Iterator[Any]:
 
 
 def _section(context: Any) -> str:
-    """One command: usage, help, and a table of its arguments and options."""
+    """Return the section of one command: usage, help, and a table of its arguments and options."""
     command = context.command
     arguments = [_usage(param, context) for param in command.params if param.param_type_name == "argument"]
     rows = [_row(param, context) for param in command.params if not param.is_eager]

@@ -59,7 +59,7 @@ _REFERENCES = {
 
 
 def built(text: str) -> str:
-    """A page as the site has it, with the reference in its place."""
+    """Return a page as the built site shows it, with the generated references filled in."""
     return _BUILT.sub(lambda match: _REFERENCES[match["name"]](), text)
 
 

@@ -80,7 +80,7 @@ def reader_environ(folder: Path, ports: Ports) -> Mapping[str, str]:
 
 
 class _Process:
-    """A process in its own session, with its output so far."""
+    """A child process in its own session, with its output so far."""
 
     def __init__(self, command: list[str], folder: Path, environ: Mapping[str, str], stdin: int) -> None:
         self.process = subprocess.Popen(  # noqa: S603 - what our own pages show
@@ -109,13 +109,13 @@ class _Process:
             self._changed.notify_all()
 
     def wait_for(self, condition: Callable[[str], bool]) -> bool:
-        """Wait until the output meets a condition; False if the process ends or DEADLINE_S passes first."""
+        """Wait until the output meets a condition; False if the process exits or DEADLINE_S passes first."""
         with self._changed:
             self._changed.wait_for(lambda: self._ended or condition(self.text), DEADLINE_S)
             return condition(self.text)
 
     def end(self, number: int) -> None:
-        """Send a signal to the whole session and wait for its end; kill it if it takes too long."""
+        """Send a signal to the whole session and wait for it to exit; kill it if it takes too long."""
         for sent in (number, signal.SIGKILL):
             try:
                 os.killpg(self.process.pid, sent)
@@ -191,7 +191,7 @@ class Terminal:
         return self._process.text[self._seen :]
 
     def finished(self) -> bool:
-        """Whether the command ends by itself, within DEADLINE_S."""
+        """Whether the command exits by itself, within DEADLINE_S."""
         try:
             self._process.process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:

@@ -1,4 +1,4 @@
-"""Describe the Go modules that a build is about to download, so that nobody is surprised by its traffic."""
+"""Describe the Go modules that a build is about to download, so that the user expects the traffic."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def required(module: Path) -> list[tuple[str, str]]:
 
 
 def missing(modules: list[tuple[str, str]], cache: Path) -> list[tuple[str, str]]:
-    """Return those that Go's module cache lacks."""
+    """Return the modules that are not in Go's module cache."""
     return [each for each in modules if not (cache / re.sub("[A-Z]", _escaped, "@".join(each))).is_dir()]
 
 

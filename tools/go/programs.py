@@ -62,8 +62,10 @@ Version = tuple[int, int, int]
 @dataclass(frozen=True)
 class GoProgram:
     """`module` is the folder with go.mod, `package` the package to build, and `stamps` the variables to set.
-    `overlay` replaces files of the module, named relative to it. `goarch` is Go's name of another processor than this
-    machine's."""
+
+    `overlay` replaces files of the module, named relative to it. `goarch` is Go's name of the target architecture,
+    for cross-compiling.
+    """
 
     name: str
     module: Path
@@ -100,7 +102,7 @@ def build(program: GoProgram) -> Path:
 
 @contextmanager
 def _build_lock(folder: Path, title: str) -> Iterator[None]:
-    """Let only one process do the work: nodes that start together would all do it."""
+    """Hold a file lock, so that only one of several nodes that start together builds or downloads."""
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / "lock").open("w") as lock:
         with show_progress(title):
@@ -265,7 +267,7 @@ def go_here(module: Path) -> Go | None:
 
 
 def _is_in_virtual_environment(folder: Path) -> bool:
-    return os.access(folder.parent / "pyvenv.cfg", os.F_OK)  # `exists` raises for a folder that is closed to us
+    return os.access(folder.parent / "pyvenv.cfg", os.F_OK)  # `exists` raises for an unreadable directory
 
 
 def _usable(path: str | None, asked: Version) -> Go | None:

@@ -1,4 +1,4 @@
-"""The Helm chart: its files that follow from others, and its package, which needs no Helm."""
+"""Generate the Helm chart's derived files, and package the chart without Helm."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SERIES = re.compile(r"\b(raftkv_\w+|up)(?:\{(.*?)\})?(?=[ )\[\n])")
 
 
 def generated_files(root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name and the content of each."""
+    """Yield the path and content of each generated file of the chart."""
     about = (root / CHART / "Chart.yaml").read_text("utf-8")
     yield f"{CHART}/Chart.yaml", re.sub(r'(?m)^((?:version|appVersion): "?)[^"\n]+', rf"\g<1>{__version__}", about)
     rules = (root / "config/prometheus-rules.yml").read_text("utf-8")

@@ -1,6 +1,6 @@
 """Collects the pinned wheels of all that `raftkv` needs on a host, for hosts without a package index.
 
-pip judges environment markers by the Python that runs it, even if it downloads for another. So this module follows
+pip evaluates environment markers by the Python that runs it, even if it downloads for another. So this module follows
 the requirements itself.
 """
 
@@ -23,9 +23,9 @@ from tools.go.programs import ROOT
 __all__ = ["collect"]
 
 EXTRAS = ("jwt", "schema", "backup", "opentelemetry")
-"""Those that install.sh installs."""
+"""The extras that install.sh installs."""
 ONLY_SOURCES = {"pysyncobj"}
-"""Pure Python, but published without a wheel."""
+"""Dependencies in pure Python that are published without a wheel."""
 GLIBC_MINOR = 28
 """Hosts need this glibc 2 or a newer one, as Debian 10 and RHEL 8 have."""
 

@@ -1,4 +1,4 @@
-"""Build the wheels of `raftkv`, one for each processor, and the Helm chart into dist/: `make dist`.
+"""Build the wheels of `raftkv`, one for each architecture, and the Helm chart into dist/: `make dist`.
 
 The wheels differ only in the sidecar's program, which Go cross-compiles.
 """
@@ -22,12 +22,14 @@ from tools.sidecar import PROGRAM, install
 __all__ = ["programs"]
 
 GOARCHS = {"aarch64": "arm64", "x86_64": "amd64"}
-"""Go's names of processors, by those of `uname -m`."""
+"""Go's architecture names, keyed by the output of `uname -m`."""
 
 
 def programs() -> dict[str, Path]:
-    """Return the sidecar's program for each processor, and for this machine's. Raises RuntimeError if a build
-    fails."""
+    """Return the sidecar's program for each architecture, and for this machine's.
+
+    Raises RuntimeError if a build fails.
+    """
     here = {platform.machine(): install()}
     return here | {name: build(replace(PROGRAM, goarch=GOARCHS[name])) for name in GOARCHS.keys() - here.keys()}
 

@@ -38,7 +38,7 @@ import (
 // version of the distribution, set by the build.
 var version = "unknown"
 
-// answerTime is the time for the answer to Stop to reach the node.
+// answerTime is the time for the response to Stop to reach the node.
 const answerTime = 2 * time.Second
 
 func main() {
@@ -82,7 +82,7 @@ type process struct {
 	once   sync.Once
 }
 
-// Fatal logs the reason and ends the process. Further callers block until it has ended.
+// Fatal logs the reason and exits the process. Further callers block until it has exited.
 func (p *process) Fatal(code int, reason string) {
 	p.once.Do(func() {
 		p.logger.Error(reason, "fatal", true, "status", code)
@@ -113,7 +113,7 @@ func run() {
 	serve(settings, frames.New(node, input), faults)
 }
 
-// listen serves the node's frames. When the socket ends, so does the sidecar.
+// listen serves the node's frames. The sidecar exits when the socket closes.
 func listen(wire *frames.Wire, answer frames.Handler, faults *process) {
 	err := wire.Serve(answer)
 	if errors.Is(err, frames.ErrNoFrame) {

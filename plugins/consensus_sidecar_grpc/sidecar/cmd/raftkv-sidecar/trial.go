@@ -15,7 +15,7 @@ type trial struct {
 	Members map[string]string `json:"members"`
 }
 
-// verdict is its output.
+// verdict is the output of the command `try`.
 type verdict struct {
 	Refusal   string            `json:"refusal,omitempty"`   // why a sidecar would not start
 	Unreached map[string]string `json:"unreached,omitempty"` // reasons by node id

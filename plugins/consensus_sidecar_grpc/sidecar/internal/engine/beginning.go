@@ -27,11 +27,11 @@ const (
 // currentTerm is the key under which Raft stores its term.
 var currentTerm = []byte("CurrentTerm")
 
-// beginning is the state needed before there is a log.
+// beginning holds the state that is needed before bootstrap, while there is no log.
 type beginning struct {
 	mu          sync.Mutex
 	wanted      []*pb.Member      // members to bootstrap with
-	directories map[string]string // their data directory ids, as far as they have answered
+	directories map[string]string // data directory ids of the members that have responded
 }
 
 // begun reports whether there is a log, or was one.
@@ -56,8 +56,8 @@ func (e *Engine) Hello() (*pb.HelloResponse, error) {
 	}, nil
 }
 
-// Ask asks all other members whether they belong to a cluster, until each has answered. False: this node's cluster
-// has begun already.
+// Ask queries all other members whether they belong to a cluster, until each has responded. It returns false if this
+// node's cluster is already bootstrapped.
 func (e *Engine) Ask(ctx context.Context, members []*pb.Member) (bool, error) {
 	if e.begun() {
 		return false, nil
@@ -109,9 +109,9 @@ func (e *Engine) Ask(ctx context.Context, members []*pb.Member) (bool, error) {
 	return true, nil
 }
 
-// listen waits for calls from members that know this node, as a cluster of one has no peer to ask. Without this, a
-// node that began its cluster alone and lost its disk would begin a second one. A leader calls a silent member twice
-// within this time.
+// listen waits for connections from members that know this node, as a cluster of one has no peer to query. Without
+// this, a node that bootstrapped alone and lost its disk would bootstrap a second cluster. A leader dials an
+// unreachable member twice within this time.
 func (e *Engine) listen(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
@@ -178,7 +178,7 @@ func shown(members map[string]string) string {
 	return strings.Join(parts, ", ")
 }
 
-// stand answers a peer that is about to begin a cluster.
+// stand reports this node's cluster membership to a peer that is about to bootstrap.
 func (e *Engine) stand() *peerpb.StandResponse {
 	answer := &peerpb.StandResponse{Begun: e.begun() || len(e.servers()) > 0, DirectoryId: e.config.DirectoryID}
 	if answer.Begun {
@@ -191,7 +191,7 @@ func (e *Engine) stand() *peerpb.StandResponse {
 	return answer
 }
 
-// Bootstrap begins a cluster in an empty log. The same members write the same first entry on each of them.
+// Bootstrap creates a cluster in an empty log. Given the same members, every node writes the same first entry.
 func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 	if e.begun() {
 		return nil
@@ -225,7 +225,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		}
 		return nil
 	}
-	// The term comes first, as the base marks the log as begun.
+	// The term comes first, as the base marks the log as bootstrapped.
 	return errors.Join(
 		e.store.SetUint64(currentTerm, base.GetTerm()),
 		e.remembered.Change(func(r *state.Remembered) {

@@ -28,15 +28,15 @@ const (
 	changeAgain = 100 * time.Millisecond
 	// newcomerWait limits the wait for a new member that is still starting; its address may also be wrong.
 	newcomerWait = 10 * time.Second
-	// handOverWithin limits one attempt to hand over leadership. Nothing is written meanwhile.
+	// handOverWithin limits one attempt to transfer leadership. Nothing is written meanwhile.
 	handOverWithin = 5 * time.Second
 	// One of several candidates has at least keepUpMin to catch up.
 	keepUpMin = 150 * time.Millisecond
-	// catchUpRound: a new member has caught up once it takes all that it lacked within this time.
+	// catchUpRound: a new member has caught up once it receives all its missing entries within this time.
 	catchUpRound = time.Second
 )
 
-// errMoved: another member leads now or soon, so ask that one. Nothing was done here, except perhaps a transfer.
+// errMoved: another member leads now or soon, so retry there. Nothing was done here, except perhaps a transfer.
 var errMoved = errors.New("leads no more")
 
 // Change changes the members or the leader. Any member accepts the request; the leader carries it out.
@@ -84,7 +84,7 @@ func (e *Engine) askChange(ctx context.Context, leader peers.Address, request *p
 	if err != nil {
 		return nil, err
 	}
-	// A leader that hands over answers after it was replaced.
+	// A leader that transfers leadership responds after it was replaced.
 	ctx, cancel := e.untilReplaced(ctx, leader, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
 	answer, err := peer.Change(ctx, &pb.ChangeRequest{
@@ -136,7 +136,7 @@ func (e *Engine) lead(ctx context.Context, request *pb.ChangeRequest) (*pb.Chang
 	}
 	isDemoted := request.GetAdd().GetObserver() && request.GetAdd().GetNodeId() == e.config.NodeID
 	if (isDemoted || request.GetRemove() == e.config.NodeID) && len(voters(raftNode)) > 1 {
-		// A leader that is to lose its vote first hands over, and its successor makes the change.
+		// A leader that is to lose its vote first transfers leadership, and its successor makes the change.
 		answer, err := e.transfer(ctx, raftNode, "")
 		if err != nil {
 			return nil, err
@@ -197,7 +197,7 @@ func (e *Engine) remove(ctx context.Context, raftNode *raft.Raft, nodeID string)
 	return answer
 }
 
-// commit waits for a change that Raft has accepted. It returns the change's index and the answer.
+// commit waits for a change that Raft has accepted. It returns the change's index and the response.
 func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *pb.ChangeResponse) {
 	committed := make(chan error, 1)
 	go func() { committed <- future.Error() }()
@@ -217,7 +217,7 @@ func (e *Engine) commit(ctx context.Context, future raft.IndexFuture) (uint64, *
 	}
 }
 
-// awaitNewcomer waits until a node that is to be added answers or refuses, or another member leads.
+// awaitNewcomer waits until a node that is to be added responds or refuses, or another member leads.
 func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
 	address := peers.Address{HostPort: member.GetAddress(), NodeID: member.GetNodeId()}
 	if known, ok := find(e.servers(), address.NodeID); ok && (known.Suffrage == raft.Voter || peers.IsObserver(known)) {
@@ -233,7 +233,7 @@ func (e *Engine) awaitNewcomer(ctx context.Context, member *pb.Member) error {
 		if err == nil {
 			return nil
 		}
-		if reason == nil || ctx.Err() == nil { // an attempt that was cut short says less than the one before
+		if reason == nil || ctx.Err() == nil { // an interrupted attempt has a less useful error
 			reason = err
 		}
 		if !errors.Is(err, peers.ErrRefused) {
@@ -270,7 +270,7 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 				"give the newcomer another id, or correct cluster.members on every node", address.NodeID, configured), memberExists)
 		}
 	}
-	// The first entries of a history may be in no log, so a new member must begin with a stream.
+	// The first entries of an epoch may be in no log, so a new member must begin with a snapshot.
 	if err := e.trimTo(ctx, running, 1); err != nil {
 		return notChanged(unavailable("the log cannot be let go: %v", err), "")
 	}
@@ -281,7 +281,7 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 	if answer.GetOutcome() != pb.Outcome_OUTCOME_DONE {
 		return answer
 	}
-	if member.GetObserver() { // its copy may take hours, in which a voter may have to be replaced
+	if member.GetObserver() { // its snapshot may take hours, in which a voter may have to be replaced
 		e.changing.Unlock()
 		err = e.caughtUp(ctx, running.raft, address, true)
 		e.changing.Lock()
@@ -295,7 +295,7 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 		err = e.caughtUp(ctx, running.raft, address, false)
 	}
 	if err != nil {
-		// The caller's time is over, so this gets its own.
+		// The caller's deadline may have passed, so the removal gets its own timeout.
 		again, cancel := context.WithTimeout(e.ctx, time.Duration(e.config.PeerTimeoutMS)*time.Millisecond)
 		defer cancel()
 		e.commit(again, running.raft.RemoveServer(raft.ServerID(address.NodeID), fed, left(again)))
@@ -335,8 +335,8 @@ func (e *Engine) setRole(ctx context.Context, raftNode *raft.Raft, asked peers.A
 	return answer
 }
 
-// demote makes a voter an observer, even one that is away. The first step changes only its address, so it is a voter
-// until it is an observer.
+// demote makes a voter an observer, even one that is unreachable. The first step changes only its address, so it is a
+// voter until it is an observer.
 func (e *Engine) demote(ctx context.Context, raftNode *raft.Raft, address peers.Address) *pb.ChangeResponse {
 	if len(voters(raftNode)) == 1 {
 		return notChanged(errors.New("the last voter cannot become an observer; promote another member first"), lastMember)
@@ -349,7 +349,7 @@ func (e *Engine) demote(ctx context.Context, raftNode *raft.Raft, address peers.
 	return answer
 }
 
-// checkMember accepts a member whose own data directory answers at its address.
+// checkMember accepts a member whose own data directory responds at its address.
 func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeResponse {
 	if at.NodeID == e.config.NodeID {
 		return done()
@@ -365,8 +365,8 @@ func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeRe
 }
 
 // caughtUp waits until a new member has stored and applied what is committed, and then what was committed meanwhile,
-// until that is little: writes may wait for it once it votes. Its store may be ahead of its log, so both count.
-// No write waits for an observer, so one round is enough.
+// until its lag is small: writes may wait for it once it votes. Its store may be ahead of its log, so both count. No
+// write waits for an observer, so one round is enough.
 func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address, observes bool) error {
 	target, term, began := raftNode.CommitIndex(), raftNode.CurrentTerm(), time.Now()
 	reason := "it was not asked"
@@ -395,13 +395,13 @@ func (e *Engine) caughtUp(ctx context.Context, raftNode *raft.Raft, address peer
 		select {
 		case <-ctx.Done():
 			return unavailable("%s at %s did not catch up in time: %s", address.NodeID, address.HostPort, reason)
-		case <-time.After(max(readAgain, min(time.Since(began)/10, catchUpRound/4))): // a copy may take hours
+		case <-time.After(max(readAgain, min(time.Since(began)/10, catchUpRound/4))): // a snapshot may take hours
 		}
 	}
 }
 
-// transfer hands leadership to a member, or to any if nodeID is empty. errMoved means that this node leads no more;
-// its successor, if there is one, may be another than the requested member.
+// transfer transfers leadership to a member, or to any member if nodeID is empty. errMoved means that this node is no
+// longer the leader; its successor, if there is one, may not be the requested member.
 func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID string) (*pb.ChangeResponse, error) {
 	asked := slices.DeleteFunc(voters(raftNode), func(s raft.Server) bool {
 		return s.ID == e.me || nodeID != "" && string(s.ID) != nodeID
@@ -458,9 +458,9 @@ func (e *Engine) notTaken(nodeID string, reason error) *pb.ChangeResponse {
 		reason, e.config.NodeID), "")
 }
 
-// handTo hands over to a member that has the whole log. Raft accepts no writes while it waits for that member, but
-// only its first attempt has a timeout: a second one to a member that takes no entries would wait for ever. So this
-// checks first that it has them. told reports whether the member may have received the request.
+// handTo transfers leadership to a member that has the whole log. Raft accepts no writes while it waits for that
+// member, but only its first attempt has a timeout: a second one to a member that accepts no entries would wait
+// forever. So this checks first that it has them. told reports whether the member may have received the request.
 func (e *Engine) handTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (told bool, err error) {
 	soon, cancel := context.WithTimeout(ctx, keepUpWait(config.Milliseconds(e.config.ElectionTimeoutMS), left(ctx)))
 	defer cancel()
@@ -490,7 +490,7 @@ func keepUpWait(election, remaining time.Duration) time.Duration {
 	return max(keepUpMin, min(election/2, remaining/3))
 }
 
-// keepsUp waits until a member has the log as it is now; errMoved if this node leads no more.
+// keepsUp waits until a member has the log as it is now; errMoved if this node is no longer the leader.
 func (e *Engine) keepsUp(ctx context.Context, raftNode *raft.Raft, server raft.Server) error {
 	address, err := peers.Decode(server.Address)
 	if err != nil {

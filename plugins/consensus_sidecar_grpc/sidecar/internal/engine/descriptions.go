@@ -11,7 +11,7 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// DescribeMember returns what another member's node says about itself; nothing if its release cannot be asked.
+// DescribeMember returns another node's description of itself. The result is empty if its release lacks this call.
 func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberRequest) (*pb.Description, error) {
 	ctx, cancel := within(ctx, request.GetTimeoutMs())
 	defer cancel()

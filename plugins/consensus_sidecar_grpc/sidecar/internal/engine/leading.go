@@ -10,9 +10,9 @@ import (
 )
 
 // RefuseToLead keeps this member from leading from now on, because the node's data is faulty. The library has no
-// switch for that, and endless timeouts would not do: the member would still stand for election when a leader asks it
-// to, or when it has heard of none since its start. So the transport drops the messages that could make it leader
-// (peers.Transport), and a current leader hands over.
+// switch for that, and infinite timeouts would not do: the member would still campaign when a leader asks it to, or
+// when it has heard of none since its start. So the transport drops the messages that could make it leader
+// (peers.Transport), and a current leader transfers leadership.
 func (e *Engine) RefuseToLead(reason string) {
 	e.refusal.Do(func() {
 		e.logger.Error("this member leads no more", "reason", reason)
@@ -39,8 +39,8 @@ func (e *Engine) mayLead() bool {
 	}
 }
 
-// leaveLead hands over whenever a member leads that must not: right after the refusal, or if late votes elect it. A
-// single member continues to lead, as nobody else could.
+// leaveLead transfers leadership whenever this member leads although it must not: right after RefuseToLead, or if
+// late votes elect it. A single member continues to lead, as no other member could.
 func (e *Engine) leaveLead(ctx context.Context, running *running) {
 	select {
 	case <-ctx.Done():
@@ -59,8 +59,8 @@ func (e *Engine) leaveLead(ctx context.Context, running *running) {
 	}
 }
 
-// handOver transfers leadership to the best member, and logs why if nobody takes over. It does nothing while another
-// transfer is running.
+// handOver transfers leadership to the best member, and logs why if no member takes over. It does nothing while
+// another transfer is running.
 func (e *Engine) handOver(ctx context.Context, raftNode *raft.Raft, within time.Duration) {
 	if e.handingOver.Load() {
 		return

@@ -1,11 +1,11 @@
 package engine
 
-// A member's mark is the newest committed entry that it is known to have synced. Raft never takes such an entry out of
-// a log, so a member that lacks its mark has lost data, as after its machine was put back to a disk snapshot. Each
-// member keeps the marks of all, and shows a peer its mark in every greeting.
+// A member's mark is the newest committed entry that it is known to have synced. Raft never takes such an entry out
+// of a log, so a member that lacks its mark has lost data, as after its machine was rolled back to a disk snapshot.
+// Each member keeps the marks of all, and sends a peer its mark in every handshake.
 //
 // A copy of a member has its ids and its secret, but another history. So marks are learned only from the process that
-// answers at a member's address, and only that process can be the witness whose word stops this member.
+// responds at a member's address, and only that process can be the witness whose report stops this member.
 
 import (
 	"cmp"
@@ -36,10 +36,10 @@ type marks struct {
 	mu      sync.Mutex
 	all     map[string]*peerpb.Mark // by node id
 	refused map[string]*peerpb.Mark // the marks that members were found to lack
-	refusal *pb.Refusal             // why this member takes part no more; see witnesses.go for the way back
+	refusal *pb.Refusal             // why this member must not run; witnesses.go clears it
 
 	forgotten []string        // as in peerpb.SavedMarks
-	clearedBy map[string]bool // members that were met at their addresses since the start
+	clearedBy map[string]bool // members that were reached at their addresses since the start
 
 	saving     sync.Mutex
 	saved      *peerpb.SavedMarks
@@ -114,7 +114,7 @@ func (m *marks) note(nodeID, directoryID string, index uint64) {
 	}
 }
 
-// merge adopts the marks of a member that has answered a probe, unless it runs away from its address.
+// merge adopts the marks from a member's probe response, unless that member is not at its listed address.
 func (m *marks) merge(from string, theirs map[string]*peerpb.Mark, isAway bool) {
 	for nodeID, mark := range theirs {
 		if !isAway && m.isPeer(nodeID, mark.GetDirectoryId()) {
@@ -155,7 +155,7 @@ func (m *marks) keepSaving(ctx context.Context) {
 	}
 }
 
-// save makes the marks durable. A failure only weakens the check, so the sidecar goes on.
+// save makes the marks durable. A failure only weakens the check, so the sidecar continues.
 func (m *marks) save() {
 	m.saving.Lock()
 	defer m.saving.Unlock()
@@ -238,7 +238,7 @@ func (m *marks) checkLeader(leader []byte, leaderTerm, index, term uint64) error
 		"directory. To go on from its data, %s here", index, e.config.NodeID, recoverAdvice))
 }
 
-// refuse ends this sidecar, and keeps all later ones from starting. If the witness has not answered at its member's
+// refuse stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its member's
 // address, the witness is refused instead.
 func (m *marks) refuse(witness peers.Process, reason string) error {
 	if err := m.engine.port.DismissCopy(witness); err != nil {

@@ -28,8 +28,8 @@ import (
 // directory.
 var ErrTaken = errors.New("the directory is still another sidecar's; it is waited for")
 
-// Open opens the log and listens for peers, who learn that this node does not take part yet. The caller serves the
-// wire to the node.
+// Open opens the log and listens for peers, which are told that Raft has not started yet. The caller serves the wire
+// to the node.
 func Open(c *config.Config, wire *frames.Wire, logger *slog.Logger, faults report.Faults) (*Engine, error) {
 	folder := filepath.Join(c.Directory, "log")
 	if err := os.MkdirAll(folder, 0o700); err != nil {
@@ -57,7 +57,7 @@ func Open(c *config.Config, wire *frames.Wire, logger *slog.Logger, faults repor
 }
 
 // lock takes the directory for the rest of the process's life, and waits a moment for an earlier sidecar to exit. The
-// log has its own lock, but would wait for it silently and for ever.
+// log has its own lock, but would wait for it silently and forever.
 func lock(directory string) (*os.File, error) {
 	file, err := os.OpenFile(filepath.Join(directory, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
@@ -98,7 +98,7 @@ func (e *Engine) openLog(folder string) (err error) {
 	return nil
 }
 
-// dropSuperseded removes the log from before a stream, if a crash prevented that. No entry could be appended to it.
+// dropSuperseded removes the log from before a snapshot, if a crash prevented that. No entry could be appended to it.
 func (e *Engine) dropSuperseded() error {
 	base := e.remembered.Get().Base
 	first, last, err := e.bounds()

@@ -11,7 +11,7 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// askedService also answers before this node takes part.
+// askedService handles the queries that precede a bootstrap. It also runs before Raft has started.
 type askedService struct {
 	peerpb.UnimplementedBeginningServer
 	engine *Engine
@@ -21,7 +21,7 @@ func (s *askedService) Stand(context.Context, *peerpb.StandRequest) (*peerpb.Sta
 	return s.engine.stand(), nil
 }
 
-// peerService answers the requests of other members.
+// peerService handles the requests of other members.
 type peerService struct {
 	peerpb.UnimplementedPeerServer
 	engine *Engine

@@ -9,9 +9,9 @@ import (
 )
 
 const (
-	// quickestFor is how long the members that answered first are the only ones to be asked.
+	// quickestFor is how long only the members that responded first are queried.
 	quickestFor = 100 * time.Millisecond
-	// quickestGrace is added to their time before the others are asked too.
+	// quickestGrace is added to their latency before the other members are queried too.
 	quickestGrace = 2 * time.Millisecond
 )
 
@@ -28,7 +28,7 @@ type quorum struct {
 	until    time.Time
 }
 
-// confirm reports whether a majority of the voters agrees. `ask` must not block, and sends at most one answer.
+// confirm reports whether a majority of the voters agrees. `ask` must not block, and sends at most one response.
 func (q *quorum) confirm(ctx context.Context, voters []raft.Server, me raft.ServerID,
 	ask func(raft.Server, chan<- confirmation),
 ) bool {

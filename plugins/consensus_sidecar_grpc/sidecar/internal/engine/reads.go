@@ -13,10 +13,10 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// reads answers linearizable reads on the leader, in rounds: reads that arrive before a round begins share it.
+// reads serves linearizable reads on the leader, in rounds: reads that arrive before a round begins share it.
 //
-// HashiCorp Raft's VerifyLeader also counts answers to earlier messages, which a leader that was suspended finds in
-// its sockets. So this package asks the members with a message of its own.
+// HashiCorp Raft's VerifyLeader also counts responses to earlier messages, which a leader that was suspended finds in
+// its sockets. So this package queries the members with a message of its own.
 type reads struct {
 	engine *Engine
 	mu     sync.Mutex
@@ -24,12 +24,12 @@ type reads struct {
 	wake   chan struct{}
 }
 
-// lane decides one round at a time.
+// lane runs one quorum round at a time. Several lanes let rounds overlap.
 type lane struct {
 	engine *Engine
 	quorum quorum
 	mu     sync.Mutex
-	asked  map[raft.ServerID]*question // members with an open question, and the next one for each
+	asked  map[raft.ServerID]*question // members with a request in flight, and the next request for each
 }
 
 type question struct {
@@ -49,8 +49,8 @@ func newReads(e *Engine) *reads {
 
 const readAgain = 20 * time.Millisecond
 
-// ReadIndex returns an index that a linearizable read must see. Asking changes nothing, so it is repeated until the
-// timeout.
+// ReadIndex returns an index that a linearizable read must see. The request has no side effects, so it is retried
+// until the timeout.
 func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexResponse {
 	ctx, cancel := within(ctx, timeoutMS)
 	defer cancel()
@@ -126,7 +126,7 @@ func areMajority(voters []raft.Server, members ...raft.ServerID) bool {
 	return 2*count > len(voters)
 }
 
-// lead returns the index as the leader.
+// lead joins the next quorum round on the leader, and returns its read index.
 func (r *reads) lead(ctx context.Context) (uint64, error) {
 	r.mu.Lock()
 	if r.next == nil {
@@ -146,7 +146,7 @@ func (r *reads) lead(ctx context.Context) (uint64, error) {
 // overlapTrip is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
 const overlapTrip = time.Millisecond
 
-// run decides rounds until the context ends. With distant members, a round begins while others wait for answers.
+// run decides rounds until the context ends. With distant members, a round begins while others wait for responses.
 func (r *reads) run(ctx context.Context, running *running) {
 	newLane := func() *lane { return &lane{engine: r.engine, asked: map[raft.ServerID]*question{}} }
 	own, spare := newLane(), make(chan *lane, peers.QuestionsMax)
@@ -245,7 +245,7 @@ func (l *lane) confirm(ctx context.Context, running *running, term uint64) error
 	return nil
 }
 
-// ask sends a question to a member, one at a time. While one is open, only the newest further question is kept.
+// ask sends a confirmation request to a member. While one is in flight, only the newest further request is kept.
 func (l *lane) ask(transport *peers.Transport, member raft.Server, next *question) {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -21,23 +21,23 @@ const (
 	probeEvery = time.Second
 	// warmTrip is the round trip from which connections to a member are opened in advance.
 	warmTrip = 10 * time.Millisecond
-	// listWait is the time for a member to answer before it is listed as unreachable.
+	// listWait is the time for a member to respond before it is listed as unreachable.
 	listWait = 500 * time.Millisecond
 )
 
-// probes holds the newest answers of the other members.
+// probes holds the newest responses of the other members.
 type probes struct {
 	mu  sync.Mutex
 	all map[raft.ServerID]probe
 }
 
 type probe struct {
-	said    *peerpb.ProbeResponse // nil: it did not answer
-	running *peerpb.ProbeResponse // its last answer as a running member; nil if there was none
-	heard   time.Time             // time of that answer
+	said    *peerpb.ProbeResponse // nil: no response
+	running *peerpb.ProbeResponse // its last response as a running member; nil if there was none
+	heard   time.Time             // time of that response
 }
 
-// hear stores new answers. A member without one keeps its last answer.
+// hear stores new probe responses. A member that did not respond keeps its last response.
 func (p *probes) hear(found map[raft.ServerID]probe) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -61,7 +61,7 @@ func (e *Engine) probe(ctx context.Context, address peers.Address) (*peerpb.Prob
 	return peer.Probe(ctx, &peerpb.ProbeRequest{})
 }
 
-// probed returns this member's answer to a probe.
+// probed returns this member's response to a probe.
 func (e *Engine) probed() *peerpb.ProbeResponse {
 	answer := &peerpb.ProbeResponse{Last: &pb.Position{}, DirectoryId: e.config.DirectoryID}
 	running, err := e.now()
@@ -119,7 +119,7 @@ func (e *Engine) rebase(request *raft.AppendEntriesRequest) {
 	}
 }
 
-// probeAll asks all other members for their state, and forgets nodes that are members no more.
+// probeAll asks all other members for their state, and forgets nodes that are no longer members.
 func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 	servers := e.servers()
 	ctx, cancel := context.WithTimeout(ctx, wait)
@@ -169,7 +169,7 @@ func (e *Engine) probeAll(ctx context.Context, wait time.Duration) {
 	}
 }
 
-// bestFirst sorts servers by how much of the log they had when last probed; those without an answer come last.
+// bestFirst sorts servers by how much of the log they had when last probed; those without a response come last.
 func (e *Engine) bestFirst(servers []raft.Server) {
 	e.probes.mu.Lock()
 	defer e.probes.mu.Unlock()
@@ -245,7 +245,7 @@ func memberRole(member *pb.Member, leader string) pb.Role {
 	return pb.Role_ROLE_FOLLOWER
 }
 
-// ListMembers returns the members as the leader sees them, or as this member does if no leader answers in time.
+// ListMembers returns the members as the leader sees them, or as this member does if no leader responds in time.
 func (e *Engine) ListMembers(ctx context.Context, timeoutMS uint64) []*pb.MemberStatus {
 	ctx, cancel := within(ctx, timeoutMS)
 	defer cancel()

@@ -7,7 +7,7 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Stop shuts everything down. With transfer, a leader hands over first.
+// Stop shuts everything down. With transfer, a leader transfers leadership first.
 func (e *Engine) Stop(transfer bool, within time.Duration) {
 	if !e.stopping.CompareAndSwap(false, true) {
 		return
@@ -47,8 +47,8 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	_ = e.locked.Close()
 }
 
-// endLead hands over and waits for the next leader; without one in time, the others elect. Until then this member
-// takes part, as its vote may be needed.
+// endLead transfers leadership and waits for the next leader; if that times out, the other members hold an election.
+// Until then this member keeps running, as its vote may be needed.
 func (e *Engine) endLead(within time.Duration) {
 	running, err := e.now()
 	if err != nil || running.raft.State() != raft.Leader || len(voters(running.raft)) == 1 {

@@ -23,7 +23,7 @@ type leadership struct {
 	mine    bool
 }
 
-// answerShare is the fraction of a call's time reserved for the answer, so that an error message arrives in time.
+// answerShare is the fraction of a call's time reserved for the response, so that an error message arrives in time.
 const answerShare = 10
 
 func within(ctx context.Context, milliseconds uint64) (context.Context, context.CancelFunc) {
@@ -48,7 +48,7 @@ func left(ctx context.Context) time.Duration {
 	return max(time.Millisecond, time.Until(deadline))
 }
 
-// leader waits for a leader that takes requests.
+// leader waits for a leader that accepts requests.
 func (e *Engine) leader(ctx context.Context) (*running, leadership, error) {
 	for {
 		changed := e.changed.wait()
@@ -231,7 +231,7 @@ func (e *Engine) forward(ctx context.Context, peer peerpb.PeerClient, to leaders
 	return answer
 }
 
-// forwarded handles entries from a member that takes this one for the leader of a term.
+// forwarded handles entries from a member that considers this node the leader of a term.
 func (e *Engine) forwarded(ctx context.Context, request *peerpb.ForwardRequest) *pb.SubmitResponse {
 	ctx, cancel := within(ctx, request.GetTimeoutMs())
 	defer cancel()

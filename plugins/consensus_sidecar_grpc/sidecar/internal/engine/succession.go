@@ -1,7 +1,8 @@
 package engine
 
-// When a majority has lost the leader, the member with the best log stands at once, without Raft's random wait. That
-// skips the pre-vote, so the members first ask each other here. It is safe at any time, as reads rely on no lease.
+// When a majority has lost the leader, the member with the most up-to-date log campaigns at once, without Raft's
+// random wait. That skips the pre-vote, so the members first ask each other here. It is safe at any time, as reads
+// rely on no lease.
 
 import (
 	"cmp"
@@ -17,14 +18,14 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// othersGrace is the time for further members to answer once a majority has. One of them may have a better log.
+// othersGrace is the time for further members to respond once a majority has. One of them may have a better log.
 const othersGrace = 10 * time.Millisecond
 
-// firstRetry is the pause after a member has asked in vain; it doubles each time. Others may notice the loss a moment
-// later, and one that must not lead then tells nobody.
+// firstRetry is the initial backoff after a majority did not confirm the loss of the leader; it doubles each time.
+// Other members may notice the loss a moment later, and a member that must not lead then sends no notification.
 const firstRetry = 20 * time.Millisecond
 
-// side keeps a member from both standing and supporting another, which would split the vote.
+// side keeps a member from both campaigning and supporting another candidate, which would split the vote.
 type side struct {
 	mu     sync.Mutex
 	term   uint64
@@ -44,7 +45,8 @@ func (e *Engine) takeSide(term uint64, stands bool) bool {
 	return true
 }
 
-// watchLeader looks at the leader when a connection ends, when it has been silent for too long, or when a member asks.
+// watchLeader checks the leader when a connection closes, when the leader has been silent for too long, or when
+// another member reports its loss.
 func (e *Engine) watchLeader(ctx context.Context, running *running) {
 	timeout := config.Milliseconds(e.config.HeartbeatTimeoutMS)
 	retry, hasAsked := timeout, false
@@ -97,8 +99,8 @@ func (e *Engine) isSilent(heard peers.Heard) bool {
 	return time.Since(heard.At) >= config.Milliseconds(e.config.HeartbeatTimeoutMS)
 }
 
-// confirmLoss answers a candidate, which may be this member. Closed connections alone prove nothing: a proxy may have
-// restarted. So it calls the leader anew for each question.
+// confirmLoss tells a candidate, which may be this member, whether the leader is lost. Closed connections alone prove
+// nothing: a proxy may have restarted. So it dials the leader again for each request.
 func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerpb.Candidacy) *peerpb.Candidacy {
 	heard := running.transport.LastHeard()
 	leader, err := peers.Decode(heard.Leader)

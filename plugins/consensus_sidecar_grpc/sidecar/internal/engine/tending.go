@@ -67,7 +67,7 @@ func (e *Engine) observe(ctx context.Context, running *running, observed <-chan 
 	}
 }
 
-// letFirstGo trims entry 1 for a learner that an earlier leader had begun to add. The learner needs a stream, but
+// letFirstGo trims entry 1 for a learner that an earlier leader had begun to add. The learner needs a snapshot, but
 // this log may still begin at 1.
 func (e *Engine) letFirstGo(running *running) {
 	for _, server := range e.servers() {
@@ -85,8 +85,8 @@ func (e *Engine) letFirstGo(running *running) {
 }
 
 // passSilent delivers entries that Raft never shows to its state machine, such as a leader's first one. Without them,
-// a read after an election would wait for ever. Nothing reports when such entries are committed, so this polls while
-// one is open.
+// a read after an election would wait forever. Nothing reports when such entries are committed, so this polls while
+// one is pending.
 func (e *Engine) passSilent(ctx context.Context, running *running) {
 	for {
 		select {
@@ -106,7 +106,7 @@ func (e *Engine) passSilent(ctx context.Context, running *running) {
 }
 
 // watchNode transfers leadership if this member's node does not apply entries that the other voters have applied, and
-// in the end stops the sidecar. An entry that is slow on all members, such as a large delete, moves nothing.
+// eventually stops the sidecar. An entry that is slow on all members, such as a large delete, causes no transfer.
 func (e *Engine) watchNode(ctx context.Context, running *running) {
 	patience, timeout := config.Milliseconds(e.config.NodePatienceMS), config.Milliseconds(e.config.NodeTimeoutMS)
 	polledAt := time.Now()

@@ -15,13 +15,13 @@ const (
 	// trimPause is the time between two attempts to shorten a log that is too long. The node needs it to become
 	// durable.
 	trimPause = time.Second
-	// fedSilence is the time after which a silent member that was sent a stream counts as gone.
+	// fedSilence is the time after which a silent member that was sent a snapshot counts as gone.
 	fedSilence = 10 * time.Second
-	// firstCopyBytes is the budget for members that are sent a stream, until the node names one.
+	// firstCopyBytes is the budget for members that are sent a snapshot, until the node names one.
 	firstCopyBytes = 1 << 30
 )
 
-// ErrNeeded: the log stays for a member, which is no fault.
+// ErrNeeded: the log was not trimmed because a member still needs it. This is not a failure.
 var ErrNeeded = unavailable("a follower is being sent a stream, or has not caught up since, and needs the log above it")
 
 // SetLogBudget sets how long the log may grow for members that need it.
@@ -61,7 +61,7 @@ func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) err
 	return moveBase(ctx, running)
 }
 
-// moveBase moves the label of streams to the applied index, and removes the entries that the store allows.
+// moveBase moves the snapshot position to the applied index, and removes the entries that the store allows.
 func moveBase(ctx context.Context, running *running) (err error) {
 	made := make(chan error, 1)
 	go func() { made <- running.raft.Snapshot().Error() }()
@@ -76,8 +76,8 @@ func moveBase(ctx context.Context, running *running) (err error) {
 	return unavailable("%v", err)
 }
 
-// unneeded reduces the index up to which the log may be trimmed. A member that was sent a stream needs the entries
-// after it. Without them it would need another stream, and under steady writes never catch up.
+// unneeded reduces the index up to which the log may be trimmed. A member that was sent a snapshot needs the entries
+// after it. Without them it would need another snapshot, and under steady writes never catch up.
 func (e *Engine) unneeded(ctx context.Context, running *running, index uint64) uint64 {
 	sent := running.snapshots.Sent.Load()
 	if sent == e.fed.Load() || running.raft.State() != raft.Leader {
@@ -110,9 +110,9 @@ func (e *Engine) beyondCopyBudget() uint64 {
 	return e.store.Behind(math.MaxUint64, e.budget.Load().GetCopyBytes())
 }
 
-// unneededAfter reduces an index for a member whose log matches up to match. One below first needs a stream in any
+// unneededAfter reduces an index for a member whose log matches up to match. One below first needs a snapshot in any
 // case. For the others, some entries below the match stay: Raft's messages refer to the entry before them, and are
-// repeated if an answer is lost.
+// repeated if a response is lost.
 func (e *Engine) unneededAfter(match, first, index uint64) uint64 {
 	if match > 0 && match+1 >= first && match < index {
 		return match - min(match, uint64(e.config.MaxAppendEntries)+1)
@@ -120,8 +120,8 @@ func (e *Engine) unneededAfter(match, first, index uint64) uint64 {
 	return index
 }
 
-// unmissed reduces the index up to which the log may be trimmed, within the budget, so that a member that is away or
-// behind needs no stream. Followers do that too, as one of them may lead when it returns.
+// unmissed reduces the index up to which the log may be trimmed, within the budget, so that a member that is down or
+// behind needs no snapshot. Followers do that too, as one of them may lead when it returns.
 func (e *Engine) unmissed(index uint64) uint64 {
 	budget := e.budget.Load()
 	first, err := e.store.FirstIndex()

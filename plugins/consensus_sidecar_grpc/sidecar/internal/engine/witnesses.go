@@ -1,7 +1,7 @@
 package engine
 
-// The witness of a refusal may have been a copy of a member, so an operator can have its word forgotten. The operator
-// may be wrong too: this member then votes only once the real one has had its say.
+// The peer that reported this member's data loss (the witness) may have been a clone, so an operator can discard its
+// report. The operator may be wrong too, so this member then votes only once it has reached the real member.
 
 import (
 	"fmt"
@@ -40,7 +40,7 @@ func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 	return refusal, nil
 }
 
-// checkVote returns an error while this member has yet to meet a forgotten witness that is still a member.
+// checkVote returns an error while this member has yet to reach a forgotten witness that is still a member.
 func (m *marks) checkVote() error {
 	servers := m.engine.servers()
 	m.mu.Lock()

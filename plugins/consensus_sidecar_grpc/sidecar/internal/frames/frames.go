@@ -33,7 +33,7 @@ const (
 // ErrNoFrame: the other side sent invalid data, as it is broken or from another release.
 var ErrNoFrame = errors.New("invalid frame")
 
-// Handler answers incoming requests, each in its own goroutine. The other side receives an error with its gRPC code.
+// Handler handles incoming requests, each in its own goroutine. The other side receives an error with its gRPC code.
 type Handler func(kind pb.Frame, message []byte) (proto.Message, error)
 
 type frame struct {
@@ -63,7 +63,7 @@ func New(connection net.Conn, input *bufio.Reader) *Wire {
 	}
 }
 
-// Serve answers requests until the other end closes the socket or sends an invalid frame (ErrNoFrame). Then it closes
+// Serve handles requests until the other end closes the socket or sends an invalid frame (ErrNoFrame). Then it closes
 // this end.
 func (w *Wire) Serve(handle Handler) error {
 	defer close(w.ended)
@@ -109,7 +109,7 @@ func (w *Wire) read() (frame, error) {
 	return found, err
 }
 
-// deliver passes an answer to the caller, if it still waits.
+// deliver passes a response to the caller, if it still waits.
 func (w *Wire) deliver(found frame) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -119,7 +119,7 @@ func (w *Wire) deliver(found frame) {
 	}
 }
 
-// Ask sends a request and waits for the answer. An error says what was done only if it has a code that
+// Ask sends a request and waits for the response. An error says what was done only if it has a code that
 // consensus.proto lists.
 func (w *Wire) Ask(ctx context.Context, kind pb.Frame, request, answer proto.Message) error {
 	answered := make(chan frame, 1)

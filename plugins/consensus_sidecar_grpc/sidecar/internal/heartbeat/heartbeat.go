@@ -26,8 +26,8 @@ const (
 	stackSignal   = syscall.Signal(50)
 )
 
-// Run takes a row, and then beats each time that probe has returned, once a second. It returns only with an error, or
-// at once if there is no supervisor.
+// Run claims a row, and then writes a heartbeat each time that probe has returned, once a second. It returns only
+// with an error, or at once if there is no supervisor.
 func Run(probe func()) error {
 	fields := strings.Split(os.Getenv(variable), ",")
 	if len(fields) < 2 {
@@ -37,7 +37,7 @@ func Run(probe func()) error {
 	if err != nil {
 		return err
 	}
-	defer table.Close() // frees the row, so that nobody waits for more beats
+	defer table.Close() // frees the row, so that the supervisor expects no more heartbeats
 	asked := make(chan os.Signal, 1)
 	signal.Notify(asked, stackSignal)
 	row, err := lockRow(table)

@@ -8,7 +8,7 @@ import (
 )
 
 // A leader sends entries while it writes them: StoreLogs returns before they are synced, and Raft counts the leader
-// as having them. This is safe because Raft receives the followers' answers only once the entries are synced here;
+// as having them. This is safe because Raft receives the followers' responses only once the entries are synced here;
 // see Await.
 
 // written is a batch on its way to disk.

@@ -28,7 +28,7 @@ type batches struct {
 	indexStart uint64   // 0 unless the last batch seals the segment
 }
 
-// scanner reads a segment in large pieces. Its results mean nothing once err is set.
+// scanner reads a segment in large chunks. Its results mean nothing once err is set.
 type scanner struct {
 	file   io.ReaderAt
 	size   int64
@@ -63,7 +63,7 @@ func frameBytes(length uint32) int64 {
 	return (int64(length) + 2*frameHeaderBytes - 1) &^ (frameHeaderBytes - 1)
 }
 
-// batchesFrom reads batches from an offset, up to a seal or the first one that is not whole.
+// batchesFrom reads batches from an offset, up to a seal or the first one that is incomplete or corrupt.
 func (s *scanner) batchesFrom(offset int64) batches {
 	whole, pending, sum := batches{end: offset}, batches{}, uint32(0)
 	if offset == 0 {
@@ -105,7 +105,7 @@ func (s *scanner) usedEnd(from int64) int64 {
 	return end
 }
 
-// hasLaterBatch reports whether a whole batch follows the bad one at from, which begins with the entry next. If so,
+// hasLaterBatch reports whether a valid batch follows the bad one at from, which begins with the entry next. If so,
 // the bad one had been synced. The search skips the data of entries, as a user's value may look like a batch.
 func (s *scanner) hasLaterBatch(from, to int64, next uint64) bool {
 	for offset, inBatch := from, false; offset < to; {

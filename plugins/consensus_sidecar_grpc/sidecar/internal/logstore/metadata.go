@@ -63,7 +63,7 @@ func readMetadata(directory string) (*metadata, error) {
 	return m, nil
 }
 
-// transact runs a transaction. On a damaged page bbolt panics or reads outside its map; both become errors.
+// transact runs a transaction. On a corrupt page bbolt panics or reads outside its map; both become errors.
 func transact(run func(func(*bbolt.Tx) error) error, work func(*bbolt.Tx) error) (err error) {
 	defer debug.SetPanicOnFault(debug.SetPanicOnFault(true))
 	defer func() {

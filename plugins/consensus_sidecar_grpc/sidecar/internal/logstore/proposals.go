@@ -15,7 +15,7 @@ type Proposal struct {
 	err      error
 }
 
-// Position is the place of an entry in the log.
+// Position identifies an entry in the log.
 type Position struct{ Index, Term uint64 }
 
 // Expect registers an entry before Raft appends it. Raft passes the bytes on without copying, so their address

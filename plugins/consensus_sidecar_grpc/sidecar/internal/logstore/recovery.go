@@ -24,7 +24,7 @@ func damaged(path, format string, arguments ...any) error {
 }
 
 // openChecked checks the whole log, finishes what a crash interrupted, and only then shows the log to raft-wal. It
-// changes nothing in a damaged log, and may be interrupted at any point.
+// changes nothing in a corrupt log, and may be interrupted at any point.
 func openChecked(directory string, disk types.VFS, segmentBytes int, logger hclog.Logger) (Disk, error) {
 	meta, err := readMetadata(directory)
 	if err != nil {
@@ -93,7 +93,7 @@ func (s *segments) checkUnlisted(nextID uint64) error {
 	return err
 }
 
-// scanned is a segment without damage. The bytes from end to used are left from a write that was never synced.
+// scanned is a segment without corruption. The bytes from end to used are left from a write that was never synced.
 type scanned struct {
 	batches
 	used, size int64
@@ -123,7 +123,7 @@ func (s *segments) check(info types.SegmentInfo) (*scanned, error) {
 	if !sealed {
 		found.used = scan.usedEnd(found.end)
 		lost = scan.hasLaterBatch(found.end, found.used, next)
-		endsInZeros := found.used == found.end && found.size > found.end // then a cut took only unused room
+		endsInZeros := found.used == found.end && found.size > found.end // truncation then removed only unused space
 		cut = allocated && found.size < int64(info.SizeLimit) && !endsInZeros
 	}
 	switch {
@@ -164,7 +164,7 @@ func (s *segments) path(info types.SegmentInfo) string {
 }
 
 // allocating records that a new segment durably has its full size. Until then, a crash or a full disk may leave the
-// file short or missing; afterwards that is damage.
+// file short or missing; afterwards that is corruption.
 type allocating struct {
 	types.VFS
 	meta *metadata

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// segments gives raft-wal segments that check each entry they read, as it may have been damaged since the start. On
+// segments gives raft-wal segments that check each entry they read, as it may have been corrupt since the start. On
 // disk only whole batches have a checksum, so those of the entries are kept in memory.
 type segments struct {
 	types.SegmentFiler

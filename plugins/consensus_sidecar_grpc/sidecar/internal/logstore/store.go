@@ -1,5 +1,5 @@
-// Package logstore wraps Raft's log on disk (raft-wal). It ends the process if the disk fails, stalls or returns
-// damage, limits how far the log may be trimmed, and observes every entry that is appended.
+// Package logstore wraps Raft's log on disk (raft-wal). It exits the process if the disk fails, stalls or returns
+// corrupt data, limits how far the log may be trimmed, and observes every entry that is appended.
 package logstore
 
 import (
@@ -26,7 +26,7 @@ type Disk interface {
 // Store implements raft.LogStore, raft.StableStore and raft.MonotonicLogStore.
 //
 // After a failed write, a disk may have lost data that it reported as written. So the store never retries one, but
-// ends the process: Raft itself would go on, and could be elected again.
+// exits the process: Raft itself would continue, and could be elected again.
 type Store struct {
 	disk    Disk
 	faults  report.Faults
@@ -59,7 +59,7 @@ type Store struct {
 
 const slowSync = time.Second
 
-// Figures are counted since the start, except for the log's size.
+// Figures are the log's metrics. All but its size are counted since the start.
 type Figures struct {
 	Syncs                       uint64
 	SyncSeconds, SyncSecondsMax float64
@@ -103,10 +103,10 @@ func (s *Store) FirstIndex() (uint64, error) { return s.disk.FirstIndex() }
 // LastIndex returns 0 for an empty log.
 func (s *Store) LastIndex() (uint64, error) { return s.disk.LastIndex() }
 
-// IsMonotonic makes Raft empty the log after installing a stream.
+// IsMonotonic makes Raft empty the log after installing a snapshot.
 func (s *Store) IsMonotonic() bool { return true }
 
-// GetLog returns raft.ErrLogNotFound for a missing entry. Until Close, any other error ends the process.
+// GetLog returns raft.ErrLogNotFound for a missing entry. Until Close, any other error exits the process.
 func (s *Store) GetLog(index uint64, entry *raft.Log) error {
 	if s.cache.get(index, entry) {
 		return nil
@@ -210,13 +210,14 @@ func (s *Store) Get(key []byte) ([]byte, error) { return s.disk.Get(key) }
 // GetUint64 returns a number stored by Raft.
 func (s *Store) GetUint64(key []byte) (uint64, error) { return s.disk.GetUint64(key) }
 
-// guarded runs a disk operation, and ends the process if it fails or takes too long.
+// guarded runs a disk operation, and exits the process if it fails or takes too long.
 func (s *Store) guarded(what string, counted bool, work func() error) {
 	began, timeout := time.Now(), s.timeout
 	if !counted { // not an append but a change of the metadata, which takes two syncs
 		timeout *= 2
 	}
-	// The last part of the time begins only when this process runs: one that was suspended has not seen the answer yet.
+	// The last part of the time begins only when this process runs: one that was suspended has not seen the response
+	// yet.
 	recheck := min(time.Second, timeout/2)
 	var answered atomic.Bool
 	watch := time.AfterFunc(timeout-recheck, func() {
@@ -291,7 +292,7 @@ func (s *Store) Behind(entries, bytes uint64) uint64 {
 	return s.sizes.behind(entries, bytes)
 }
 
-// Figures returns the current values.
+// Figures returns the current metrics.
 func (s *Store) Figures() Figures {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -21,7 +21,7 @@ import (
 
 const sessionKey = "raftkv-session"
 
-// With gRPC's defaults, a stream of the store takes a system call for every 32 KiB, and wakes the node as often.
+// With gRPC's defaults, a snapshot takes a system call for every 32 KiB, and wakes the node as often.
 const (
 	socketBufferBytes = 256 << 10
 	windowBytes       = 4 << 20

@@ -23,7 +23,7 @@ import (
 // runBytes limits one batch, so that the node's event loop can serve other tasks between two.
 const runBytes = 256 << 10
 
-// againAfter is the pause after a failed call, for a node that refuses at once.
+// againAfter is the backoff after a failed call, for a node that refuses at once.
 const againAfter = 20 * time.Millisecond
 
 // Feeder delivers committed entries to the node. It reads them from the log, so Raft does not wait for the node. It
@@ -55,7 +55,7 @@ type Feeder struct {
 	OnCommitted func(index uint64)
 }
 
-// FeederFigures are counted since the start.
+// FeederFigures are the feeder's metrics, counted since the start.
 type FeederFigures struct {
 	Calls               uint64
 	Seconds, SecondsMax float64
@@ -76,11 +76,11 @@ func NewFeeder(machine *Client, log raft.LogStore, remembered *state.File, at *p
 // Position returns the index that the node has applied.
 func (f *Feeder) Position() uint64 { return f.position.Load() }
 
-// AwaitTaken waits for the node's next answer, at most for a time, unless the node has applied an index. Of several
-// callers, an answer wakes one.
+// AwaitTaken waits up to limit for the node's next response, unless the node has applied index. If there are several
+// callers, a response wakes one of them.
 func (f *Feeder) AwaitTaken(index uint64, limit time.Duration) {
 	select {
-	case <-f.taken: // an earlier answer
+	case <-f.taken: // an earlier response
 	default:
 	}
 	if f.Position() < index {
@@ -100,7 +100,7 @@ func (f *Feeder) Busy() time.Duration {
 	return time.Since(f.made) - time.Duration(since)
 }
 
-// Figures returns the current values.
+// Figures returns the current metrics.
 func (f *Feeder) Figures() FeederFigures {
 	f.figuresMu.Lock()
 	defer f.figuresMu.Unlock()
@@ -208,7 +208,7 @@ func (f *Feeder) greet(ctx context.Context) error {
 	return f.take(answer)
 }
 
-// check ends the process if an unexpected position does not belong to this log.
+// check exits the process if an unexpected position does not belong to this log.
 func (f *Feeder) check(found *pb.NodeState) error {
 	err := Fit(found, f.remembered.Get(), f.log)
 	if errors.Is(err, ErrMisfit) {

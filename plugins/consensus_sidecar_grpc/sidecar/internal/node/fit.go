@@ -47,7 +47,8 @@ func Fit(found *pb.NodeState, remembered state.Remembered, log raft.LogStore) er
 	if applied.GetIndex() > base.Index {
 		var entry raft.Log
 		if err := log.GetLog(applied.GetIndex(), &entry); err != nil {
-			if errors.Is(err, raft.ErrLogNotFound) { // the stream's data was newer than its label, and the log begins above it
+			// the snapshot's data was newer than its label, and the log begins above it
+			if errors.Is(err, raft.ErrLogNotFound) {
 				return nil
 			}
 			return err

@@ -36,8 +36,8 @@ func (m *Machine) Members() *Members { return m.members.Load() }
 func (m *Machine) Apply(entry *raft.Log) any { return m.ApplyBatch([]*raft.Log{entry})[0] }
 
 // ApplyBatch reports committed entries to the feeder and does not wait for the node, so that a leader with a stuck
-// node can still hand over. The node itself returns results to clients. ApplyBatch never fails, because Raft would
-// skip the entries.
+// node can still transfer leadership. The node itself returns results to clients. ApplyBatch never fails, because
+// Raft would skip the entries.
 func (m *Machine) ApplyBatch(logs []*raft.Log) []any {
 	for _, entry := range logs {
 		if entry.Type == raft.LogConfiguration {
@@ -51,7 +51,7 @@ func (m *Machine) ApplyBatch(logs []*raft.Log) []any {
 // Snapshot contains no data, because the node's store is the snapshot; see Snapshots.
 func (m *Machine) Snapshot() (raft.FSMSnapshot, error) { return &promise{m}, nil }
 
-// Restore has nothing to do: the node has installed the stream already.
+// Restore has nothing to do: the node has installed the snapshot already.
 func (m *Machine) Restore(stream io.ReadCloser) error { return stream.Close() }
 
 // promise is the node's assurance that its store is durable up to the applied index.

@@ -24,9 +24,9 @@ const (
 )
 
 const (
-	// chunkBytes of a stream go to the node in one message, as each message costs it a millisecond.
+	// chunkBytes of a snapshot go to the node in one message, as each message costs it a millisecond.
 	chunkBytes = 1 << 20
-	// chunkWait limits the time for gathering them, so that the node sees the progress on a thin link too.
+	// chunkWait limits the time for gathering them, so that the node sees the progress on a slow link too.
 	chunkWait = 250 * time.Millisecond
 )
 
@@ -46,7 +46,7 @@ type Snapshots struct {
 	served  atomic.Pointer[time.Time]
 	size    atomic.Int64
 
-	// Sent and Taken count streams.
+	// Sent and Taken count snapshots.
 	Sent, Taken atomic.Uint64
 }
 
@@ -60,10 +60,10 @@ func NewSnapshots(ctx context.Context, machine pb.StateMachineClient, feeder *Fe
 	}
 }
 
-// Serving reports whether a follower is being sent a stream. The log above its label must stay until then.
+// Serving reports whether a follower is being sent a snapshot. The log above its label must stay until then.
 func (s *Snapshots) Serving() bool { return s.serving.Load() > 0 }
 
-// Idle returns the time since the last stream was sent.
+// Idle returns the time since the last snapshot was sent.
 func (s *Snapshots) Idle() time.Duration {
 	if last := s.served.Load(); last != nil {
 		return time.Since(*last)
@@ -71,7 +71,7 @@ func (s *Snapshots) Idle() time.Duration {
 	return math.MaxInt64
 }
 
-// Announce sets the length of the next incoming stream, which Raft does not pass on.
+// Announce sets the length of the next incoming snapshot, which Raft does not pass on.
 func (s *Snapshots) Announce(bytes int64) { s.size.Store(bytes) }
 
 // List returns the base, if there is one.
@@ -167,7 +167,7 @@ func (c *chunks) Close() error {
 	return nil
 }
 
-// Create is called both when the base moves with the node's promise and when a stream from the leader is installed.
+// Create is called both when the base moves with the node's promise and when a snapshot from the leader is installed.
 // The first write shows which it is.
 func (s *Snapshots) Create(_ raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
 	configurationIndex uint64, _ raft.Transport,
@@ -180,9 +180,9 @@ func (s *Snapshots) Create(_ raft.SnapshotVersion, index, term uint64, configura
 	}}, nil
 }
 
-// dropReplaced removes uncommitted entries from a stream's label on, if the leader has committed another entry there.
-// Raft remembers the end of its log while it installs a stream. It would then refuse all following entries, and be
-// sent the whole store again and again. So this process ends, and the next one installs the stream.
+// dropReplaced removes uncommitted entries from a snapshot's index on, if the leader has committed another entry
+// there. Raft remembers the end of its log while it installs a snapshot. It would then refuse all following entries,
+// and be sent the whole store again and again. So this process exits, and the next one installs the snapshot.
 func (s *Snapshots) dropReplaced(index, term uint64) error {
 	log := s.feeder.log
 	var entry raft.Log
@@ -211,7 +211,7 @@ type sink struct {
 	sentAt time.Time
 }
 
-// ID tells Raft's Restore whether the node has installed the stream already.
+// ID tells Raft's Restore whether the node has installed the snapshot already.
 func (k *sink) ID() string {
 	if k.stream != nil {
 		return installedID
@@ -238,7 +238,7 @@ func (s *Snapshots) change(change func(*state.Remembered)) error {
 	return err
 }
 
-// Write passes a piece of a stream to the node.
+// Write passes a chunk of a snapshot to the node.
 func (k *sink) Write(data []byte) (int, error) {
 	if k.stream == nil {
 		if err := k.begin(); err != nil {
@@ -272,8 +272,8 @@ func (k *sink) flush() error {
 
 func (k *sink) begin() error {
 	s := k.store
-	// The entries were still being stored when the stream arrived. Installing it would remove them again, though they
-	// were acknowledged. After this error the leader asks again, and learns that they are here.
+	// The entries were still being stored when the snapshot arrived. Installing it would remove them again, though
+	// they were acknowledged. After this error the leader asks again, and learns that they are here.
 	if s.holds(k.base.Index, k.base.Term) {
 		return fmt.Errorf("the log holds what the stream up to %d would bring", k.base.Index)
 	}
@@ -292,7 +292,7 @@ func (k *sink) begin() error {
 	return nil
 }
 
-// why returns the node's reason for closing a stream; gRPC gives it only to a caller that asks for the answer.
+// why returns the node's reason for closing a stream; gRPC gives it only to a caller that asks for the response.
 func (k *sink) why(err error) error {
 	if errors.Is(err, io.EOF) {
 		_, err = k.stream.CloseAndRecv()
@@ -300,7 +300,7 @@ func (k *sink) why(err error) error {
 	return fmt.Errorf("the node did not take the stream: %w", err)
 }
 
-// Close ends a complete stream, so that the node installs it. If only the base moved, there is nothing to do.
+// Close ends a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
 func (k *sink) Close() error {
 	if k.stream == nil {
 		return nil
@@ -312,7 +312,7 @@ func (k *sink) Close() error {
 	s := k.store
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	// Record this first: once the node installs the stream, its store may be ahead of this log.
+	// Record this first: once the node installs the snapshot, its store may be ahead of this log.
 	if err := s.change(func(r *state.Remembered) { r.Installing = true }); err != nil {
 		return err
 	}
@@ -335,7 +335,7 @@ func (k *sink) Close() error {
 	if err != nil {
 		return err
 	}
-	s.allow() // the log is older than the stream, and Raft removes it now
+	s.allow() // the log is older than the snapshot, and Raft removes it now
 	s.Taken.Add(1)
 	return nil
 }

@@ -1,5 +1,5 @@
-// Package peers serves the one port on which sidecars talk to each other: for Raft, for calls, and for questions
-// before a cluster begins. Each connection begins with a proof that both sides know the cluster's secret.
+// Package peers serves the one port on which sidecars talk to each other: for Raft, for calls, and for queries before
+// bootstrap. Each connection begins with a proof that both sides know the cluster's secret.
 package peers
 
 import (
@@ -26,7 +26,7 @@ func (a Address) Encode() raft.ServerAddress {
 }
 
 // EncodeObserver formats the address of an observer. Raft has one kind of member without a vote, so a fourth part
-// tells an observer from a learner, which is on its way to a vote.
+// tells an observer from a learner, which will become a voter.
 func (a Address) EncodeObserver() raft.ServerAddress { return a.Encode() + "/observer" }
 
 // belongsTo reports whether this is an address of that member, and not of an earlier node with its id.

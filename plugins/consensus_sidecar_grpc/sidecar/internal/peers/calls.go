@@ -72,7 +72,7 @@ func (c *Calls) connection(address Address) (*grpc.ClientConn, error) {
 }
 
 // Keep closes all connections except these, and established ones to the same nodes at other addresses. A leader is
-// called at the address that it names, which need not be the stored one, and still answers after it was replaced.
+// dialled at the address that it names, which need not be the stored one, and still responds after it was replaced.
 func (c *Calls) Keep(wanted map[Address]bool) {
 	nodes := slices.Collect(maps.Keys(wanted))
 	c.mu.Lock()
@@ -89,8 +89,8 @@ func (c *Calls) Keep(wanted map[Address]bool) {
 // Close closes all connections.
 func (c *Calls) Close() { c.Keep(nil) }
 
-// Stand asks a node whether it belongs to a cluster; the node need not take part yet. It uses only this address, as
-// another one may belong to an earlier node with that id.
+// Stand asks a node whether it belongs to a cluster; the node need not have started Raft yet. It uses only this
+// address, as another one may belong to an earlier node with that id.
 func (p *Port) Stand(ctx context.Context, address Address) (*peerpb.StandResponse, error) {
 	// Greet here rather than in gRPC, to return a refusal unchanged.
 	connection, err := p.dialAt(ctx, address, peerpb.Kind_KIND_ASK)

@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// expiryNotice is how long before its end a certificate is logged, but at most the last third of its life.
+	// expiryNotice is how long before its expiry a certificate is logged, but at most the last third of its life.
 	expiryNotice = 14 * 24 * time.Hour
 	// complainEvery is the interval at which the same problem is logged again.
 	complainEvery = time.Hour
@@ -32,7 +32,7 @@ type certificates struct {
 	logger *slog.Logger
 
 	mu      sync.Mutex
-	pems    [3]string // certificate, key and authority, as last read
+	pems    [3]string // certificate, key and CA, as last read
 	broken  error     // why pems are not in use
 	config  *tls.Config
 	expires time.Time
@@ -123,7 +123,7 @@ func (c *certificates) use(chain, key, authority []byte) error {
 	return nil
 }
 
-// refuseClients refuses a certificate that is only for clients, which the members' authority may sign too.
+// refuseClients refuses a certificate that is only for clients, which the members' CA may sign too.
 func refuseClients(state tls.ConnectionState) error {
 	uses := state.PeerCertificates[0].ExtKeyUsage
 	if len(uses) == 0 || slices.Contains(uses, x509.ExtKeyUsageServerAuth) || slices.Contains(uses, x509.ExtKeyUsageAny) {
@@ -132,8 +132,8 @@ func refuseClients(state tls.ConnectionState) error {
 	return errors.New("the caller's certificate is not a member's: it must allow both serverAuth and clientAuth")
 }
 
-// firstToExpire returns the certificate whose end breaks the chain from this member to its authority. Of several
-// chains, as during a change of the authority, the longest-lived one counts.
+// firstToExpire returns the certificate whose expiry breaks the chain from this member to its CA. Of several chains,
+// as during a change of the CA, the longest-lived one counts.
 func firstToExpire(own tls.Certificate, authorities *x509.CertPool) *x509.Certificate {
 	byExpiry := func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
 	options := x509.VerifyOptions{

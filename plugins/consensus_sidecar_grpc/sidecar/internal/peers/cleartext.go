@@ -1,8 +1,8 @@
 package peers
 
-// While a cluster changes to TLS, a port accepts both TLS and clear text. A caller without TLS waits for the challenge,
-// so such a port sends it first, in clear text, and then sees from the answer which kind of caller it has. A caller
-// with TLS skips that challenge, and gets another one inside TLS.
+// While a cluster changes to TLS, a port accepts both TLS and clear text. A caller without TLS waits for the
+// challenge, so such a port sends it first, in clear text, and then sees from the response which kind of caller it
+// has. A caller with TLS skips that challenge, and gets another one inside TLS.
 
 import (
 	"bytes"

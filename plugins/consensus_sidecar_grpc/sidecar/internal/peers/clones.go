@@ -1,7 +1,8 @@
 package peers
 
-// Raft answers on the connection that asked, so a process on a copy of a member's data directory could lead although
-// nobody can call it. The port therefore talks only to the process that answers at the member's address.
+// Raft responds on the connection of the request, so a process on a copy of a member's data directory could lead
+// although no member can connect to it. The port therefore talks only to the process that responds at the member's
+// address.
 
 import (
 	"cmp"
@@ -19,7 +20,7 @@ import (
 const (
 	// cloneShown is how long a clone stays a finding after its last call.
 	cloneShown = 15 * time.Second
-	// likelierWait is the time for a likelier address to answer, after another one has.
+	// likelierWait is how long to wait for a preferred address after another address has responded.
 	likelierWait = time.Second
 )
 
@@ -27,13 +28,13 @@ const (
 type Process struct {
 	NodeID   string
 	ID       string // "" before release 0.1.5
-	HostPort string // where it has answered a call, or ""; what a caller says about its address proves nothing
+	HostPort string // where it was reached, or ""; the address that a peer advertises proves nothing
 }
 
-// resident is the process that is taken for a member.
+// resident is the process that is accepted as a member.
 type resident struct {
 	Process
-	isAway bool // it answered only at another address than the member's: it has moved, or is a copy
+	isAway bool // it responded only at another address than the member's: it has moved, or is a copy
 }
 
 type cloneRefusal struct {
@@ -48,14 +49,15 @@ type clones struct {
 	mu        sync.Mutex
 	residents map[string]resident     // by node id
 	refusals  map[string]cloneRefusal // by process
-	copies    map[string]bool         // processes that contradicted this log, and have not answered at a member's address
-	guests    map[string]Process      // by node id; see guests.go
-	unproven  map[string]time.Time    // when a guest was last refused a vote, by node id
-	refusedBy map[string]time.Time    // when a peer last refused this node's data directory, by node id
+	// processes that contradicted this log, and have not responded at a member's address
+	copies    map[string]bool
+	guests    map[string]Process   // by node id; see guests.go
+	unproven  map[string]time.Time // when a guest was last refused a vote, by node id
+	refusedBy map[string]time.Time // when a peer last refused this node's data directory, by node id
 }
 
-// checkClone returns where a process answers that gives this address, or the reason to refuse it. Its handshake began
-// at that time.
+// checkClone connects back to a peer, and returns its process or the reason to refuse it. began is the start of the
+// peer's handshake.
 func (p *Port) checkClone(peer Address, process string, began time.Time) (Process, error) {
 	c := &p.clones
 	c.mu.Lock()
@@ -114,22 +116,22 @@ func (p *Port) callBackError(peer Address, listed string) error {
 		"node.raft_advertise, its certificate and the firewall", peer.NodeID, listed)
 }
 
-// Resident returns the process that is taken for a member; only its node id, if none was called back.
+// Resident returns the process that is accepted as a member; only its node id, if none was called back.
 func (p *Port) Resident(nodeID string) Process {
 	p.clones.mu.Lock()
 	defer p.clones.mu.Unlock()
 	return cmp.Or(p.clones.residents[nodeID].Process, Process{NodeID: nodeID})
 }
 
-// IsAway reports whether that process answers only at another address than the member's.
+// IsAway reports whether a member's process responds only at an address other than its listed one.
 func (p *Port) IsAway(nodeID string) bool {
 	p.clones.mu.Lock()
 	defer p.clones.mu.Unlock()
 	return p.clones.residents[nodeID].isAway
 }
 
-// DismissCopy refuses a process that contradicts this member's log, until it answers at its member's address. If it
-// has answered there, DismissCopy does nothing and returns nil.
+// DismissCopy refuses a process that contradicts this member's log, until it responds at its member's address. If it
+// has responded there, DismissCopy does nothing and returns nil.
 func (p *Port) DismissCopy(process Process) error {
 	member, isMember := p.greeter.witness.AddressOf(process.NodeID)
 	if isMember && process.HostPort == p.addressOf(member) {
@@ -153,7 +155,8 @@ func (p *Port) copyError(nodeID string) error {
 		"a copy, else set its address in cluster.members of every node", nodeID, p.config.NodeID)
 }
 
-// locate asks at all places at once, and returns the first in their order where the peer's data directory is in use.
+// locate dials all addresses at once, and returns the process at the first of them that has the peer's data
+// directory.
 func (p *Port) locate(peer Address, places []string, timeout time.Duration) (Process, bool) {
 	ctx, cancel := context.WithTimeout(p.ctx, timeout)
 	defer cancel()

@@ -48,7 +48,8 @@ type Greeter struct {
 	known  Known
 	// previous greets with the secret that is being replaced; nil if there is none.
 	previous *Greeter
-	// missedBy is a node with a history that called while this node was closed, and so takes it for a member.
+	// missedBy is a node of an existing cluster that connected before Raft started here, and so considers this node a
+	// member.
 	missedBy atomic.Pointer[string]
 }
 
@@ -63,7 +64,7 @@ func NewGreeter(c *config.Config, known Known) (*Greeter, error) {
 	return g, errors.Join(err, previousErr)
 }
 
-// ErrRefused: the other end has answered the greeting with a refusal.
+// ErrRefused: the peer has refused the handshake.
 var ErrRefused = errors.New("refused")
 
 // errOtherSecret is the ErrRefused of a peer that does not know the secret that this node proved.
@@ -235,7 +236,7 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 		return nil, err
 	}
 	if welcome.GetIntroduction() != nil && g.checks(greeting.GetKind(), greeting.GetIntroduction()) {
-		// After the welcome, from which the caller learns why this member ends.
+		// After the welcome, from which the caller learns why this member exits.
 		if err := g.witness.CheckOwn(caller, greeting.GetIntroduction().GetMark()); err != nil {
 			return nil, err
 		}
@@ -304,8 +305,8 @@ func (g *Greeter) isOther(nodeID, directoryID string) bool {
 	return known != "" && directoryID != "" && known != directoryID
 }
 
-// isStrange reports whether a peer has another history than this node. A lone member must have the first one, so it
-// accepts none from others.
+// isStrange reports whether a peer has another history id than this node. A single member creates its own id, so it
+// accepts none from a peer.
 func (g *Greeter) isStrange(history []byte) bool {
 	mine, _ := g.known.History()
 	if len(history) == 0 {

@@ -1,8 +1,8 @@
 package peers
 
-// A guest is a caller that this node's list lacks: a member that was added while this node was away, or a removed one.
-// It is called back at the address that it names. One that does not answer there may still bring this node up to date,
-// but gets no vote.
+// A guest is a peer that is not in this node's member list: a member that was added while this node was down, or a
+// removed one. This node connects back to the address that the guest advertises. A guest that does not respond there
+// may still bring this node up to date, but gets no vote.
 
 import (
 	"fmt"
@@ -11,14 +11,14 @@ import (
 	pb "raftkv/sidecar/internal/consensuspb"
 )
 
-// guest returns the process that has last answered for a node while that was no member.
+// guest returns the process that has last responded for a node while that was no member.
 func (p *Port) guest(nodeID string) Process {
 	p.clones.mu.Lock()
 	defer p.clones.mu.Unlock()
 	return p.clones.guests[nodeID]
 }
 
-// checkGuest returns an error if another process answers at the guest's address.
+// checkGuest returns an error if another process responds at the guest's address.
 func (p *Port) checkGuest(peer Address, process string) error {
 	if p.guest(peer.NodeID).ID == process {
 		return nil
@@ -37,8 +37,8 @@ func (p *Port) checkGuest(peer Address, process string) error {
 	return nil
 }
 
-// checkCandidate reports whether all of a guest's requests come from the process that was called back. If not, it hangs
-// up, so that the next request is checked anew.
+// checkCandidate reports whether all of a guest's requests come from the process that was called back. If not, it
+// closes the connections, so that the next request is checked again.
 func (p *Port) checkCandidate(nodeID string) bool {
 	known := p.guest(nodeID)
 	known.NodeID = nodeID

@@ -1,6 +1,6 @@
 package peers
 
-// The part of a handshake that finds members whose log went back, and clones.
+// The part of a handshake that finds members whose log was rolled back, and clones.
 
 import (
 	"encoding/hex"

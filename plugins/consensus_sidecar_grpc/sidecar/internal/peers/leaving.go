@@ -1,8 +1,8 @@
 package peers
 
-// In the library, a member stops standing for election once its log has the entry that takes its vote. If the leader
-// fails before another member has that entry, the others still need this member's vote, which it refuses to their
-// shorter logs (Ongaro's thesis, section 4.2.2). So the member gets the entry only once that is committed.
+// In the library, a member stops campaigning once its log has the entry that removes its vote. If the leader fails
+// before another member has that entry, the others still need this member's vote, which it refuses to their shorter
+// logs (Ongaro's thesis, section 4.2.2). So the member gets the entry only once that is committed.
 
 import (
 	"slices"

@@ -1,6 +1,7 @@
 package peers
 
-// What the kernel knows about the connections with a member. Their readers may be busy, and notice an end only later.
+// What the kernel knows about the connections with a member. Their readers may be busy, and notice a disconnect only
+// later.
 
 import (
 	"context"
@@ -15,7 +16,7 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// stuckRetransmits without an answer take over a second. TCP then doubles its pauses, up to minutes.
+// stuckRetransmits without a response take over a second. TCP then doubles its backoff, up to minutes.
 const stuckRetransmits = 3
 
 // otherEnd is what the handshake of a connection has shown.
@@ -31,7 +32,7 @@ func (c *trackedConnection) state() (found unix.TCPInfo) {
 		if raw, err := tcp.SyscallConn(); err == nil {
 			_ = raw.Control(func(descriptor uintptr) {
 				info, err := unix.GetsockoptTCPInfo(int(descriptor), unix.IPPROTO_TCP, unix.TCP_INFO)
-				if found.State = unix.BPF_TCP_ESTABLISHED; err == nil { // a kernel that cannot tell proves no end
+				if found.State = unix.BPF_TCP_ESTABLISHED; err == nil { // without this information, assume that it is open
 					found = *info
 				}
 			})
@@ -59,7 +60,7 @@ func (p *Port) IsCalledBy(nodeID string) bool {
 	return slices.ContainsFunc(its, (*trackedConnection).isOpen)
 }
 
-// IsClosed reports whether a new connection to a member is refused, or ends without an answer.
+// IsClosed reports whether a new connection to a member is refused, or ends without a response.
 func (p *Port) IsClosed(ctx context.Context, address Address) bool {
 	connection, err := p.Dial(ctx, address, peerpb.Kind_KIND_ASK)
 	if err == nil {
@@ -72,7 +73,8 @@ func isHangUp(err error) bool {
 	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
 }
 
-// dropStuck ends the connections that still wait out a cut, once their member has answered on another one.
+// dropStuck closes connections that are still in TCP backoff after a partition, once their member has responded on
+// another connection.
 func (p *Port) dropStuck(nodeID string) {
 	for _, connection := range p.connections(func(other otherEnd) bool { return other.nodeID == nodeID }) {
 		if connection.state().Retransmits >= stuckRetransmits {

@@ -10,25 +10,25 @@ import (
 )
 
 const (
-	// distantTrip is the round trip from which a member is sent entries before it has answered earlier ones. A nearer
-	// one gains more from larger batches.
+	// distantTrip is the round trip from which a member is sent entries before it has acknowledged earlier ones. A
+	// nearer one gains more from larger batches.
 	distantTrip = 3 * time.Millisecond
-	// inFlightMax limits the unanswered messages of a pipeline.
+	// inFlightMax limits the unacknowledged messages of a pipeline.
 	inFlightMax = 32
-	// pipedBytesMax pass the slowest link within the default timeout.
+	// pipedBytesMax is the size that the slowest link transfers within the default timeout.
 	pipedBytesMax = 2 * slowestBytesPerSecond
-	// pipelineRest is the time between two pipelines to a member, as each takes a connection with it.
+	// pipelineRest is the time between two pipelines to a member, as each closes its connection when it ends.
 	pipelineRest = time.Second
 	// observerPause is the longest that entries gather for a member without a vote. No commit waits for it, and fewer
 	// messages cost the leader less.
 	observerPause = 20 * time.Millisecond
 )
 
-// pipeline sends entries and commit indexes to a distant member that keeps up. A failure or a backlog ends it, and
-// Raft then continues from the last answer, one message at a time.
+// pipeline sends entries and commit indexes to a distant member that keeps up. A failure or a backlog closes it, and
+// Raft then continues from the last response, one message at a time.
 //
-// The library's own pipeline waits for ever if it is full when an answer fails (hashicorp/raft issue 612). Here it is
-// never full, and each wait for room ends with the pipeline.
+// The library's own pipeline waits forever if it is full when a response fails (hashicorp/raft issue 612). Here it is
+// never full, and each wait for capacity ends with the pipeline.
 type pipeline struct {
 	transport *Transport
 	id        raft.ServerID
@@ -36,7 +36,7 @@ type pipeline struct {
 	line      raft.AppendPipeline
 	ctx       context.Context
 	end       context.CancelFunc
-	closed    chan struct{} // Raft takes no more answers
+	closed    chan struct{} // Raft takes no more responses
 	answers   chan raft.AppendFuture
 	committed chan struct{} // the commit index may have grown
 	answered  chan struct{} // inFlight has fallen
@@ -74,7 +74,7 @@ func (t *Transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAd
 	return p, nil
 }
 
-// Consumer returns the answers. The last one is a refusal, which makes Raft close the pipeline.
+// Consumer returns the responses. The last one is a refusal, which makes Raft close the pipeline.
 func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.answers }
 
 // Close drops the messages in flight.
@@ -117,7 +117,7 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 		p.awaitBelow(1, time.After(time.Millisecond))
 	case p.transport.isKnown(p.id, request): // the transport answers it itself
 		p.sendAlone(request)
-	default: // new entries must not wait for its answer
+	default: // new entries must not wait for its response
 		p.sending.Lock()
 		p.send(request)
 		p.sending.Unlock()
@@ -195,7 +195,7 @@ func (p *pipeline) tell() {
 	}
 }
 
-// receive passes the member's answers to Raft, each once this log has synced its entries too.
+// receive passes the member's responses to Raft, each once this log has synced its entries too.
 func (p *pipeline) receive() {
 	defer p.deliver(&exchange{request: &raft.AppendEntriesRequest{}, began: time.Now()}, p.closed)
 	for t, previous := p.transport, time.Now(); ; {
@@ -224,7 +224,7 @@ func (p *pipeline) receive() {
 	}
 }
 
-// deliver gives Raft an answer. After a refusal or a higher term, Raft takes no further one.
+// deliver gives Raft a response. After a refusal or a higher term, Raft takes no further one.
 func (p *pipeline) deliver(done raft.AppendFuture, giveUp <-chan struct{}) {
 	select {
 	case p.answers <- done:
@@ -235,7 +235,7 @@ func (p *pipeline) deliver(done raft.AppendFuture, giveUp <-chan struct{}) {
 	}
 }
 
-// exchange is a raft.AppendFuture that has its answer.
+// exchange is a raft.AppendFuture that has its response.
 type exchange struct {
 	request *raft.AppendEntriesRequest
 	answer  raft.AppendEntriesResponse

@@ -1,7 +1,8 @@
 package peers
 
-// Where members are called. A member's listed address is the one in cluster.members, else the stored one. A copy of its
-// data directory would name another, so a caller's own word counts only until the member has been met once.
+// This file decides at which addresses members are dialled. A member's listed address is the one in cluster.members,
+// else the stored one. A clone would advertise another address, so an advertised address is trusted only until the
+// member has been reached once.
 
 import (
 	"cmp"
@@ -27,8 +28,8 @@ func (p *Port) addressOf(stored Address) string {
 	return cmp.Or(p.config.Members[stored.NodeID], stored.HostPort)
 }
 
-// places returns where to call a node that names this address: at its listed one, then where it was met. An overridden
-// address is never among them: if this node is a copy, the original runs there.
+// places returns the addresses at which to dial a node: its listed address, then the one where it was last reached.
+// An overridden address is never among them: if this node is a clone, the original runs there.
 func (p *Port) places(named Address) []string {
 	stored := named
 	if p.greeter.witness != nil {
@@ -53,7 +54,7 @@ func (p *Port) places(named Address) []string {
 	return found
 }
 
-// Meetings returns where each member was last met, by node id.
+// Meetings returns where each member was last reached, by node id.
 func (p *Port) Meetings() map[string]*peerpb.Meeting {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -66,15 +67,15 @@ func (p *Port) noteMeeting(member Address, hostPort string) {
 	p.meetings[member.NodeID] = &peerpb.Meeting{Listed: p.addressOf(member), Address: hostPort}
 }
 
-// Recall restores the meetings of earlier processes. Call it before this node takes part.
+// Recall restores the addresses at which earlier processes reached the members. Call it before Raft starts.
 func (p *Port) Recall(meetings map[string]*peerpb.Meeting) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	maps.Copy(p.meetings, meetings)
 }
 
-// CheckOwnAddress silences this node if it names a new address that is not its listed one. Peers of release 0.1.6, and
-// those that have not met the member, would take its word.
+// CheckOwnAddress stops this node from dialling peers if it advertises a new address that is not its listed one.
+// Peers of release 0.1.6, and those that have never reached the member, would trust that address.
 func (p *Port) CheckOwnAddress(stored Address) {
 	listed, named := p.addressOf(stored), p.config.Advertise
 	meeting := p.Meetings()[stored.NodeID]

@@ -51,7 +51,7 @@ type Port struct {
 	// displacedFrom is this node's listed address while nothing shows that it runs there; else nil.
 	displacedFrom atomic.Pointer[string]
 
-	// HungUp is poked when an accepted connection of Raft ends.
+	// HungUp is signalled when an incoming Raft connection closes.
 	HungUp chan struct{}
 
 	mu       sync.Mutex
@@ -133,11 +133,11 @@ const bindPatience = 2 * time.Second
 // process.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 4 * time.Second, Interval: 2 * time.Second, Count: 3}
 
-// unacknowledgedMS limits a stream to a dead machine, whose own timeout is hours. It leaves time for a receiver that
-// reads nothing for a while because its disk is busy.
+// unacknowledgedMS limits a snapshot to a dead machine, whose own timeout is hours. It leaves time for a receiver
+// that reads nothing for a while because its disk is busy.
 const unacknowledgedMS = 60_000
 
-// CertificateLeft returns the time until this member's certificate or its authority expires, and logs a near end;
+// CertificateLeft returns the time until this member's certificate or its CA expires, and logs an upcoming expiry;
 // false without TLS.
 func (p *Port) CertificateLeft() (time.Duration, bool) {
 	if p.tls == nil {
@@ -249,7 +249,7 @@ func (p *Port) sayRefused(from net.Addr, err error) {
 	}
 }
 
-// MissedBy returns a node with a history that called before this node took part; "" if none did.
+// MissedBy returns a node of an existing cluster that connected before Raft started here; "" if none did.
 func (p *Port) MissedBy() string {
 	if caller := p.greeter.missedBy.Load(); caller != nil {
 		return *caller
@@ -418,7 +418,7 @@ func (p *Port) HangUp() {
 	}
 }
 
-// Close hangs up and closes the lines.
+// Close closes all connections and listeners.
 func (p *Port) Close() {
 	p.HangUp()
 	for _, waiting := range p.lines {

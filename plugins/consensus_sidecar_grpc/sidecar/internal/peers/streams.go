@@ -12,13 +12,13 @@ import (
 const (
 	// slowestBytesPerSecond is the least rate at which a link must carry a long message: a quarter of 1 Mbit/s.
 	slowestBytesPerSecond = 32 << 10
-	// shortBytes pass within the timeout at any rate.
+	// shortBytes is the size that any link transfers within the timeout.
 	shortBytes = 4 << 10
 )
 
 // patientConnection is an outgoing connection whose deadline grows with what is written. Raft gives every message the
-// same time, so on a thin link a long one would be sent again for ever. The system still ends the connection to a dead
-// machine; see unacknowledgedMS.
+// same timeout, so on a slow link a long one would be sent again forever. The system still ends the connection to a
+// dead machine; see unacknowledgedMS.
 type patientConnection struct {
 	net.Conn
 	deadline time.Time
@@ -47,8 +47,8 @@ func (c *patientConnection) Write(data []byte) (int, error) {
 
 var errHungUp = errors.New("the rest of the stream was refused")
 
-// incomingStream is a stream as Raft reads it. Raft discards the rest of one that it does not install, with io.Copy,
-// and handles nothing else meanwhile. That may be gigabytes, so this type ends the connection instead.
+// incomingStream is a snapshot as Raft reads it. Raft discards the rest of one that it does not install, with
+// io.Copy, and handles nothing else meanwhile. That may be gigabytes, so this type closes the connection instead.
 type incomingStream struct {
 	*io.LimitedReader
 	connection *bufio.Reader
@@ -64,8 +64,8 @@ func refusable(stream io.Reader) io.Reader {
 	return stream
 }
 
-// WriteTo is called by io.Copy. If bytes are left, the transport sends Raft's answer and then finds the connection at
-// its end, so it never takes them for messages.
+// WriteTo is called by io.Copy. If bytes are left, the transport sends Raft's response and then finds the connection
+// at its end, so it never takes them for messages.
 func (s incomingStream) WriteTo(io.Writer) (int64, error) {
 	if s.N == 0 {
 		return 0, nil

@@ -43,7 +43,7 @@ func (t *Transport) commitIndex() uint64 {
 	return t.committed
 }
 
-// HasDistant reports whether the round trip to a voter that answers takes at least a time.
+// HasDistant reports whether the round trip to any reachable voter takes at least trip.
 func (t *Transport) HasDistant(trip time.Duration) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -165,11 +165,11 @@ func (t *Transport) tell(id raft.ServerID, member *told) {
 	}()
 }
 
-// notice marks the message of tell, in the same field as confirm. No entries wait for its answer.
+// notice marks the message of tell, in the same field as confirm. No entries wait for its response.
 const notice = "notice"
 
-// answerLate holds back the answer to a notice while the node takes no entries. So a follower that gathers them gets
-// one notice for each batch, and the next one as soon as a client waits.
+// answerLate holds back the response to a notice while the node takes no entries. So a follower that gathers them
+// gets one notice for each batch, and the next one as soon as a client waits.
 func (t *Transport) answerLate(index uint64, answers chan<- raft.RPCResponse) chan<- raft.RPCResponse {
 	held := make(chan raft.RPCResponse, 1)
 	go func() {

@@ -17,10 +17,10 @@ import (
 	"raftkv/sidecar/internal/entries"
 )
 
-// ErrMustNotLead is returned to a leader that hands over to a member with faulty data.
+// ErrMustNotLead is returned to a leader that transfers leadership to a member with faulty data.
 var ErrMustNotLead = errors.New("its data is faulty, so it must not lead")
 
-// Transport wraps Raft's transport and checks what arrives: it refuses damaged entries before they are appended. If
+// Transport wraps Raft's transport and checks what arrives: it refuses corrupt entries before they are appended. If
 // this member must not lead, the transport requests no votes and accepts no leadership; everything else continues. It
 // embeds the library's type, as Raft would otherwise silently skip pre-votes.
 //
@@ -34,16 +34,16 @@ type Transport struct {
 	ended   chan struct{}
 
 	mu              sync.Mutex
-	absent          map[raft.ServerID]chan struct{} // members that did not answer a heartbeat; closed when they do
+	absent          map[raft.ServerID]chan struct{} // members that missed a heartbeat; closed when they respond
 	told            map[raft.ServerID]*told
 	committed       uint64
 	leader          raft.ServerAddress // the sender of the highest commit index that has arrived
 	leaderCommitted uint64
 	lastHeard       Heard
 
-	// OnInstall is called with the length of an incoming stream.
+	// OnInstall is called with the length of an incoming snapshot.
 	OnInstall func(bytes int64)
-	// Holds reports whether this log has a committed entry, so that a stream up to it is not needed.
+	// Holds reports whether this log has a committed entry, so that a snapshot up to it is not needed.
 	Holds func(index, term uint64) bool
 	// CheckLeader returns an error if the entry that a leader has at an index contradicts a committed one.
 	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
@@ -55,9 +55,9 @@ type Transport struct {
 	Rebase func(*raft.AppendEntriesRequest)
 	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
 	Await func(index uint64)
-	// Taken waits until the node has taken entries up to an index or is ready for more, at most for a time.
+	// Taken waits up to limit until the node has accepted entries up to index, or is ready for more.
 	Taken func(index uint64, limit time.Duration)
-	// TakeOver limits the time for a member to answer a request to lead.
+	// TakeOver is the timeout for a member's response to TimeoutNow.
 	TakeOver time.Duration
 	// Patience is the time for Raft's thread to handle a heartbeat before the transport answers it; well below the
 	// leader's lease.
@@ -152,14 +152,14 @@ func (t *Transport) SetHeartbeatHandler(func(raft.RPC)) {
 	t.NetworkTransport.SetHeartbeatHandler(t.heartbeat)
 }
 
-// confirm marks a heartbeat as a question about the term. It is in the oldest field, which Raft no longer reads. So
-// members that do not know the question answer the heartbeat, which says the same.
+// confirm marks a heartbeat as a request to confirm the term. It is in the oldest field, which Raft no longer reads.
+// So members that do not know this request reply as to a heartbeat, which has the same information.
 const confirm = "confirm"
 
 // QuestionsMax is the number of concurrent calls of Confirm for which connections to a member stay open.
 const QuestionsMax = 4
 
-// Confirm asks a member whether it knows no term above this one. The member answers outside Raft's thread.
+// Confirm asks a member whether it knows no term above this one. The member responds outside Raft's thread.
 func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term uint64) bool {
 	if t.isAway(id) {
 		return false
@@ -175,7 +175,7 @@ func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term ui
 	return t.NetworkTransport.AppendEntries(id, target, request, &answer) == nil && answer.Success && answer.Term <= term
 }
 
-// heartbeat passes a heartbeat to Raft's thread, like all other messages. That thread blocks while a stream arrives
+// heartbeat passes a heartbeat to Raft's thread, like all other messages. That thread blocks while a snapshot arrives
 // or the disk is busy. Then the transport itself tells the leader that this member is alive, and Raft does not see
 // the heartbeat.
 func (t *Transport) heartbeat(message raft.RPC) {
@@ -318,8 +318,8 @@ func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 // pooledMax connections to a member stay open: for heartbeats, entries, commit indexes and reads.
 const pooledMax = 3 + QuestionsMax
 
-// pastClosed repeats a request while it meets connections that a member closed when it restarted. Raft asks for each
-// vote only once, so each of them would cost an election; and it pauses after each heartbeat that fails.
+// pastClosed retries a request while it fails on connections that a member closed when it restarted. Raft requests
+// each vote only once, so each such connection would cost an election; and it backs off after each failed heartbeat.
 func pastClosed(ask func() error) (err error) {
 	for range pooledMax + 1 {
 		if err = ask(); !isHangUp(err) && !errors.Is(err, net.ErrClosed) {
@@ -329,7 +329,7 @@ func pastClosed(ask func() error) (err error) {
 	return err
 }
 
-// TimeoutNow asks a member to lead. Raft asks no other member before it has an answer, so a suspended member would
+// TimeoutNow asks a member to lead. Raft asks no other member before it has a response, so a suspended member would
 // use up all the time.
 func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, request *raft.TimeoutNowRequest,
 	answer *raft.TimeoutNowResponse,
@@ -345,8 +345,8 @@ func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, requ
 	}
 }
 
-// Campaign makes this member stand for election at once, as if the leader had handed over. If Raft's thread is busy, it
-// does nothing: the reason may have passed by then.
+// Campaign makes this member start an election at once, as if the leader had transferred leadership. If Raft's thread
+// is busy, it does nothing: the reason may have passed by then.
 func (t *Transport) Campaign() {
 	t.tellRaft(&raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: raft.ProtocolVersionMax}})
 }
@@ -397,7 +397,7 @@ func (t *Transport) note(id raft.ServerID, answered, accepted bool, took time.Du
 	defer t.mu.Unlock()
 	if member := t.told[id]; member != nil && accepted {
 		member.beatAt = time.Now()
-		member.trip = min(took, member.trip+member.trip/8+distantTrip/16) // slow answers count only if all are slow
+		member.trip = min(took, member.trip+member.trip/8+distantTrip/16) // slow responses count only if all are slow
 	} else if member != nil {
 		member.at, member.beatAt = time.Time{}, time.Time{}
 	}
@@ -418,7 +418,7 @@ func (t *Transport) isAway(id raft.ServerID) bool {
 	return t.absent[id] != nil
 }
 
-// lookAgain is the interval for checking whether to go on waiting.
+// lookAgain is the interval for checking whether to continue waiting.
 const lookAgain = 100 * time.Millisecond
 
 func (t *Transport) await(id raft.ServerID) {
@@ -468,8 +468,8 @@ func (t *Transport) check() {
 	}
 }
 
-// passOver skips a stream that was sent only because an answer was lost. Raft would drop the log for it, with entries
-// that were acknowledged.
+// passOver skips a snapshot that was sent only because a response was lost. Raft would drop the log for it, with
+// entries that were acknowledged.
 func passOver(message raft.RPC, stream *raft.InstallSnapshotRequest) {
 	_, err := io.Copy(io.Discard, message.Reader)
 	message.Respond(&raft.InstallSnapshotResponse{Term: stream.Term, Success: err == nil}, err)
@@ -519,7 +519,7 @@ func (t *Transport) refuse(command any) error {
 	return nil
 }
 
-// emptyAnswer returns the answer that the other side reads together with an error.
+// emptyAnswer returns the response that the other side reads together with an error.
 func emptyAnswer(command any) any {
 	if _, ok := command.(*raft.TimeoutNowRequest); ok {
 		return &raft.TimeoutNowResponse{}

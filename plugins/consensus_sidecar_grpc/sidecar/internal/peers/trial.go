@@ -1,7 +1,7 @@
 package peers
 
-// What `raftkv config check` and `raftkv doctor` ask of a process that serves nobody: whether a new sidecar could use
-// the files as they are now, and whether the members would let it in.
+// Dry runs for `raftkv config check` and `raftkv doctor`: they check whether a new sidecar could use the current
+// files, and whether the members would accept its connections.
 
 import (
 	"context"
@@ -18,7 +18,7 @@ import (
 	"raftkv/sidecar/internal/peerpb"
 )
 
-// trialTimeMax limits a trial however patient the sidecar is, because an operator waits for it.
+// trialTimeMax limits a dry run regardless of the sidecar's timeouts, because an operator waits for it.
 const trialTimeMax = 30 * time.Second
 
 // CheckFiles returns why a sidecar could not work with these files. OpenSSL knows more kinds of keys than Go, so the
@@ -37,7 +37,7 @@ func CheckFiles(files *config.TLS) error {
 		}
 		issuers = append(issuers, intermediate.RawIssuer)
 	}
-	// Go skips an authority that it cannot use, which matters only if this member's chain needs it.
+	// Go skips a CA that it cannot use, which matters only if this member's chain needs it.
 	var skipped error
 	for block, rest := pem.Decode([]byte(loaded.pems[2])); block != nil; block, rest = pem.Decode(rest) {
 		authority, err := parseUsable(block.Bytes)

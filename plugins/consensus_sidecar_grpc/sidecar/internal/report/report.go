@@ -29,7 +29,7 @@ const (
 const Replace = "replace the node by a new member with `raftkv members replace`; if it is the only one, " +
 	"`raftkv restore` a backup into an empty data directory"
 
-// Faults ends the process. Fatal does not return: after a fault, peers and node must get no further answer.
+// Faults exits the process. Fatal does not return: after a fault, peers and node must get no further response.
 type Faults interface {
 	Fatal(status int, reason string)
 }

@@ -40,7 +40,7 @@ type Service struct {
 	stop   func() // called after Stop was answered
 }
 
-// About describes the program in the answer to Hello.
+// About describes the program in the response to Hello.
 type About struct{ Version, BuiltWith string }
 
 // Listen listens on a UNIX socket that only this user may open, or on loopback.
@@ -142,14 +142,14 @@ func (s *Service) Hello(_ context.Context, request *pb.HelloRequest) (*pb.HelloR
 	return answer, nil
 }
 
-// AskBeforeBootstrap waits until all other members have answered.
+// AskBeforeBootstrap waits until all other members have responded.
 func (s *Service) AskBeforeBootstrap(ctx context.Context, request *pb.AskBeforeBootstrapRequest,
 ) (*pb.AskBeforeBootstrapResponse, error) {
 	bootstrap, err := s.engine.Ask(ctx, request.GetMembers())
 	return &pb.AskBeforeBootstrapResponse{Bootstrap: bootstrap}, translate(err)
 }
 
-// Bootstrap begins a cluster.
+// Bootstrap creates a new cluster.
 func (s *Service) Bootstrap(_ context.Context, request *pb.BootstrapRequest) (*pb.BootstrapResponse, error) {
 	return &pb.BootstrapResponse{}, translate(s.engine.Bootstrap(request.GetMembers(), request.GetBase()))
 }
@@ -182,12 +182,12 @@ func (s *Service) ReadLog(request *pb.ReadLogRequest, stream pb.RaftNode_ReadLog
 	return translate(err)
 }
 
-// Start takes part in the cluster.
+// Start starts Raft.
 func (s *Service) Start(_ context.Context, request *pb.StartRequest) (*pb.StartResponse, error) {
 	return &pb.StartResponse{}, translate(s.engine.Start(request.GetState()))
 }
 
-// Stop ends the process after answering the call.
+// Stop exits the process after answering the call.
 func (s *Service) Stop(_ context.Context, request *pb.StopRequest) (*pb.StopResponse, error) {
 	s.engine.Stop(request.GetTransfer(), time.Duration(request.GetTimeoutMs())*time.Millisecond)
 	s.stop()

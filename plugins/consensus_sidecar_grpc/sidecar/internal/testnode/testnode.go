@@ -46,7 +46,7 @@ type Node struct {
 	wire       *frames.Wire
 
 	mu      sync.Mutex
-	entries []*pb.Entry // everything applied, including streams
+	entries []*pb.Entry // everything applied, including snapshots
 	applied *pb.Position
 	history []byte
 	faults  []string
@@ -54,13 +54,13 @@ type Node struct {
 	away    bool
 	durable func() uint64
 
-	// BeforeApply can fail a call, or replace its answer; called without a lock.
+	// BeforeApply can fail a call, or replace its response; called without a lock.
 	BeforeApply func(*pb.ApplyEntriesRequest) (*pb.NodeState, error)
-	// AfterApply can lose an answer.
+	// AfterApply can lose a response.
 	AfterApply func(*pb.ApplyEntriesRequest) error
-	// OnHandshake can change the answer.
+	// OnHandshake can change the response.
 	OnHandshake func(*pb.NodeState) (*pb.NodeState, error)
-	// OnStream can break off a stream after its header, or falsify its length by the returned value.
+	// OnStream can break off a snapshot after its header, or falsify its length by the returned value.
 	OnStream func() (longer int, err error)
 	// OnCommand acts as the proposer for commands of the first version.
 	OnCommand func(*pb.Command) *pb.ApplyResponse
@@ -429,7 +429,7 @@ func (n *Node) Snapshot(_ *pb.SnapshotRequest, stream pb.StateMachine_SnapshotSe
 	return nil
 }
 
-// Restore installs a stream made by Snapshot.
+// Restore installs a snapshot made by Snapshot.
 func (n *Node) Restore(stream pb.StateMachine_RestoreServer) error {
 	if err := n.wait(stream.Context()); err != nil {
 		return err
