@@ -44,8 +44,7 @@ export function consequences(plan) {
     created && `Creates ${count(created.length, "key")}.`,
     changed && `Changes ${count(changed.length, "key")}.`,
     deleted && `Deletes ${count(deleted.length, "key")}.`,
-    plan.newer &&
-      el("strong", { class: "fault" }, `This also reverts later changes of ${count(plan.newer, "key")}.`),
+    plan.newer && el("strong", { class: "fault" }, `This also reverts later changes of ${count(plan.newer, "key")}.`),
     lost && el("strong", { class: "fault" }, `No undo brings back the ${count(lost, "key")} with a lease.`),
     plan.unchanged && `Leaves ${count(plan.unchanged, "key")} alone, already as wanted.`,
     plan.leased && `Leaves ${count(plan.leased, "key")} with a lease alone.`,
