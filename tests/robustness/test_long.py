@@ -54,7 +54,7 @@ ALL_AFTER = 5
 
 def runs_alone(engine: str) -> bool:
     """Return whether the engine runs in its own process."""
-    return any(engine in each.values for each in APART)
+    return engine in APART
 
 
 @pytest.mark.parametrize("engine", ALL)
