@@ -72,7 +72,7 @@ class Quotas:
         self._limits = array("q", (_UNLIMITED,)) * len(self._used)
         self._warning = self._limits[:]
         self._bounds: list[bytes] = []
-        self._places: list[tuple[int, ...]] = [()]
+        self._slots: list[tuple[int, ...]] = [()]
         """The first slots of the quotas between two bounds, outermost first."""
         self._innermost: dict[bytes, tuple[int, ...]] = {}
         """The same for each prefix that has no other quota below it."""
@@ -81,15 +81,15 @@ class Quotas:
             while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):
                 ends.pop()
                 self._bounds.append(end)
-                self._places.append(self._places[-1][:-1])
+                self._slots.append(self._slots[-1][:-1])
             if prefix is not None:
                 ends.append(above_prefix(prefix))
                 self._bounds.append(prefix)
-                self._places.append((*self._places[-1], 2 * number))
+                self._slots.append((*self._slots[-1], 2 * number))
                 self._enforce(2 * number, self._definitions[prefix])
                 if len(ends) > 1:
-                    self._innermost.pop(self.prefixes[self._places[-1][-2] // 2], None)
-                self._innermost[prefix] = self._places[-1]
+                    self._innermost.pop(self.prefixes[self._slots[-1][-2] // 2], None)
+                self._innermost[prefix] = self._slots[-1]
         self._slash_min = min(map(len, self._innermost), default=1) - 1
         """Most quotas are on prefixes of the same path depth.
 
@@ -121,9 +121,9 @@ class Quotas:
                 return True
         slots: Sequence[int] | None
         if self.uncounted:
-            slots = self._counting(key)
+            slots = self._slots_for_key(key)
         elif (slots := self._innermost.get(key[: key.find(_SLASH, self._slash_min) + 1])) is None:
-            slots = self._places[bisect_right(self._bounds, key)]
+            slots = self._slots[bisect_right(self._bounds, key)]
         used = self._used
         if size > 0:  # as with every new key
             most = self._limits
@@ -141,13 +141,13 @@ class Quotas:
         keys = (value is not None) - (old is not None)
         size = keys * len(key) + len(value or b"") - (0 if old is None else len(old) - value_start(old))
         changes = self._changes
-        for slot in self._counting(key) if keys or size else ():
+        for slot in self._slots_for_key(key) if keys or size else ():
             changes[slot] = changes.get(slot, 0) + keys
             changes[slot + 1] = changes.get(slot + 1, 0) + size
 
-    def _counting(self, key: bytes) -> Sequence[int]:
+    def _slots_for_key(self, key: bytes) -> Sequence[int]:
         """Return the first counter slot of each quota that covers `key` and whose initial count has passed it."""
-        slots, uncounted = self._places[bisect_right(self._bounds, key)], self.uncounted
+        slots, uncounted = self._slots[bisect_right(self._bounds, key)], self.uncounted
         return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
 
     def settle(self) -> None:

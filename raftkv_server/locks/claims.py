@@ -189,7 +189,7 @@ class Claims:
             if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
                 raise _claim_lost_error()
             claims, revision = await self._read(prefix)
-            return await self._record_holder(claims[_place(claims, key)], who), claims, revision
+            return await self._record_holder(claims[_queue_position(claims, key)], who), claims, revision
         claim = Claim(key, lease, raise_for_status(outcome).revision, who)
         if (rows := listed_claims(outcome)) is None:
             return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
@@ -359,7 +359,7 @@ def _first_token(claims: list[Claim]) -> int:
     return claims[0].token if claims else 0
 
 
-def _place(claims: list[Claim], key: bytes) -> int:
+def _queue_position(claims: list[Claim], key: bytes) -> int:
     for position, claim in enumerate(claims):
         if claim.key == key:
             return position
@@ -368,7 +368,7 @@ def _place(claims: list[Claim], key: bytes) -> int:
 
 def _count_blockers(claims: list[Claim], claim: Claim) -> int:
     """Return how many earlier entries must leave the lock's queue before `claim` is granted."""
-    position = _place(claims, claim.key)
+    position = _queue_position(claims, claim.key)
     _check_holder_count(claim.who, claims)
     return _blocking_claims(claim.who, claims[:position])
 

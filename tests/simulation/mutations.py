@@ -494,8 +494,8 @@ def _() -> Patches:
 
 @bug("second-holder", "a claim holds while one older than it stands", seeds=5, **HOLDERS)
 def _() -> Patches:
-    place = claims._place
-    return [(claims, "_place", lambda standing, mine: max(0, place(standing, mine) - 1))]
+    place = claims._queue_position
+    return [(claims, "_queue_position", lambda standing, mine: max(0, place(standing, mine) - 1))]
 
 
 @bug("any-token", "a holder's token is the number of its lease, not the revision of its claim", seeds=5, **HOLDERS)
@@ -550,13 +550,13 @@ STORE_WATCHERS: Mapping[str, Any] = MappingProxyType({**WATCHERS, "watch_streams
 
 @bug("newest-record", "a put that was compacted in its batch gets its key's newest record", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
-    made = reads._record_made
+    made = reads._record_written_by
 
     def newest(get_row: Any, key: bytes, revision: int, sub: int) -> Any:
         row = None if get_row("next", change_key(revision, sub)) else get_row("kv", table_key(key))
         return made(get_row, key, revision, sub) if row is None else decode_record(row)
 
-    return [(reads, "_record_made", newest)]
+    return [(reads, "_record_written_by", newest)]
 
 
 @bug("deadly-event", "a fault in reading an early event ends the node", seeds=5, **STORE_WATCHERS)
@@ -600,7 +600,7 @@ def _() -> Patches:
 
 @bug("counted-twice", "a new quota follows changes to keys that it has yet to count", seeds=6, **TENANTS)
 def _() -> Patches:
-    return [(Quotas, "_counting", lambda self, key: self._places[bisect_right(self._bounds, key)])]
+    return [(Quotas, "_slots_for_key", lambda self, key: self._slots[bisect_right(self._bounds, key)])]
 
 
 @bug("never-counted", "no leader goes on with the count of a new quota", seeds=4, **TENANTS)

@@ -112,7 +112,7 @@ class SaysNotAppliedAtItsEnd(SoloConsensus):
 
 class TakesDamage(SoloConsensus):
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
-        self._check_leads()
+        self._require_leader()
         appended = Entry(self._log.last_index + 1, self._log.term, EntryKind.COMMAND, entry)
         self._log.append((appended,))
         self._unapplied.append(appended)

@@ -84,7 +84,7 @@ class SoloConsensus(Consensus):
         self._log.close(deadline_s)
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:  # noqa: ARG002
-        self._check_leads()
+        self._require_leader()
         try:
             check_entry(entry)
         except MachineFault as error:
@@ -106,7 +106,7 @@ class SoloConsensus(Consensus):
 
     async def read_index(self, level: Level, timeout_s: float) -> int:  # noqa: ARG002 - every level is the same
         """Return the applied index: every acknowledged entry has been applied."""
-        self._check_leads()
+        self._require_leader()
         assert self._machine is not None
         return self._machine.applied.index
 
@@ -141,7 +141,7 @@ class SoloConsensus(Consensus):
     def trim(self, index: int) -> None:
         self._log.trim(index)
 
-    def _check_leads(self) -> None:
+    def _require_leader(self) -> None:
         if self._role != "leader":
             raise Unavailable(f"the node is {self._role}; retry")
 

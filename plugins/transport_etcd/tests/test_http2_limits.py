@@ -258,13 +258,13 @@ def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
     etcd.send(watch.id, message[:10_000])
     wait_for(lambda: server.worker.bodies_bytes == 10_000, "its start")
     (exchange,) = server.worker.running
-    wait_for(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
-    first_seen_at = exchange._seen_at
+    wait_for(lambda: server.let_pass(0) or exchange._waiting_since, "the start of its time")
+    first_seen_at = exchange._waiting_since
     etcd.send(watch.id, message[10_000:] + message[:300_000])
     assert next(watch).created
     wait_for(lambda: server.call(lambda: server.worker.bodies_bytes) == 300_000, "the start of the next")
-    wait_for(lambda: server.let_pass(0) or exchange._seen_at, "the start of its time")
-    assert exchange._seen_at > first_seen_at
+    wait_for(lambda: server.let_pass(0) or exchange._waiting_since, "the start of its time")
+    assert exchange._waiting_since > first_seen_at
     assert server.worker.bodies_bytes == 300_000
     wait_for(lambda: server.let_pass(31) or not server.worker.bodies_bytes, "the release")
     with pytest.raises(Failed, match="not complete after 30 s"):

@@ -265,11 +265,11 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
     """Build a watch event, with the new and previous records, from a history row."""
     previous = None if change.preimage is None else decode_record(change.preimage)
-    made = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
+    made = None if change.op == CHANGE_DELETE else _record_written_by(get_row, change.key, revision, sub)
     return Change(revision, sub, change.key, made, previous)
 
 
-def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
+def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
     if (follower := get_row("next", change_key(revision, sub))) is not None:

@@ -78,7 +78,7 @@ class Exchange(ABC):
     delayed_until: float | None = None
     _buffered_bytes = 0
     _is_running = False
-    _seen_at: float | None = None
+    _waiting_since: float | None = None
     _arrival: asyncio.Future[None] | None = None
     _drained: asyncio.Event | None = None
     deferred: deque[Iterator[None]] | None = None
@@ -147,7 +147,7 @@ class Exchange(ABC):
         else:
             self.body = self.body[length:]
         if length:
-            self._seen_at = None
+            self._waiting_since = None
         self._set_buffered_bytes(min(self._buffered_bytes, len(self.body)))
 
     def free_body(self) -> None:
@@ -232,9 +232,9 @@ class Exchange(ABC):
         if self.is_complete or (self.route.is_stream and not (self.body and self._arrival)):
             return
         timeout_s = self.worker.settings.request_timeout_s
-        if self._seen_at is None:
-            self._seen_at = now
-        elif now - max(self._seen_at, self.connection.full_at) >= timeout_s:
+        if self._waiting_since is None:
+            self._waiting_since = now
+        elif now - max(self._waiting_since, self.connection.full_at) >= timeout_s:
             self.fail(InvalidRequest(f"the request was not complete after {timeout_s:g} s", code="request_timeout"))
 
     def shut_down(self) -> None:
