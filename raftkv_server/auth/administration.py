@@ -188,7 +188,7 @@ class Administration:
         known = table.users.get(name)
         if known is None:
             raise Refused(
-                f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
+                f"there is no user {safe_repr(name)}; `raftkv token list` shows the users", code="no_such_name"
             )
         caller = Caller(Validity(inf), name, known, roles=table.roles)
         if right in (flags := caller.flags()):

@@ -179,7 +179,7 @@ class Caller:
         return "", ""
 
     def lacks(self, right: str, message: str = "", rule: str = "") -> Forbidden:
-        error = Forbidden(message or f"{self.name} lacks the right {right}")
+        error = Forbidden(message or f"{self.name} lacks the permission {right}")
         error.name, error.right, error.rule = self.name, right, rule
         return error
 

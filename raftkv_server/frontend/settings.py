@@ -46,7 +46,7 @@ class ServingSettings(ListenerSettings, kw_only=True):
 
         if self.access == "names" and not self.token_file:
             raise ConfigError(
-                f"transport {self.transport} does not support names; set transport.{self.transport}.token_file"
+                f"transport {self.transport} does not support users; set transport.{self.transport}.token_file"
             )
         return TokenFile(Path(self.token_file)) if self.token_file else None
 

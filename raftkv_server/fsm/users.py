@@ -145,11 +145,11 @@ class Users:
         if not (read or write or change.admin or change.metrics or change.backup or subject or token_id):
             return self.save({name: None})
         tokens = tuple(token for token in old.token_rows if token[0][:TOKEN_ID_BYTES] != token_id)
-        missing = [f"read rule {rule!r}" for rule in read if rule not in old.read]
-        missing += [f"write rule {rule!r}" for rule in write if rule not in old.write]
-        missing += ["right admin"] * (change.admin and not old.admin)
-        missing += ["right metrics"] * (change.metrics and not old.metrics)
-        missing += ["right backup"] * (change.backup and not old.backup)
+        missing = [f"read permission {rule!r}" for rule in read if rule not in old.read]
+        missing += [f"write permission {rule!r}" for rule in write if rule not in old.write]
+        missing += ["permission admin"] * (change.admin and not old.admin)
+        missing += ["permission metrics"] * (change.metrics and not old.metrics)
+        missing += ["permission backup"] * (change.backup and not old.backup)
         missing += ["subject"] * (subject and not old.subject)
         missing += [f"token {token_id.hex()}"] * (bool(token_id) and tokens == old.token_rows)
         if missing:
@@ -196,7 +196,7 @@ class Users:
     def existing(self, name: str) -> User:
         """Return a user, or raise CommandRefused."""
         if name not in self.by_name:
-            raise CommandRefused(Status.NO_SUCH_NAME, f"there is no name {name}; `raftkv token list` shows the names")
+            raise CommandRefused(Status.NO_SUCH_NAME, f"there is no user {name}; `raftkv token list` shows the users")
         return self.by_name[name]
 
     def existing_role(self, name: str) -> Role:

@@ -427,7 +427,7 @@ def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) 
     site = Site(tmp_path, stack, has_users=True)
     late = """etcdctl lease grant 500 >lease; etcdctl user add bob:late; etcdctl user grant-role bob app
     etcdctl role grant-permission app write x/1 x/5; etcdctl user delete ann"""
-    assert "no right is widened for it" in site.move(f"--cut={late}")
+    assert "no permission is widened for it" in site.move(f"--cut={late}")
     bob = f"unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS={site.nodes[2].url}; exec 2>&1; etcdctl --user bob:late"
     assert "TTL(500)" in site.shell(f"{bob} lease keep-alive --once $(cut -d' ' -f2 lease)")
     assert "permission denied" in site.shell(f"{bob} get x/3 || true")

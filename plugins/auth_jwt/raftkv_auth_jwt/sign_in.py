@@ -95,7 +95,7 @@ class _Issuer:
             raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
         shown = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in asked)
         where = "match" if settings.match else "names"
-        raise InvalidRequest(f"the token's {shown} stands for no name; an admin lists it in sign_in.jwt.{where}")
+        raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
         settings, algorithm = self._settings, header.get("alg")

@@ -77,7 +77,7 @@ def _remove_permissions(context: ApplyContext, change: roles.PermissionsRemove) 
     for each in change.permissions():
         fitting = {each, each._replace(writes=True)}
         if fitting.isdisjoint(old.permissions):
-            rule = f"{'write' if each.writes else 'read'} rule {safe_repr(each.describe())}"
+            rule = f"{'write' if each.writes else 'read'} permission {safe_repr(each.describe())}"
             message = f"the role {safe_repr(change.role)} has no {rule}; `raftkv role list` shows what it has"
             raise CommandRefused(Status.NOT_GRANTED, message)
         removed |= fitting

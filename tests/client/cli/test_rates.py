@@ -37,8 +37,8 @@ def test_limits_are_set_shown_and_lifted(cluster: Cluster) -> None:
     assert cluster.run("token", "limit", "red", "--reads", "none") == (0, f"red may use {rest}\n", "")
     for wrong in ([], ["--writes", "5/min"], ["--writes", "0"], ["--leases", "5/s"], ["--write-bytes", "1KiB/h"]):
         assert cluster.run("token", "limit", "red", *wrong)[0] == 2
-    assert "lacks the right admin" in cluster.run("token", "limit", "red", "--writes", "none", caller="red")[2]
-    assert "there is no name blue" in cluster.run("token", "limit", "blue", "--writes", "1")[2]
+    assert "lacks the permission admin" in cluster.run("token", "limit", "red", "--writes", "none", caller="red")[2]
+    assert "there is no user blue" in cluster.run("token", "limit", "blue", "--writes", "1")[2]
     assert f"at most {rest}" in cluster.run("token", "list")[1]
     cluster.add("red", "--admin")
     assert "admins are never limited" in cluster.run("token", "limit", "red", "--leases", "1")[2]

@@ -21,7 +21,7 @@ def test_a_role_is_added_granted_and_removed(cluster):
     assert re.search(r"team/a b +write 'app/\*', read 'app/\*', read motd +deploy", cluster.run("role", "list")[1])
     assert "role 'team/a b'" in cluster.run("token", "list")[1]
     assert cluster.run("role", "remove", role, "--read", "")[0] == 2
-    assert "has no write rule" in cluster.run("role", "remove", role, "--write", "motd")[2]
+    assert "has no write permission" in cluster.run("role", "remove", role, "--write", "motd")[2]
     assert cluster.run("role", "remove", role, "--read", "motd")[0] == 0
     assert [cluster.run("get", key, caller="deploy")[0] for key in ("app/a", "motd")] == [0, 2]
     assert cluster.run("role", "revoke", role, "deploy")[0] == 0

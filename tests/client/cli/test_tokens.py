@@ -212,7 +212,7 @@ def test_the_right_to_back_up(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.run("get", "a", caller="archive")[0] == ExitCode.CONFIGURATION
     assert cluster.run("token", "remove", "archive", "--backup")[:2] == (0, "removed from archive\n")
     assert cluster.run(*backup, caller="archive")[0] == ExitCode.CONFIGURATION
-    assert "archive has no right backup" in cluster.run("token", "remove", "archive", "--backup")[2]
+    assert "archive has no permission backup" in cluster.run("token", "remove", "archive", "--backup")[2]
 
 
 @pytest.mark.parametrize(

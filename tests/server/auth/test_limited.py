@@ -307,7 +307,7 @@ async def test_only_admins_manage_names(teams):
     """The list shows ids of tokens, never tokens or their hashes."""
     mine = Administration(teams.red)
     for request in (mine.list(), mine.add("x"), mine.remove("blue"), mine.can("blue", "admin")):
-        with pytest.raises(Forbidden, match="red lacks the right admin"):
+        with pytest.raises(Forbidden, match="red lacks the permission admin"):
             await request
     names = Administration(await teams.add("boss", admin=True))
     added = await names.add("blue", read=["motd"], subject="blue.example")
@@ -322,10 +322,10 @@ async def test_only_admins_manage_names(teams):
 @pytest.mark.parametrize(
     ("name", "what", "said"),
     [
-        ("green", {}, "there is no name green"),
-        ("red", {"read": ["red/*"]}, "red has no read rule 'red/"),
+        ("green", {}, "there is no user green"),
+        ("red", {"read": ["red/*"]}, "red has no read permission 'red/"),
         ("red", {"token_id": "00000000", "write": ["red/*"]}, "red has no token 00000000"),
-        ("red", {"admin": True}, "red has no right admin"),
+        ("red", {"admin": True}, "red has no permission admin"),
     ],
 )
 async def test_removing_what_is_not_there_fails(teams, name, what, said):
@@ -341,5 +341,5 @@ async def test_a_backup_ends_with_its_right(teams):
     archive = await teams.add("archive", backup=True, metrics=True)
     snapshot = await archive.backup()
     await teams.names.remove("archive", backup=True)
-    with pytest.raises(Forbidden, match="archive lacks the right backup"):
+    with pytest.raises(Forbidden, match="archive lacks the permission backup"):
         await anext(snapshot.chunks())

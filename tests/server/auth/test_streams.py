@@ -56,7 +56,7 @@ async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind
 
 def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
     """Its settings raise an error, because it would treat an empty list of tokens as open access."""
-    with pytest.raises(ConfigError, match="lines does not support names"):
+    with pytest.raises(ConfigError, match="lines does not support users"):
         Settings(bind="127.0.0.1:1", access="names").tokens()
 
 

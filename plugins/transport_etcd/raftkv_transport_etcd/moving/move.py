@@ -190,7 +190,7 @@ class Move:
 
         def is_accepted(difference: str) -> bool:
             if difference not in accepted.differences:
-                say(f"new since the check, and no right is widened for it: {difference}")
+                say(f"new since the check, and no permission is widened for it: {difference}")
             return difference in accepted.differences
 
         if has_changed:
