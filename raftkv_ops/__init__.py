@@ -1,1 +1,1 @@
-"""The commands that set up whole clusters. They know particular plugins, so this package lies above them."""
+"""Commands that set up whole clusters. They depend on specific plugins, so this package is layered above them."""

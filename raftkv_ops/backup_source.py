@@ -1,4 +1,4 @@
-"""The backup that `--restore` names for `init` and `up`: a file, or the address of a target."""
+"""The `--restore` argument of `init` and `up`: a backup file, or the address of a backup target."""
 
 from __future__ import annotations
 
@@ -56,7 +56,10 @@ class BackupSource:
     def parse(
         cls, text: str, at: str | None, epoch: str | None, key_file: Path | None, credentials_file: Path | None
     ) -> BackupSource:
-        """Check the options. The environment stands in for the two files. Raises ConfigError."""
+        """Validate the restore options.
+
+        The key and credentials files default to environment variables. Raises ConfigError.
+        """
         from raftkv_transport_etcd.moving.bolt import find_database  # noqa: PLC0415
 
         file = find_database(Path(text)) if text else Path()

@@ -1,1 +1,1 @@
-"""`raftkv begin`: lets a node with `node.auto_join` begin a cluster."""
+"""`raftkv begin`: bootstraps a cluster at a node that has `node.auto_join` set."""

@@ -1,4 +1,4 @@
-"""`raftkv begin`: its options, and the signs of an earlier cluster for which it refuses."""
+"""The `raftkv begin` command, which refuses to bootstrap if it finds evidence of an earlier cluster."""
 
 from __future__ import annotations
 
@@ -68,8 +68,11 @@ def begin(
 
 
 def describe_backups(config: Config) -> str:
-    """Say which epochs the backups' target has; "" if none, or without a target. Raises RaftkvError if it cannot be
-    read."""
+    """Describe the earlier clusters (epochs) found in the backup target; "" if there are none, or no target is
+    configured.
+
+    Raises RaftkvError if the target cannot be read.
+    """
     for service in config.extensions.get("service", ()):
         if service.name == SERVICE:
             target, credentials = service.settings["target"], service.settings["credentials_file"]

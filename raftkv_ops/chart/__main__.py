@@ -34,7 +34,10 @@ def _make_secrets(given: argparse.Namespace) -> None:
 
 
 def _roll_out(given: argparse.Namespace) -> None:
-    """This pod has the image and the files of the new pods, so a mistake in them stops no node."""
+    """Validate the configuration, then roll out.
+
+    The Job's pod has the same image and files as the new pods, so a mistake in them is caught before any node stops.
+    """
     check(path := Path(ETC, CONFIGURATION))
     config = load_config(path, registry=Registry.discover()).config
 
@@ -61,7 +64,8 @@ def main() -> int:
     try:
         given.action(given)
     except RaftkvError as error:
-        with redirect_stderr(sys.stdout):  # Kubernetes merges the two out of order, and this must be the last line
+        # Kubernetes merges stdout and stderr out of order, and this must be the last line
+        with redirect_stderr(sys.stdout):
             return report(error)
     return 0
 

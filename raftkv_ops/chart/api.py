@@ -1,4 +1,4 @@
-"""Kubernetes' API, as a pod reaches it with its service account.
+"""A minimal in-cluster Kubernetes API client, authenticated by the pod's service account.
 
 The Jobs need six kinds of objects and four verbs. The official client would add a dozen libraries to the image.
 """
@@ -26,14 +26,16 @@ _KEPT: Final = {
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
 }
-"""ArgoCD may take each object with the release's label for its own, and delete those that no manifest has."""
+"""Annotations that prevent pruning: ArgoCD may claim any object with the release's label, and delete it if no
+manifest defines it.
+"""
 _ANSWER_S: Final = 30.0
 _RETRY_S: Final = 120.0
-"""How long a request is repeated while the API is away or busy, or while a disruption budget refuses it."""
+"""How long a request is retried while the API is unreachable or busy, or a disruption budget rejects it."""
 
 
 class OwnNamespace(Namespace):
-    """The namespace of this pod."""
+    """API client for the Kubernetes namespace in which this pod runs."""
 
     def __init__(self) -> None:
         super().__init__((_ACCOUNT / "namespace").read_text().strip())
@@ -54,8 +56,9 @@ class OwnNamespace(Namespace):
     def create(self, kind: str, name: str, instance: str, data: dict[str, str]) -> None:
         """Create a Secret or ConfigMap; fail if it has other values for these keys.
 
-        A Role can limit an apply to certain names, but not a POST. With a manager of its own, an apply overwrites
-        nothing."""
+        This uses server-side apply, which an RBAC Role can restrict to certain names, unlike a POST. A unique field
+        manager ensures that nothing is overwritten.
+        """
         labels = {"app.kubernetes.io/name": "raftkv", "app.kubernetes.io/instance": instance}
         metadata = {"name": name, "labels": labels, "annotations": _KEPT}
         document = {"apiVersion": "v1", "kind": kind, "metadata": metadata, "data": data}
@@ -70,7 +73,7 @@ class OwnNamespace(Namespace):
         return f"/{_GROUPS.get(kind, 'api/v1')}/namespaces/{self.name}/{kind}s/{rest}"
 
     def _request(self, method: str, path: str, document: Any = None, media_type: str = "application/json") -> bytes:
-        """Return the answer's body; b"" if the object to get or delete does not exist."""
+        """Return the response body; b"" if the object to get or delete does not exist."""
         deadline = time.monotonic() + _RETRY_S
         while True:
             try:

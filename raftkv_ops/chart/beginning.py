@@ -1,7 +1,8 @@
-"""Begins the chart's cluster, at most once. No pod does that by itself.
+"""Bootstraps the Helm chart's cluster, at most once. Pods never bootstrap on their own.
 
-The ConfigMap NAME-begun records it first. No manifest renders that record, so it outlasts `helm uninstall`. While it
-has `first_node`, the pod whose volume has that node id runs `raftkv begin` at its start. A new volume has another id.
+The decision is first recorded in the ConfigMap NAME-begun. No manifest renders that ConfigMap, so it survives
+`helm uninstall`. While it contains `first_node`, the pod whose volume has that node id runs `raftkv begin` at
+startup. A new volume has a different id.
 """
 
 from __future__ import annotations
@@ -20,9 +21,12 @@ _FIRST: Final = "first_node"
 
 
 def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Callable[[], str]) -> None:
-    """Return once a pod has a cluster, and that is recorded. Raises RaftkvError if none has and none may begin.
+    """Bootstrap the cluster unless a pod already belongs to one, and record in a ConfigMap that the cluster exists.
 
-    `find_objection` returns why an empty cluster must not begin, or raises RaftkvError if it cannot tell."""
+    Raises RaftkvError if there is no cluster and bootstrapping is not allowed.
+
+    `find_objection` returns a reason not to bootstrap an empty cluster, or raises RaftkvError if it cannot decide.
+    """
     namespace, name = workload.namespace, f"{workload.name}-begun"
 
     def has_cluster() -> bool:
@@ -45,7 +49,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
         first = pods[0]
         if recorded is None:
             if objection := find_objection():
-                record()  # the admin may begin or restore a cluster now, without a Job
+                record()  # the admin may bootstrap or restore a cluster now, without a Job
                 raise RaftkvError(f"{objection}, so the pods wait. {_remedy(workload)}")
             recorded = record(**{_FIRST: first.id})
         if recorded.get(_FIRST) != first.id:

@@ -1,4 +1,7 @@
-"""The chart's StatefulSet and its pods, as its Job sees them: a pod's node is whichever answers at its address."""
+"""The rollout Job's view of the chart's StatefulSet and pods.
+
+A pod's node id is discovered by querying its address.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ _PORTS: Final = Ports()
 
 
 class StatefulSet:
-    """Methods raise RaftkvError, also once a later release of the chart has brought another Job."""
+    """Inspects and scales the chart's StatefulSet.
+
+    Methods raise RaftkvError on failure, or once the Job of a later Helm release has superseded this Job.
+    """
 
     def __init__(self, namespace: OwnNamespace, name: str, job: str) -> None:
         self.namespace, self.name, self._job = namespace, name, job
@@ -36,7 +42,7 @@ class StatefulSet:
         return int(self.check_turn()["spec"]["replicas"])
 
     def check_turn(self) -> dict[str, Any]:
-        """Return the StatefulSet, if this Job is still the one to change it."""
+        """Fetch the StatefulSet. Raises RaftkvError if it is gone, or a newer Job has taken it over."""
         if not self._is_ours(found := self.namespace.get(self._object)):
             raise RaftkvError("the release has changed or is gone, so this Job stops")
         return found
@@ -46,10 +52,14 @@ class StatefulSet:
             self._scale(replicas)
 
     def shrink(self, replicas: int) -> None:
-        """Drop the last pods with their volumes, which would stop a later pod of that name. No member may be there.
+        """Scale down, and delete the removed pods' volumes, whose stale data would block later pods with the same
+        names.
 
-        Kubernetes keeps a volume until its pod has ended. So the volumes go first, and a Job that is interrupted
-        leaves no volume without a pod."""
+        The removed pods must not be cluster members.
+
+        Kubernetes keeps a volume until its pod has terminated. The volumes are therefore deleted first, so that an
+        interrupted Job leaves no orphaned volume.
+        """
         if dropped := range(replicas, self.replicas):
             for number in dropped:
                 self.namespace.delete(f"persistentvolumeclaim/data-{self.name}-{number}")
@@ -59,12 +69,12 @@ class StatefulSet:
         return f"{self.name}-{number}.{members_domain(self.name, self.namespace.name)}"
 
     def number_of(self, address: str) -> int | None:
-        """Return the number of the pod with this Raft address; None for a member that runs elsewhere."""
+        """Return the ordinal of the pod with this Raft address; None for a member that runs elsewhere."""
         number = address.partition(".")[0].rpartition("-")[2]
         return int(number) if number.isdigit() and address == f"{self.host_of(int(number))}:{_PORTS.raft}" else None
 
     def survey(self) -> list[ChartPod]:
-        """Return all pods, asked for their status."""
+        """Return all pods, after querying each node's status."""
         pods = [ChartPod(self, number) for number in range(self.replicas)]
         on_all(ChartPod.ask, pods)
         ids = {each["address"]: each["node_id"] for pod in pods for each in pod.status.get("members", ())}
@@ -83,7 +93,7 @@ class StatefulSet:
 
 
 class ChartPod(Pod):
-    """Its id is that of the last node that answered there, or else the pod's name."""
+    """A pod of the Helm chart. `id` is the node id that the pod last reported, or else the pod's name."""
 
     def __init__(self, owner: StatefulSet, number: int) -> None:
         self._owner, self._host, self._error = owner, owner.host_of(number), ""
@@ -94,7 +104,7 @@ class ChartPod(Pod):
 
     @property
     def has_cluster(self) -> bool:
-        """Whether its node is known to have the data of a cluster."""
+        """Whether the pod's node is known to hold cluster data."""
         return is_ready(self.found) or bool(self.status.get("history_id") or self.status.get("members"))
 
     def read_status(self) -> bytes:

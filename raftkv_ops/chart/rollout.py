@@ -1,4 +1,4 @@
-"""Brings the chart's pods to their number and to the newest template, after an install, upgrade or rollback."""
+"""Scales the chart's pods and updates them to the latest template, after a Helm install, upgrade or rollback."""
 
 from __future__ import annotations
 
@@ -25,14 +25,18 @@ _SHUT_OUT: Final = (
 
 
 def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], str]) -> None:
-    """Raises RaftkvError at the first step that fails. See `begin_once` for `find_objection`."""
+    """Bootstrap the cluster if needed, scale it to `replicas`, and restart outdated pods.
+
+    Raises RaftkvError at the first step that fails. See `begin_once` for `find_objection`.
+    """
     workload.grow(replicas)
     pods = workload.survey()
     if not any(pod.has_cluster for pod in pods):  # nothing serves, and the last template may be the cause
         on_all(ChartPod.apply, [pod for pod in pods if pod.changes])
         on_all(ChartPod.wait_started, pods[:replicas])
     begin_once(workload, pods, find_objection)
-    workload.grow(_pods_with_members(workload, pods))  # after an uninstall or `kubectl scale`, some have none
+    # after an uninstall or `kubectl scale`, some members have no pod
+    workload.grow(_pods_with_members(workload, pods))
     pods = workload.survey()
     rollout = _ChartRollout(workload, pods[:replicas], pods[replicas:])
     rollout.carry_out()
@@ -40,14 +44,20 @@ def roll_out(workload: StatefulSet, replicas: int, find_objection: Callable[[], 
 
 
 def _pods_with_members(workload: StatefulSet, pods: Sequence[ChartPod]) -> int:
-    """Return how many pods it takes to run all members. Even one that must leave may be needed for the majority."""
+    """Return the replica count needed to run all members.
+
+    A member that is about to be removed may still be needed for quorum.
+    """
     asked = [pod for pod in pods if pod.status.get("role") == "leader"] or pods
     numbers = (workload.number_of(each["address"]) for pod in asked for each in pod.status.get("members", ()))
     return max((number + 1 for number in numbers if number is not None), default=0)
 
 
 class _ChartRollout(Rollout):
-    """Pods join by themselves. So this admits none, and stops none while another is not ready."""
+    """The Helm chart's rolling update.
+
+    It adds no members, as pods join automatically, and stops no pod while another is not ready.
+    """
 
     def __init__(self, workload: StatefulSet, staying: Sequence[ChartPod], surplus: Sequence[ChartPod]) -> None:
         super().__init__(workload.name, staying)
@@ -55,14 +65,17 @@ class _ChartRollout(Rollout):
 
     @property
     def leaving(self) -> list[str]:
-        """Those that cannot be reached come first, as the others may be needed for the majority."""
+        """The ids of the members to remove.
+
+        Unreachable members come first, as the others may be needed for quorum.
+        """
         numbers = self._surplus_members()
         return sorted(numbers, key=lambda each: (self.members[each].get("reachable") is not False, -numbers[each]))
 
     def carry_out(self) -> None:
         if self.changing:
             super().carry_out()
-        else:  # without a leader, that would only wait before the next step does
+        else:  # without a leader, the base class would only add a second wait
             self._remove_leaving()
 
     def finish(self) -> None:
@@ -84,16 +97,19 @@ class _ChartRollout(Rollout):
             self._members("remove", leaving[0])
 
     def _list_members(self) -> list[dict[str, Any]]:
-        """The node asks the leader, whose list is the newest."""
+        """Refresh the member list. The queried node fetches it from the leader, whose list is the newest."""
         self._best.status["members"] = json.loads(self._best.raftkv("members", "list", "--json"))
         return [self._best.status]
 
     def _lists_leader(self) -> bool:
-        """A node that restarts lists no other member for a moment, and all their volumes would go."""
+        """Return whether the member list includes a leader.
+
+        A restarting node briefly lists no other members, and trusting that list would delete all their volumes.
+        """
         return any(each["role"] == "leader" for each in self.members.values())
 
     def _surplus_members(self) -> dict[str, int]:
-        """Return the number of each member's pod, if that is to go."""
+        """Return the pod ordinal of each member that the scale-down removes, by node id."""
         numbers = {each: self._workload.number_of(self.members[each]["address"]) for each in self.admitted}
         return {each: number for each, number in numbers.items() if number and number >= len(self._staying)}
 
@@ -114,11 +130,14 @@ class _ChartRollout(Rollout):
             raise RaftkvError(f"{consequence}. {unwell.place}: {unwell.describe_trouble()}{remedy}")
 
     def _is_shut_out(self) -> bool:
-        """Whether pods serve, but none answers this Job."""
+        """Return whether some pods are ready, but this Job cannot query any of them."""
         return not any(pod.status for pod in self._staying) and any(is_ready(pod.found) for pod in self._staying)
 
 
 def _is_joining(pod: ChartPod) -> bool:
-    """A node that does not answer may be starting. One that was removed knows members, and is not among them."""
+    """Return whether the pod may still be joining.
+
+    An unresponsive node may be starting; a removed node has a member list that excludes itself.
+    """
     members = [each["node_id"] for each in pod.status.get("members", ())]
     return not pod.status.get("ready") and (not members or pod.id in members)

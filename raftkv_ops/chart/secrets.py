@@ -1,4 +1,4 @@
-"""Makes the chart's Secrets once, and renews the certificate that it has made.
+"""Creates the chart's Secrets once, and renews the certificate that it issued.
 
     NAME-credentials   cluster.secret, admin.token
     NAME-tls           ca.pem, node.pem, node.key
@@ -27,7 +27,7 @@ from raftkv_server.cli.config_text import SECRET_FILE
 __all__ = ["Secrets"]
 
 RENEW_AFTER: Final = timedelta(days=240)
-"""Of a certificate's year, which leaves four months for runs that fail."""
+"""Age at which a one-year certificate is renewed. This leaves four months to retry failed renewals."""
 
 
 class Secrets:
@@ -42,7 +42,10 @@ class Secrets:
             self._create("credentials", {SECRET_FILE: fresh_secret(), TOKEN: make_token() + b"\n"})
 
     def make_certificate(self, more_hosts: Sequence[str]) -> None:
-        """Make or renew the nodes' certificate. It keeps its key, and nodes take it without a restart."""
+        """Issue or renew the nodes' certificate.
+
+        Renewal keeps the private key, and nodes reload it without a restart.
+        """
         tls, signer = self._read("tls"), self._read("authority")
         if tls and not signer:
             raise RaftkvError(
@@ -79,7 +82,9 @@ class Secrets:
         return authority
 
     def _refuse_if_in_use(self, suffix: str) -> None:
-        """Running nodes would get the new files, and could then not reach each other after a restart."""
+        """Refuse to regenerate a missing Secret while pods are ready: the nodes would get the new files, and could
+        not reach each other after a restart.
+        """
         if self._namespace.get(f"statefulset/{self._name}").get("status", {}).get("readyReplicas"):
             raise RaftkvError(
                 f"the Secret {self._name}-{suffix} is missing while the cluster runs; nothing was changed. Create it "

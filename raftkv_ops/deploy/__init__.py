@@ -1,1 +1,1 @@
-"""`raftkv deploy`: makes a cluster follow the folder that `raftkv init` wrote."""
+"""`raftkv deploy`: reconciles a cluster with the configuration folder that `raftkv init` wrote."""

@@ -1,4 +1,4 @@
-"""Takes what was edited on a host into the node's folder, so that a deployment drops none of it."""
+"""Copies manual edits from a host back into the node's configuration folder, so that a deployment preserves them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,11 @@ __all__ = ["adopt_edits", "choose_key"]
 
 
 def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
-    """`generated` has what `init` sets for this node. Raises ConfigError if the folder has changed the same thing."""
+    """Merge the host's manual edits into the draft.
+
+    `generated` holds the options that `init` sets for this node. Raises ConfigError if the folder has a conflicting
+    change.
+    """
     _adopt_options(draft, host, generated)
     for name, content in host.files.items():
         path, recorded = f"{host.id}/{name}", host.recorded.get(name)
@@ -40,8 +44,10 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
 
 
 def choose_key(draft: Draft, host: Host) -> bytes:
-    """Return the key of the folder's certificate. Git carries only the certificate, so the host may be the only one
-    that has the key. Raises ConfigError if neither has."""
+    """Return the private key for the node's certificate, from the host or the cluster folder.
+
+    Git tracks only the certificate, so the host may have the only copy. Raises ConfigError if neither has the key.
+    """
     chain, ours = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
     with suppress(ValueError, TypeError):  # the check on the host names what is wrong
         its = host.files.get(KEY, b"")

@@ -1,4 +1,4 @@
-"""`raftkv deploy`: its options."""
+"""The command-line interface of `raftkv deploy`."""
 
 from __future__ import annotations
 

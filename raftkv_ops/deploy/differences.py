@@ -1,4 +1,4 @@
-"""Describes how a node's files change, and refuses changes that members cannot make one by one."""
+"""Describes how a node's files change, and rejects changes that a rolling restart cannot apply."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def describe_changes(old: Files, new: Files) -> Iterator[str]:
 
 
 def check_rolling(node_id: str, old: Files, new: Files) -> None:
-    """Raise ConfigError with the recipe, if a node that has data cannot simply restart with the `new` files."""
+    """Raise ConfigError with instructions if a node that has data cannot simply restart with the `new` files."""
     before, after = ({("storage", "use"): "lmdb"} | parse(files[CONFIGURATION], node_id) for files in (old, new))
     for key, value in differing(before, after).items():
         if key in _FIXED:
@@ -43,8 +43,9 @@ def check_rolling(node_id: str, old: Files, new: Files) -> None:
 
 
 def check_peers(node_id: str, new: Files, peer: Files) -> None:
-    """Raise ConfigError with the recipe, if a node with the `new` files and one with those of `peer` would refuse
-    each other."""
+    """Raise ConfigError with instructions if a node with the `new` files could not connect to a node with the
+    `peer` files.
+    """
     one, other = _Link(new), _Link(peer)
     if one.secrets.isdisjoint(other.secrets):
         recipe = (
@@ -63,7 +64,10 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
 
 
 class _Link:
-    """How a node meets other members. A file outside its folder is known only by its path."""
+    """A node's peer authentication settings: cluster secrets and TLS files.
+
+    Files outside the node's folder are represented by their paths.
+    """
 
     def __init__(self, files: Files) -> None:
         options = parse(files[CONFIGURATION], CONFIGURATION)

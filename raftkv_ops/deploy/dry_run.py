@@ -16,8 +16,10 @@ __all__ = ["check_options"]
 
 
 def check_options(texts: Mapping[str, bytes], *, has_plugins: bool) -> None:
-    """Raise ConfigError for a wrong option in the raftkv.toml of a node. If the nodes may have plugins that this
-    machine lacks, those are left out, and named."""
+    """Raise ConfigError for an invalid option in any node's raftkv.toml.
+
+    With `has_plugins`, plugins that are not installed locally are skipped and reported.
+    """
     registry, skipped = installed_plugins(), set()
     for node_id, text in texts.items():
         options = parse(text, node_id)

@@ -19,7 +19,7 @@ PLACES: Final = {
     "raftkv.logrotate": "/etc/logrotate.d/raftkv",
     "host.env": f"{ETC}host.env",
 }
-"""Where `install.sh` puts the files that no option names."""
+"""Install paths of the files that raftkv.toml does not refer to."""
 _RECORD: Final = f"{ETC}.deployed/"
 _PROGRAM: Final = "/opt/raftkv/bin/raftkv"
 _CHECKED_PROGRAM: Final = "/opt/raftkv-releases/checked/bin/raftkv"
@@ -32,7 +32,7 @@ for each in /etc/raftkv.switching {data}/identity.json; do [ -e "$each" ] && ech
 
 
 class Host(Node):
-    """Files have the names and paths that they have in a node's folder."""
+    """A node on a machine that is managed over SSH. Files are keyed by their relative paths in the node's folder."""
 
     def __init__(self, node_id: str, place: str, address: str, ssh: Ssh, cluster_id: str) -> None:
         super().__init__(node_id, place, address)
@@ -50,14 +50,14 @@ class Host(Node):
         self.uploads: dict[str, bytes | Path] = {}
         self.store_format = 0
         self.is_broken = False
-        """Its Python cannot run the installed release, as after an upgrade of the system."""
+        """Whether the host's Python cannot run the installed release, for example after an OS upgrade."""
         self.needs_release = False
         self.secret_history = b""
         self._history_file = f"{_HISTORIES}/{cluster_id}"
 
     @property
     def installed(self) -> str:
-        """The id of the node that is installed there, if any."""
+        """The id of the node that is installed on the host, if any."""
         return str(self.options.get(("node", "id"), ""))
 
     def inspect(self, data_dir: str) -> None:
@@ -89,12 +89,12 @@ class Host(Node):
         self.running = self.installed if self.ask() or state == "running" else ""
 
     def keep_history(self, copy: bytes) -> None:
-        """Store what `SecretHistory.save` has returned."""
+        """Write the secret fingerprints from `SecretHistory.save` to the host, if they have changed."""
         if copy != self.secret_history:
             self.write(self._history_file, copy)
 
     def write(self, file: str, content: bytes) -> None:
-        """Replace a file durably, for root alone."""
+        """Replace a file on the host durably. Only root can read it."""
         path, folder = shlex.quote(file), shlex.quote(file.rpartition("/")[0])
         write = f"umask 077; mkdir -p {folder}; cat >{path}.new; [ $(wc -c <{path}.new) = {len(content)} ]"
         self.ssh.run(f"{write}; sync {path}.new; mv {path}.new {path}; sync {folder}", content)
@@ -121,7 +121,7 @@ class Host(Node):
         return self.ssh.run(shlex.join(["env", *lines, self._program, *words]))
 
     def check(self) -> bool:
-        """Upload and try the new files and release, and return whether they are good. The node goes on."""
+        """Upload the new files and release, and return whether they pass validation. The node keeps running."""
         try:
             self.ssh.upload(self.uploads)
             self._install("--check", *self._new_wheels)
@@ -145,7 +145,10 @@ class Host(Node):
         return [name for name in self.uploads if name.startswith("raftkv-")]
 
     def _install(self, *words: str) -> str:
-        """The installer writes to a file, so that it also finishes if the connection breaks."""
+        """Run `install.sh` on the host, and return its output.
+
+        The output goes through a file, so that the installer finishes even if SSH disconnects.
+        """
         command = f"OVERWRITE=yes FORMAT={self.store_format} sh {self.id}/install.sh {shlex.join(words)}"
         script = f"cd {UPLOADS}; {command} >output 2>&1 || {{ cat output >&2; exit 1; }}; cat output"
         return self.ssh.run(script).decode(errors="replace")

@@ -56,7 +56,7 @@ def deploy_machines(
     machines.update(draft)
     hosts, login = make_hosts(draft, user)
     with ExitStack() as stack:
-        for host in hosts:  # in one order, so that one of two deployments gets all locks
+        for host in hosts:  # lock in a fixed order, so that one of two concurrent deployments gets all locks
             host.observes = cluster.observes(host.id)
             try:
                 with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(host)):
@@ -74,7 +74,7 @@ def deploy_machines(
         machines.update(draft, [host.id for host in reached if host.installed != host.id])
         refuse_retired_keys(draft)
         if any(host.has_data and not (host.deployment or _has_begun(draft, host.id)) for host in reached):
-            _record_founders(draft)  # `install.sh` alone has begun the cluster
+            _record_founders(draft)  # the cluster was bootstrapped by running `install.sh` manually
         rollout = Rollout(cluster.choices.name, hosts, cluster.former)
         for host in reached:
             host.obstacle = _obstacle(draft, host, hosts, rollout.admitted, start)
@@ -92,7 +92,7 @@ def deploy_machines(
 
 
 def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
-    """Return the folder's hosts, and the login for them: by default that of the last deployment."""
+    """Return the cluster's hosts and the SSH user, which defaults to the user of the last deployment."""
     cluster, login = draft.cluster, (draft.get(_USER) or b"").decode().strip() if user is None else user
     hosts = [
         Host(each, at, Machines(cluster).raft_address(each), Ssh(at, login), cluster.choices.id)
@@ -104,7 +104,7 @@ def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
 
 
 def _plan(draft: Draft, hosts: Sequence[Host], wheels: Sequence[Path], reinstated: Sequence[str]) -> SecretHistory:
-    """Note what each host needs. Raises ConfigError."""
+    """Compute each host's pending changes, and return the updated secret history. Raises ConfigError."""
     wanted = {host: _wanted_files(draft, host) for host in hosts if not host.obstacle}
     history = SecretHistory(draft, (host.secret_history for host in hosts))
     history.admit(
@@ -119,7 +119,7 @@ def _plan(draft: Draft, hosts: Sequence[Host], wheels: Sequence[Path], reinstate
 
 
 def _secrets(files: Files) -> Files:
-    """Return the files that git does not carry."""
+    """Return the secret files, which git does not track."""
     public = (CONFIGURATION, ROOT, CHAIN, *PLACES)
     return {name: content for name, content in files.items() if name not in public and not name.endswith(".py")}
 
@@ -130,7 +130,11 @@ def _record_secrets(history: SecretHistory, hosts: Sequence[Host]) -> None:
 
 
 def _check_options(draft: Draft, hosts: Sequence[Host]) -> None:
-    """A host that keeps its release can check all files without a lasting change. Raises ConfigError."""
+    """Validate the configuration for a dry run.
+
+    Hosts that keep their release check all files without a lasting change; the other hosts' options are checked
+    locally. Raises ConfigError.
+    """
     if not all(on_all(Host.check, [host for host in hosts if not host.needs_release])):
         raise ConfigError("the check failed")
     texts = {host.id: draft.get(f"{host.id}/{CONFIGURATION}") or b"" for host in hosts if host.needs_release}
@@ -138,7 +142,10 @@ def _check_options(draft: Draft, hosts: Sequence[Host]) -> None:
 
 
 def inspect_host(draft: Draft, host: Host) -> None:
-    """Raises ConfigError if the host does not belong to this folder."""
+    """Read the host's state.
+
+    Raises ConfigError if the host belongs to another cluster, or to a newer copy of the folder.
+    """
     cluster, options = draft.cluster, draft.options(f"{host.id}/{CONFIGURATION}")
     host.inspect(str(options.get(("node", "data_dir"), "data")))
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
@@ -156,7 +163,10 @@ def inspect_host(draft: Draft, host: Host) -> None:
 
 
 def _is_needed(host: Host) -> bool:
-    """The broken host of an observer or a new node must not block a deployment."""
+    """Return whether the deployment depends on this host.
+
+    A broken host of an observer or new node must not block it.
+    """
     return not (host.observes or host.may_join)
 
 
@@ -219,7 +229,10 @@ def _wanted_files(draft: Draft, host: Host) -> Files:
 
 
 def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> None:
-    """Note which of these files the host needs. Raises ConfigError for a change that would split the cluster."""
+    """Record the host's pending changes and uploads for `files`.
+
+    Raises ConfigError for a change that would split the cluster.
+    """
     if host.installed == host.id:
         if host.has_data:
             check_rolling(host.id, host.files, files)
@@ -300,7 +313,7 @@ def _record_members(draft: Draft, rollout: Rollout, hosts: Sequence[Host]) -> No
 
 
 def retire(cluster: Cluster, node_id: str, ssh: Ssh) -> None:
-    """Stop a former member for good, unless its host has another node by now."""
+    """Stop and disable a former member's service, unless its host now runs another node."""
     is_there = " && ".join(
         f"grep -qsx 'id = \"{each}\"' {ETC}{CONFIGURATION}" for each in (cluster.choices.id, node_id)
     )

@@ -1,5 +1,7 @@
-"""A node in a pod of a StatefulSet, and what it needs of Kubernetes. `raftkv deploy` reaches that through kubectl,
-and the chart's Job through the API."""
+"""A node in a StatefulSet's pod, and the Kubernetes operations that manage it.
+
+`raftkv deploy` implements them with kubectl, and the chart's Job with the API.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ REVISION: Final = "controller-revision-hash"
 """Label of a pod: the version of the StatefulSet that it was made from."""
 _MISSING: Final = "it does not exist; `kubectl get events` says why, such as a missing service account"
 _WAIT_S: Final = 600.0
-"""For Kubernetes to schedule a pod and to pull its image."""
+"""Timeout for Kubernetes to schedule a pod and pull its image."""
 
 
 class Namespace(ABC):
@@ -77,7 +79,7 @@ class Pod(Node):
         self.wait_started(instead_of=self.found.get("metadata", {}).get("uid"))
 
     def wait_started(self, instead_of: str | None = None) -> None:
-        """`instead_of` is the uid of a pod that is ending."""
+        """Wait until the pod is no longer Pending. `instead_of` is the uid of a terminating pod to ignore."""
         self.found = self._namespace.wait(
             self._name, lambda pod: pod["metadata"]["uid"] != instead_of and pod["status"]["phase"] != "Pending"
         )
@@ -86,7 +88,10 @@ class Pod(Node):
         say(self._namespace.read_log(self.place, 40).decode(errors="replace"), "  ")
 
     def _evict(self) -> None:
-        """The disruption budget also keeps a drain, or a second deployment, from stopping another pod."""
+        """Evict the pod once the disruption budget allows it.
+
+        The budget also prevents a drain or a concurrent deployment from stopping a second pod.
+        """
         budget = f"poddisruptionbudget/{self.place.rpartition('-')[0]}"
         self._namespace.wait(budget, lambda found: found["status"]["disruptionsAllowed"] > 0)
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": self.place}}

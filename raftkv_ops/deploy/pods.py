@@ -32,12 +32,12 @@ _STAMP: Final = "raftkv/deployed"
 """Annotation of the pods' template: a checksum of the template and of the files that need a restart."""
 _APPLIED: Final = "kubectl.kubernetes.io/last-applied-configuration"
 _BOOTSTRAP: Final = re.compile(rb"(?m)^ *bootstrap = true\n")
-"""This line goes once the cluster has begun, so that pods with empty volumes begin no second one."""
+"""This line is removed after bootstrap, so that pods with empty volumes cannot bootstrap a second cluster."""
 _RETIRED: Final = "retired-backup-keys"
-"""Entry of the Secret with the fingerprints."""
+"""The key under which the fingerprints Secret lists the retired backup keys."""
 _CHECK_REQUESTS: Final = {"cpu": "10m", "memory": "64Mi"}
 _LIMIT_RANGE: Final = re.compile(r"(usage|ratio) per (Container|Pod) is")
-"""How Kubernetes refuses a pod that is outside a namespace's LimitRange."""
+"""Matches the error for a pod that violates the namespace's LimitRange."""
 
 
 class Kubectl(Namespace):
@@ -60,7 +60,7 @@ class Kubectl(Namespace):
 
 
 class FolderPod(Pod):
-    """A pod with a file of its own in the folder."""
+    """A pod managed by `raftkv deploy`, with its own configuration in the cluster folder."""
 
     def __init__(self, node_id: str, place: str, address: str, kubectl: Kubectl) -> None:
         super().__init__(node_id, place, address, kubectl)
@@ -104,7 +104,8 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
             _check(kubectl, workload, new, pods)
             draft.save()
             present = live.get("spec", {}).get("replicas", 0)
-            workload["spec"]["replicas"] = max(len(pods), present)  # until they have left
+            # keep surplus pods until their members are removed
+            workload["spec"]["replicas"] = max(len(pods), present)
             kubectl("apply", document=_list([kept, *objects]))
             kubectl.wait_observed(name)
             rollout.carry_out()
@@ -120,14 +121,20 @@ def deploy_pods(cluster: Cluster, reinstated: Sequence[str], *, dry_run: bool, y
 
 
 def _refuse_chart(live: dict[str, Any]) -> None:
-    """The folder would drop the pods that the chart has added, and does not know the ids of those it has replaced."""
+    """Raise ConfigError if the Helm chart manages the StatefulSet.
+
+    Deploying the folder would drop pods that the chart added, and the folder lacks the ids of nodes that the chart
+    replaced.
+    """
     if CHART_JOB in live.get("metadata", {}).get("annotations", {}):
         raise ConfigError("the Helm chart runs this cluster now; nothing was changed. Change it with `helm upgrade`")
 
 
 def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
-    """All pods share one ConfigMap. A folder that does not know a node would take its file out of it, or put back
-    the file of the node that it has replaced."""
+    """Raise ConfigError if a deployed node is unknown to the cluster folder.
+
+    All pods share one ConfigMap, so deploying would delete that node's configuration, or restore its predecessor's.
+    """
     names = [name for name in live if re.fullmatch(rf"{cluster.choices.name}-\d+\.toml", name)]
     ids = {str(parse(live[name], name).get(("node", "id"))) for name in names}
     if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
@@ -138,8 +145,10 @@ def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
 
 
 def _merge_retired_keys(draft: Draft, recorded: bytes) -> bytes:
-    """Return the former public keys of the backups that Kubernetes or the folder knows. Raises ConfigError if the
-    folder still uses one."""
+    """Return the retired backup public keys recorded in Kubernetes or the folder.
+
+    Raises ConfigError if the folder still uses one.
+    """
     if draft.cluster.choices.backup_recipient.encode() in recorded.split():
         raise ConfigError(
             "another copy of the folder has replaced the key of the backups; nothing was changed. Pull the newest "
@@ -150,7 +159,7 @@ def _merge_retired_keys(draft: Draft, recorded: bytes) -> bytes:
 
 
 def _secrets(files: Files) -> Files:
-    """Return the files that git does not carry."""
+    """Return the secret files, which git does not track."""
     return {name: content for name, content in files.items() if not name.endswith((".toml", ".py"))}
 
 
@@ -186,7 +195,10 @@ def _files(objects: Sequence[Any]) -> Files:
 
 
 def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
-    """Raises ConfigError for an edit in Kubernetes that the folder lacks."""
+    """Return the files in the deployed ConfigMaps and Secrets.
+
+    Raises ConfigError for a manual edit that the folder lacks.
+    """
     live = [kubectl.get(f"{each['kind']}/{each['metadata']['name']}") for each in objects if "data" in each]
     applied = _files(
         [json.loads(each["metadata"].get("annotations", {}).get(_APPLIED, "{}")) for each in live if each]
@@ -201,7 +213,10 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
 
 
 def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -> None:
-    """Note what the pod needs. `newest` has the stamp and the revision of an up-to-date pod."""
+    """Record the pod's pending changes.
+
+    `newest` holds the template checksum and controller revision of an up-to-date pod.
+    """
     before, after = (
         {name: each for name, each in files.items() if not name.endswith(".toml")}
         | {CONFIGURATION: files.get(f"{pod.place}.toml", b"")}
@@ -224,7 +239,7 @@ def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -
 
 
 def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -> None:
-    """Try the image with the new files, in a pod without data. Raises ConfigError."""
+    """Validate the image with the new files, in a pod without data. Raises ConfigError."""
     say("checking")
     name, spec = f"raftkv-check-{secrets.token_hex(4)}", deepcopy(workload["spec"]["template"]["spec"])
     (own,) = (each for each in spec["containers"] if each["name"] == "raftkv")
@@ -253,8 +268,12 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
 
 
 def _create_small_pod(kubectl: Kubectl, pod: dict[str, Any]) -> None:
-    """Request little, so that the pod fits beside the nodes, unless a LimitRange forbids that. A quota may demand
-    each amount that a node states, and Kubernetes would take a limit for a missing request."""
+    """Create the pod with small resource requests, so that it fits beside the nodes, unless a LimitRange forbids
+    that.
+
+    Every resource that a node specifies gets a request: a quota may require it, and a missing request defaults to the
+    limit.
+    """
     (container,) = (small := deepcopy(pod))["spec"]["containers"]
     limits, requests = ((container.get("resources") or {}).get(kind) or {} for kind in ("limits", "requests"))
     requests = {name: _CHECK_REQUESTS.get(name, amount) for name, amount in (limits | requests).items()}

@@ -1,4 +1,4 @@
-"""The order of a deployment and its guards, the same for hosts and for pods."""
+"""The steps and safety checks of a rolling deployment, shared by hosts and pods."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATIENCE_S: Final = 90.0
 """How long a node may make no progress."""
 POLL_INTERVAL_S: Final = 1.0
 _FAILURES: Final = ("service_failed", "crashes")
-"""Findings that show a node to be broken although it is ready."""
+"""Health checks whose findings mean that a node is broken even though it reports ready."""
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -58,26 +58,26 @@ def on_all(action: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 
 class Node(ABC):
-    """One node of the folder, where it runs. Methods raise CommandFailed."""
+    """A node to deploy to, on a host or in a pod. Methods raise CommandFailed."""
 
     def __init__(self, node_id: str, place: str, address: str) -> None:
         self.id, self.place, self.address = node_id, place, address
         self.changes: list[str] = []
         """What a deployment would change; empty if nothing."""
         self.obstacle = ""
-        """Why it must be left alone, with the remedy."""
+        """Why the node must be skipped, with the remedy; empty if it can be deployed to."""
         self.needs_start = True
-        """False if it takes its changes while it runs."""
+        """False if the changes take effect without a restart."""
         self.running = ""
-        """The id of the node that runs in its place: its own, a predecessor's, or none."""
+        """The id of the node now running on this host or pod: this node's, a predecessor's, or ""."""
         self.may_join = False
-        """It was written by `--add`, and has never been a member."""
+        """Whether the node was created by `raftkv init --add` and has never been a member."""
         self.observes: bool | None = None
-        """Whether it shall be an observer; None leaves its role alone."""
+        """Whether the node should be an observer (a permanent non-voter); None keeps its current role."""
         self.status: dict[str, Any] = {}
 
     def ask(self) -> dict[str, Any]:
-        """Renew `status`, which is empty unless this very node answers."""
+        """Refresh and return `status`, which is empty unless a node with the expected id responds."""
         self.status = {}
         with suppress(CommandFailed):
             if (status := json.loads(self.read_status()))["node_id"] == self.id:
@@ -93,35 +93,38 @@ class Node(ABC):
 
     @abstractmethod
     def raftkv(self, *words: str) -> bytes:
-        """Run a command there as the cluster's admin."""
+        """Run a `raftkv` command against this node as the cluster's admin, and return its output."""
 
     @abstractmethod
     def apply(self) -> None:
-        """Make the changes."""
+        """Apply the pending changes, restarting the node if needed."""
 
     @abstractmethod
     def give_up(self) -> None:
-        """Show the log of a node that does not get well, and undo its changes if that is possible."""
+        """Print the log of a node that failed to become healthy, and roll back its changes if possible."""
 
 
 class Rollout:
-    """Create it once the nodes have been asked for their status."""
+    """Plans and runs a rolling deployment, including membership changes.
+
+    Query the nodes' status before creating it.
+    """
 
     def __init__(self, name: str, nodes: Sequence[Node], former: Collection[str] = ()) -> None:
         """`former` has the ids of the nodes that were removed or replaced."""
         self._name, self._nodes, self._former = name, nodes, former
         self._begun: set[str] = set()
         self.removed: dict[str, str] = {}
-        """The address of each member that this run has taken out. A node may list it a moment longer."""
+        """The address of each member that this run has removed. A node may list it a moment longer."""
 
     @property
     def members(self) -> dict[str, dict[str, Any]]:
-        """By id, as the best informed node knew them when it was last asked; empty if none answered."""
+        """The members by id, as last reported by the most up-to-date node; empty if no node responded."""
         return {each["node_id"]: each for each in self._best.status.get("members", ())}
 
     @property
     def admitted(self) -> list[str]:
-        """Voters and observers."""
+        """The ids of the voters and observers, excluding learners."""
         return [node_id for node_id, member in self.members.items() if member["role"] != "learner"]
 
     @property
@@ -134,12 +137,15 @@ class Rollout:
 
     @property
     def leaving(self) -> list[str]:
-        """The members that the folder has removed or replaced."""
+        """The ids of current members that the cluster folder marks as removed or replaced."""
         return [node_id for node_id in self.members if node_id in self._former and node_id not in self.removed]
 
     @property
     def _removable(self) -> list[str]:
-        """A leaving voter or observer stays while a new one, which may be its successor, cannot be admitted."""
+        """The leaving members that can be removed now.
+
+        A member stays while a new node with the same role, which may be its replacement, cannot be added.
+        """
         held_up = [node for node in self._nodes if node.may_join and node.obstacle and node.id not in self.admitted]
         kinds = {bool(node.observes) for node in held_up}
         return [node_id for node_id in self.leaving if (node_id in self.observers) not in kinds]
@@ -150,13 +156,13 @@ class Rollout:
 
     @property
     def _joining(self) -> list[Node]:
-        """Voters come first, so that they wait for no observer's copy."""
+        """The new nodes to add. Voters come first, so that they do not wait for an observer's snapshot transfer."""
         new = [node for node in self._nodes if node.may_join and not node.obstacle and node.id not in self.admitted]
         return sorted(new, key=lambda node: bool(node.observes))
 
     @property
     def _role_changes(self) -> list[tuple[str, str]]:
-        """The commands of `raftkv members` that are due. Promotions come first, and the leader last."""
+        """The pending `raftkv members` promotions and demotions. Promotions come first, and the leader last."""
         due = [
             node
             for node in self._nodes
@@ -203,16 +209,19 @@ class Rollout:
         return True
 
     def carry_out(self) -> None:
-        """Raises RaftkvError at the first node that fails."""
+        """Apply the membership changes, and restart the changed nodes, the leader last.
+
+        Raises RaftkvError at the first node that fails.
+        """
         for node in self.changing:
             if not node.needs_start:
                 self._apply(node)
             elif not node.running and node.ask().get("ready"):  # it has returned since the plan
                 node.running = node.id
-        # These add nothing to the majority now, and may need each other to get well.
+        # These nodes do not contribute to quorum now, and may need each other to become healthy.
         dead = [node for node in self.changing if not node.running or not self._is_member(node)]
         if not dead and all(node.status for node in self._nodes) and not self._await_leader():
-            dead = self.changing  # all run, but cannot meet with the files that they have
+            dead = self.changing  # all nodes run, but cannot connect with their current files
         for node in dead:
             self._apply(node)
         for node in dead:
@@ -235,7 +244,7 @@ class Rollout:
                 self._watch(node, [check for check in _FAILURES if check not in known])
 
     def _describe_interruption(self) -> str:
-        """Say in what state the nodes are left."""
+        """Describe the state in which an interruption leaves each node."""
         lines = ["Interrupted. Run the same command again to finish."]
         for node in self._nodes:
             if node.id not in self._begun:
@@ -256,7 +265,7 @@ class Rollout:
             raise Interrupted(self._describe_interruption()) from None
 
     def finish(self) -> None:
-        """Raise RaftkvError unless the whole cluster follows its folder. Observers that are away only get a line."""
+        """Raise RaftkvError unless all nodes are up to date and ready. Unavailable observers are only reported."""
         observers = [node for node in self._nodes if node.id in self.observers]
         others = [node for node in self._nodes if node not in observers]
         if left := [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]:
@@ -277,7 +286,7 @@ class Rollout:
     def _admit(self, node: Node) -> None:
         if not self._await_leader():
             raise RaftkvError(f"{node.id} cannot be admitted, as the cluster has no leader; see `raftkv doctor`")
-        if node.id in self.admitted:  # no node could tell that before
+        if node.id in self.admitted:  # the member list was unavailable until now
             return
         if node.changes:  # the member that it replaces still runs there
             self._await_majority(node, needs_rest=True)
@@ -303,7 +312,10 @@ class Rollout:
         self.removed[node_id] = address
 
     def _is_member(self, node: Node) -> bool:
-        """Whether the process in this node's place may be a member; in doubt it is, unless it is a predecessor."""
+        """Return whether the process on this node's host may be a member.
+
+        Without a member list, assume so unless it is a predecessor.
+        """
         return node.running in self.admitted or (not self.admitted and node.running == node.id)
 
     def _members(self, *words: str) -> None:
@@ -320,7 +332,10 @@ class Rollout:
         node.changes = []
 
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
-        """Wait until the others can serve without this node. With one or two members, the plan named the outage."""
+        """Wait until the other voters have a healthy quorum without this node.
+
+        With one or two members, the plan has already warned of an outage.
+        """
         if node.running in self.observers:
             return
         voters = self.voters
@@ -349,7 +364,10 @@ class Rollout:
         return wait_until(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
 
     def _watch(self, node: Node, failures: Sequence[str] = ()) -> None:
-        """Wait until a node that was started serves. Raises RaftkvError if it does not."""
+        """Wait until a started node is ready.
+
+        Raises RaftkvError if it stays unready, or reports one of `failures`.
+        """
         if self._await_ready(node):
             trouble = "; ".join(
                 each["summary"] for each in node.status.get("findings", ()) if each["check"] in failures
@@ -357,14 +375,17 @@ class Rollout:
         else:
             trouble = node.describe_trouble()
         if trouble:
-            if node.running == node.id or not node.status:  # a mended node may only lack its peers
+            if node.running == node.id or not node.status:  # a repaired node may only lack its peers
                 node.give_up()
             raise RaftkvError(f"{node.id} failed, so the deployment stops: {trouble}")
         say(f"{node.id}: ready")
 
 
 def wait_until(ask: Callable[[], list[dict[str, Any]]], is_done: Callable[[], bool]) -> bool:
-    """Ask until `is_done`. Return False once no node that is not ready has made progress for `PATIENCE_S`."""
+    """Poll the nodes with `ask` until `is_done`.
+
+    Return False if the unready nodes make no progress for `PATIENCE_S`.
+    """
     seen: set[str] = set()
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:

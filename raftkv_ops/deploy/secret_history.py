@@ -1,4 +1,6 @@
-"""Tells an older secret file from a new one. Git carries no secrets, so a copy of the folder can have stale ones.
+"""Detects stale secret files.
+
+Git does not track secrets, so a copy of the cluster folder may hold outdated versions.
 
     D/hosts/fingerprints   a line for each deployed version of a file: its number, its name, and keyed checksums
 
@@ -33,15 +35,21 @@ _DOCUMENT: Final = re.compile(rb'\s*[{\[]\s*["{]|.*^-----BEGIN ', re.DOTALL | re
 class _Version(NamedTuple):
     number: int
     name: str
-    """That of one node's file, or a bare name for the copies of all nodes. The version of "" identifies the key."""
+    """`node/file` for one node's file, or a bare file name for all nodes' copies.
+
+    The entry "" identifies the HMAC key.
+    """
     checksums: tuple[str, ...]
 
 
 class SecretHistory:
-    """The versions that the folder or any host knows of."""
+    """Fingerprints of all deployed versions of the secret files, merged from the cluster folder and the hosts."""
 
     def __init__(self, draft: Draft, copies: Iterable[bytes]) -> None:
-        """`copies` has what `save` has returned, from each host; b"" if it has nothing. Raises ConfigError."""
+        """Load the history.
+
+        `copies` holds each host's stored result of `save`, or b"" if it has none. Raises ConfigError.
+        """
         self._draft, path = draft, draft.cluster.folder / _RECORD
         self._versions = _decode(draft.get(_RECORD) or b"", path)
         kept = [each.partition(b"\n") for each in copies if each]
@@ -59,12 +67,14 @@ class SecretHistory:
                 self._versions |= _decode(lines, f"a host's copy of {_RECORD}")
 
     def admit(self, live: Mapping[str, Files], wanted: Mapping[str, Files], reinstated: Collection[str]) -> None:
-        """Make the `wanted` secret files of each node the newest. Raises ConfigError if one would replace a newer
-        one, unless its name is `reinstated`."""
+        """Record each node's `wanted` secret files as the newest versions.
+
+        Raises ConfigError if a file would replace a newer version, unless its name is in `reinstated`.
+        """
         for node_id, files in live.items():
             for name, content in files.items():
                 if not (checksums := self._checksums(name, content)) <= self._known(f"{node_id}/{name}"):
-                    self._add(f"{node_id}/{name}", checksums)  # it got there in another way
+                    self._add(f"{node_id}/{name}", checksums)  # not installed by `deploy`
                 if name != KEY and not self._known(name):
                     self._add(name, checksums)
         stale, newest = set(), defaultdict[str, set[str]](set)
@@ -111,7 +121,10 @@ class SecretHistory:
         return {checksum for each in versions for checksum in each.checksums}
 
     def _checksums(self, name: str, content: bytes) -> set[str]:
-        """In a file of tokens or variables, each line counts too: a stale file stays stale after an edit."""
+        """Return a file's keyed checksums.
+
+        Lists of tokens or variables also get one per line, so that a stale file is still detected after an edit.
+        """
         lines = _lines(name, content)
         is_list = _is_named_as_list(name) or not _DOCUMENT.match(content)
         parts = [repr(lines).encode(), *(line for line in lines if is_list and len(line) >= _LINE_BYTES_MIN)]
@@ -123,7 +136,10 @@ def _is_named_as_list(name: str) -> bool:
 
 
 def _lines(name: str, content: bytes) -> list[bytes]:
-    """Leave out comments. But a single line may be a secret, such as the cluster's, that begins with #."""
+    """Return the non-empty lines without comments.
+
+    A file's only line may be a secret that starts with #, so it is kept unless the file is a list.
+    """
     lines = [*filter(None, map(bytes.strip, content.removeprefix(BOM_UTF8).splitlines()))]
     if len(lines) == 1 and not _is_named_as_list(name):
         return lines

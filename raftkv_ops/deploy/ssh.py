@@ -36,20 +36,26 @@ clean() {{ flock /run/raftkv-install.lock rm -rf {uploads}; }}
 clean; mkdir -m 700 {uploads}; touch {proof}; echo locked
 while timeout {silence_s} sh -c 'read -r beat'; do :; done
 rm -f {proof}; clean; rm -f /run/raftkv-deploy.holder"""
-"""Holds the lock until the heartbeats end, and then until an installer that still runs has finished."""
+"""Shell script that holds the deployment lock until the heartbeats stop and any running installer has finished."""
 _PROBE: Final = "touch -c {folder} && sync {folder} || :; "
-"""Hangs with the disk. The script of a run that gave the host up is stuck there too, and still has the lock."""
+"""Shell command that blocks if the disk hangs.
+
+In that case an abandoned run's script is stuck too, and still holds the lock.
+"""
 
 
 class Ssh:
-    """Methods raise CommandFailed."""
+    """Runs commands as root on one host, under its deployment lock. Methods raise CommandFailed."""
 
     def __init__(self, host: str, user: str) -> None:
         self._host = host
         self._options = ["-T", "-oConnectTimeout=20", "-oServerAliveInterval=15", *(["-l", user] if user else [])]
         self._holder: subprocess.Popen[bytes] | None = None
         self._proof = f"{UPLOADS}/.held-{secrets.token_hex(8)}"
-        """Exists while the lock is ours. A laptop that wakes up does not know at once that it has lost it."""
+        """A remote file that exists while this run holds the lock.
+
+        After a suspend, the lock may have been lost unnoticed.
+        """
         self._timeout_s: float | None = None
         self._is_hung = False
         self._closed = threading.Event()
@@ -57,7 +63,9 @@ class Ssh:
 
     @contextmanager
     def limiting_time(self, *, is_needed: bool = False) -> Iterator[None]:
-        """Give up the host if a command takes `HUNG_S`, unless it `is_needed`. sshd answers with a hung disk."""
+        """Abandon the host if a command in the block takes `HUNG_S`, unless `is_needed`. sshd stays responsive
+        when the disk hangs.
+        """
         self._timeout_s = None if is_needed else HUNG_S
         try:
             yield
@@ -67,7 +75,7 @@ class Ssh:
             raise CommandFailed("it does not answer")
 
     def lock(self) -> None:
-        """Keep other deployments off the host until `close`. Raises RaftkvError if one is there."""
+        """Hold the host's deployment lock until `close`. Raises RaftkvError if another deployment holds it."""
         who = f"{os.environ.get('USER') or f'user {os.getuid()}'} on {socket.gethostname()}, process {os.getpid()}"
         who += time.strftime(", since %Y-%m-%d %H:%M UTC", time.gmtime())
         probe = _PROBE.format(folder=Path(UPLOADS).parent) if self._timeout_s else ""
@@ -83,7 +91,7 @@ class Ssh:
         self._heartbeat.start()
 
     def _start_holder(self, script: str) -> bytes:
-        """Return the line in which the script says whether it has the lock."""
+        """Start the remote lock script, and return the output line that reports whether it acquired the lock."""
         with TemporaryFile() as errors:  # a ControlMaster would keep a pipe open after the holder is killed
             holder = self._holder = subprocess.Popen(  # noqa: S603
                 self._command(script), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors
@@ -131,13 +139,13 @@ class Ssh:
             raise CommandFailed("it does not answer") from None
 
     def download(self, paths: Sequence[str]) -> Files:
-        """Return those of these files that exist, and all in these folders, by their absolute paths."""
+        """Download files and directories, and return the contents by absolute path. Missing paths are skipped."""
         packed = self.run(f"tar -chPf - --hard-dereference --ignore-failed-read {shlex.join(paths)}")
         with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
             return {each.name: file.read() for each in archive if (file := archive.extractfile(each))}
 
     def upload(self, files: Mapping[str, bytes | Path]) -> None:
-        """Put files into `UPLOADS`, which goes with the lock."""
+        """Upload files to `UPLOADS`, which is deleted when the lock is released."""
         with TemporaryFile() as packed:
             with tarfile.open(fileobj=packed, mode="w", dereference=True) as archive:
                 for name, content in files.items():

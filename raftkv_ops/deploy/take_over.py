@@ -1,7 +1,10 @@
-"""Makes the nodes of one zone the cluster, after the voters elsewhere are lost. A deployment then finishes it.
+"""Disaster failover: turns one zone's nodes into a new cluster after the voters elsewhere are lost.
 
-The newest node is recovered, and the folder gives the zone's other hosts new nodes, so their old data stays where it
-is. Each step can be repeated: the choice is on a majority of the zone's hosts before anything follows from it.
+A normal deployment completes the failover.
+
+The node with the newest log is recovered. The zone's other hosts get new nodes, so their old data is preserved. Every
+step can be retried, because the chosen node is recorded on a majority of the zone's hosts before the choice takes
+effect.
 """
 
 from __future__ import annotations
@@ -47,7 +50,10 @@ Nothing can stop a site that is only cut off. Make sure that it is down, or that
 
 
 def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, yes: bool) -> None:
-    """Leave one running voter in the zone, and a folder that adds the others. Raises RaftkvError."""
+    """Recover one node of `zone` as the only voter, and rewrite the cluster folder to add the zone's other hosts.
+
+    Raises RaftkvError.
+    """
     draft = Draft(cluster)
     Machines(cluster).update(draft)
     hosts, login = make_hosts(draft, user)
@@ -89,7 +95,8 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             return
         confirm_by_name(cluster.choices.name, yes=yes)
         if not choice:
-            on_all(Host.ask, [host for host in hosts if not host.obstacle])  # the question may have taken long
+            # the confirmation prompt may have taken long
+            on_all(Host.ask, [host for host in hosts if not host.obstacle])
             _refuse_live_cluster(cluster, hosts, reached)
             choice = _stop_and_choose(cluster, reached, records)
             _host_of(choice, reached)  # raises before anything is recorded
@@ -127,7 +134,9 @@ def _find_recovered(cluster: Cluster, hosts: Sequence[Host]) -> list[Choice]:
 
 
 def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host]) -> None:
-    """Raise ConfigError if a majority of the voters answers this command, or the nodes of the zone."""
+    """Raise ConfigError if the old cluster has a leader, or a quorum of its voters is reachable from here or from
+    the zone.
+    """
     seen = [member for host in reached for member in host.status.get("members", ())]
     voters = {each["node_id"] for each in seen if each["role"] not in ("observer", "learner")}
     voters = voters or {host.id for host in hosts if not cluster.observes(host.id)}
@@ -191,23 +200,32 @@ def _stop_and_survey(host: Host) -> StoppedNode | None:
 
 
 def _start_and_ask(host: Host) -> None:
-    """Start a node, and read its status. That stays empty if the node cannot run, as it may still be recovered."""
+    """Start a node, and read its status.
+
+    A failed start only leaves the status empty, as the node may still be recoverable.
+    """
     with suppress(CommandFailed):
         host.control("start")
         wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
 
 
 def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
-    """Start a stopped node to learn whether it reaches the voters. If it does, it goes on running."""
+    """Start a stopped node to check that the old voters are still down.
+
+    If they are back, leave it running and raise ConfigError.
+    """
     _start_and_ask(host)
     _refuse_live_cluster(cluster, [host], [host])
     host.control("stop")
 
 
 def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
-    """Start each node to learn whether an earlier run recovered it. Returns that run's choice; its node runs on."""
+    """Start each node to learn whether an earlier run recovered it.
+
+    Returns that run's choice; its node keeps running.
+    """
     for host in hosts:
-        if host.status:  # it was running, so `find_progress` has seen its answer
+        if host.status:  # it was running, so `find_progress` has seen its status
             continue
         _start_and_ask(host)
         for choice in _find_recovered(cluster, [host]):
@@ -218,7 +236,9 @@ def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -
 
 
 def _survey(host: Host) -> dict[str, Any] | None:
-    """Return what a stopped node has. None: this has completed an interrupted recovery."""
+    """Return a stopped node's `raftkv recover` report, or None if the command completed an interrupted recovery
+    instead.
+    """
     found: dict[str, Any] | None = json.loads(host.recover("--json"))
     return found
 

@@ -16,16 +16,16 @@ __all__ = ["Choice", "Progress", "Records", "StoppedNode", "Verdict", "choose_da
 
 class Choice(NamedTuple):
     epoch: str
-    """The epoch that is given up."""
+    """The epoch (cluster incarnation) that is abandoned."""
     node_id: str
-    """The node whose data begins the new cluster."""
+    """The node whose data seeds the new cluster."""
 
 
 class Records(NamedTuple):
-    """The choices that earlier runs have left on the zone's hosts."""
+    """The choices of a surviving node that earlier take-over attempts recorded on the zone's hosts."""
 
     choices: Sequence[Choice]
-    """One for each host that has a record."""
+    """One choice per host that has a record."""
     hosts: int
     hosts_away: int
 
@@ -33,7 +33,10 @@ class Records(NamedTuple):
         return [choice for choice, _count in Counter(self.choices).most_common()]
 
     def rivals_of(self, choice: Choice) -> list[Choice]:
-        """Return the other choices for the same epoch that most hosts may have. A host that is away may have any."""
+        """Return the competing choices for the same epoch that may have reached a majority.
+
+        An unreachable host may hold any choice.
+        """
         rivals = []
         for other, count in Counter(self.choices).most_common():
             may_have_majority = 2 * (count + self.hosts_away) > self.hosts
@@ -43,7 +46,7 @@ class Records(NamedTuple):
 
 
 class Progress(Enum):
-    """How far an earlier run has come, as far as the folder and the running nodes show."""
+    """How far an earlier take-over attempt got, judging by the cluster folder and the running nodes."""
 
     FOLDER_REWRITTEN = auto()
     """A run from this folder has given up the old site. Its node may still have to be recovered."""
@@ -56,7 +59,7 @@ class Progress(Enum):
 def find_progress(
     records: Records, kept_nodes: Set[str], epochs_with_leader: Set[str], recovered: Sequence[Choice]
 ) -> tuple[Progress, Choice | None]:
-    """Decide whether to finish an earlier run, and return its choice.
+    """Decide whether to finish an earlier take-over attempt, and return its choice.
 
     `kept_nodes` are the folder's nodes if it names only voters of this zone, and otherwise none. `recovered` are the
     nodes that run as a cluster of one, each with the epoch that it succeeds.
@@ -81,12 +84,12 @@ class StoppedNode(NamedTuple):
 
 
 class Verdict(Enum):
-    """Whose data begins the new cluster."""
+    """The outcome of choosing the node whose data seeds the new cluster."""
 
     EARLIER_CHOICE = auto()
     """An earlier run chose a node that may have been recovered since."""
     RIVAL_CHOICES = auto()
-    """Earlier runs chose several such nodes, so none is safe."""
+    """Earlier runs chose several nodes that may have been recovered, so no choice is safe."""
     RECOVERED_ALONE = auto()
     """An earlier run recovered its node, and no other node has data. Only a start of that node showed it."""
     NEWEST_LOG = auto()
@@ -96,7 +99,8 @@ class Verdict(Enum):
 
 
 def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
-    """Return the chosen nodes that may have been recovered, although no other node has data to show that.
+    """Return the nodes that an earlier take-over chose and may have recovered, where no other node has data to
+    confirm it.
 
     They must be started before `choose_data`, because only a running node tells whether it is the only member.
     """
@@ -114,7 +118,9 @@ def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
 def choose_data(
     records: Records, nodes: Sequence[StoppedNode], recovered: Choice | None
 ) -> tuple[Verdict, list[Choice]]:
-    """Decide among the stopped nodes. The list has the choice, or all rivals.
+    """Choose the stopped node whose data seeds the new cluster.
+
+    Return the verdict with that choice, or with all competing choices.
 
     `recovered` is the recorded choice whose node, one of `find_suspects`, has started as a cluster of one.
     """
@@ -133,7 +139,9 @@ def choose_data(
 
 
 def _find_binding(records: Records, nodes: Sequence[StoppedNode]) -> Records:
-    """Return the records that give up an epoch of these nodes, and whose node is not seen to be still in it."""
+    """Return the earlier choices that must be honoured: they abandon an epoch of `nodes`, and their node may
+    already be recovered.
+    """
     epochs = {node.epoch for node in nodes}
     unrecovered = {Choice(node.epoch, node.node_id) for node in nodes}
     return records._replace(

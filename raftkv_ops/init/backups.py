@@ -39,8 +39,10 @@ RETIRED_KEYS: Final = "hosts/retired-backup-keys"
 
 
 def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
-    """Return whether the folder's key file and `key_file` lack the present key, unless the folder's is that of
-    another recipient."""
+    """Return whether the current backup key is missing from both the folder's key file and `key_file`.
+
+    False if the folder has no key, or holds the key of another configured recipient.
+    """
     held, present = _keys_in(draft.cluster.folder / BACKUP_KEY), draft.cluster.choices.backup_recipient
     if not held or present in (*held, *_keys_in(key_file)):
         return False
@@ -49,10 +51,11 @@ def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
 
 
 def set_target(draft: Draft, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
-    """Let the cluster back up to `address`, and return the files to write for that.
+    """Configure backups to `address`, and return the files to write.
 
-    A cluster keeps its key, unless its key file has lost it. It then takes the last one there, else the last in
-    `key_file`, else a new one. A first key is none of the retired ones."""
+    A cluster keeps its encryption key unless the key is missing from its key file. Otherwise it uses the last key in
+    that file, else the last in `key_file`, else a generated key. The choice of a first key avoids retired keys.
+    """
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
     if not recipient and own_key.is_symlink() and not own_key.exists():
@@ -85,12 +88,15 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
 
 
 def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
-    """Return the record of former keys for a folder that begins with these backups. The folder and the key file may
-    be from before a rotation, and a former key may have been appended to read older backups."""
+    """Rebuild the file of retired backup keys for a cluster that is restored from `source`.
+
+    The folder and the key file may be from before a rotation, and a former key may have been appended to read older
+    backups.
+    """
     if not (source.address and source.key_file):
         return {}
     known = [*api.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
-    with suppress(ConfigError):  # it may be locked away on purpose
+    with suppress(ConfigError):  # the key file may be unreadable on purpose
         known += _keys_in(draft.cluster.folder / BACKUP_KEY)
     keys = api.find_replaced_keys(source.address, known, source.credentials_file)
     return _retire(draft, keys) if keys else {}
@@ -107,7 +113,7 @@ def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
 
 
 def check_recipients(draft: Draft) -> None:
-    """Raise ConfigError if a node of the updated draft would miss a change of the key."""
+    """Raise ConfigError if a node's own `recipients` list lacks the cluster's current backup key."""
     for node_id, options in draft.nodes.items():
         if draft.cluster.choices.backup_recipient not in (options.get(RECIPIENTS) or ()):
             raise ConfigError(
@@ -117,7 +123,7 @@ def check_recipients(draft: Draft) -> None:
 
 
 def refuse_retired_keys(draft: Draft) -> None:
-    """Raise ConfigError if a node of the updated draft would encrypt for a former key."""
+    """Raise ConfigError if a node of the updated draft would encrypt backups for a retired key."""
     for node_id, options in draft.nodes.items():
         if back := [each for each in _retired_keys(draft) if each in (options.get(RECIPIENTS) or ())]:
             raise ConfigError(
@@ -136,7 +142,10 @@ def check_key(cluster: Cluster, key_file: Path | None) -> None:
 
 
 def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
-    """Say which file reads the backups of a saved draft, and how to keep it. `former` was the key before."""
+    """Print which key file decrypts the backups, and how to store it.
+
+    `draft` is already saved; `former` is the previous public key.
+    """
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     reader = next((file for file in (own_key, key_file) if _reads_uploads(file, draft)), None)
     if cluster.choices.backup_recipient in _retired_keys(draft):
@@ -169,7 +178,7 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
 
 
 def credential_steps(cluster: Cluster) -> list[str]:
-    """Return what to do first if the file of credentials has nothing but comments."""
+    """Return a reminder to fill in the backup credentials file, if it contains only comments."""
     lines = [line.strip() for line in cluster.shared.get(CREDENTIALS, b"").splitlines()]
     if CREDENTIALS not in cluster.shared or any(line and not line.startswith(b"#") for line in lines):
         return []
@@ -188,7 +197,7 @@ def _keys_in(file: Path | None) -> list[str]:
 def _reads_uploads(file: Path | None, draft: Draft) -> bool:
     try:
         held = {*_keys_in(file)}
-    except ConfigError:  # it may be locked away on purpose
+    except ConfigError:  # the key file may be unreadable on purpose
         return False
     return all(held.intersection(options.get(RECIPIENTS) or ()) for options in draft.nodes.values())
 

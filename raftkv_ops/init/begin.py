@@ -1,5 +1,6 @@
-"""`raftkv init --hosts` and `--kubernetes`: writes the nodes of a new cluster, which is empty or begins with a
-backup."""
+"""`raftkv init --hosts` and `--kubernetes`: writes the nodes of a new cluster, which is empty or restored from a
+backup.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +61,7 @@ class BackupOptions:
 
 
 def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Files]:
-    """Return a new cluster without nodes, its authority, and the files to write for that."""
+    """Return a new cluster without nodes, its certificate authority, and the files to write."""
     if choices.ca_key_file and not choices.ca_file:
         raise ConfigError("--ca-key needs --ca, the certificate of that key")
     if not _NAME.fullmatch(choices.name):
@@ -83,7 +84,10 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
 def reopen_cluster(
     cluster: Cluster, wanted: Choices, given: set[str], ca: Path | None, ca_key: Path | None
 ) -> tuple[Cluster, Authority, Files]:
-    """Like `new_cluster`, for the folder of a lost cluster. Only the options that were given replace its choices."""
+    """Like `new_cluster`, for the folder of a lost cluster.
+
+    Only explicitly given options override the saved settings.
+    """
     draft = Draft(cluster)
     target_of(cluster).update(draft)  # what all the former nodes had goes into the shared file
     draft.print_notes()
@@ -99,7 +103,10 @@ def reopen_cluster(
 
 
 def choose_storage(cluster: Cluster, written: Files, storage: str) -> Files:
-    """Return the shared file with this engine. The hosts check its name if it may come from the folder's plugins."""
+    """Return the shared raftkv.toml with `storage` selected.
+
+    If the folder has plugins, validating the name is left to the hosts.
+    """
     draft = Draft(cluster, written)
     if not draft.plugins():
         installed_plugins().storage(storage)

@@ -31,7 +31,7 @@ __all__ = ["Authority", "new_key"]
 NODE_LIFETIME: Final = timedelta(days=365)
 AUTHORITY_LIFETIME: Final = timedelta(days=3650)
 _BACKDATED: Final = timedelta(days=1)
-"""A host whose clock is behind must accept a new certificate."""
+"""How far certificates are backdated, so that a host with a slow clock accepts them."""
 _PEM: Final = serialization.Encoding.PEM
 
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey
@@ -45,14 +45,14 @@ def new_key() -> bytes:
 
 @dataclass(frozen=True)
 class Authority:
-    """A key that signs, with its certificate first in `chain` and the root last."""
+    """A certificate authority: a signing key, and a chain from its own certificate to the root."""
 
     chain: Sequence[x509.Certificate]
     key: Key
 
     @classmethod
     def create(cls, cluster_name: str, key_pem: bytes) -> Authority:
-        """Make a root."""
+        """Create a self-signed root CA."""
         name = x509.Name(
             [
                 x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_name),
@@ -72,7 +72,10 @@ class Authority:
         )
 
     def extended(self) -> Authority:
-        """Return a root with a new end. It keeps name and key, so each vouches for the other's certificates."""
+        """Return the root CA with a later expiry.
+
+        Subject and key are unchanged, so both roots verify the same certificates.
+        """
         return self._root(self.chain[0].subject, self.key)
 
     @classmethod
@@ -100,7 +103,10 @@ class Authority:
         passphrase: Callable[[], bytes] | None = None,
         remedy: str = "",
     ) -> Authority:
-        """Like `load`. The names of the files, and the `remedy` for a wrong key, go into errors."""
+        """Parse a CA from PEM data.
+
+        The file names, and the `remedy` for a wrong key, are used only in error messages.
+        """
         try:
             chain = x509.load_pem_x509_certificates(chain_pem)
         except ValueError:
@@ -126,16 +132,18 @@ class Authority:
 
     @property
     def ends_soon(self) -> bool:
-        """Whether it shortens the life of the certificates that it signs now."""
+        """Whether the CA expires before a new node certificate normally would."""
         return self.expires < _now() + NODE_LIFETIME
 
     @property
     def issues_until(self) -> datetime:
-        """The end of a certificate that is signed now."""
+        """The expiry time of a certificate issued now."""
         return min(_now() + NODE_LIFETIME, self.expires)
 
     def updated_in(self, trusted: bytes) -> bytes | None:
-        """Return the trusted roots, with this authority's in place of its earlier ones; None if they lack it."""
+        """Return the `trusted` PEM bundle with this CA's root replacing its earlier versions; None if the bundle
+        lacks this CA.
+        """
         own, roots = self.chain[-1], x509.load_pem_x509_certificates(trusted)
         updated = [
             own if (each.subject, each.public_key()) == (own.subject, own.public_key()) else each for each in roots
@@ -177,7 +185,9 @@ class Authority:
         return {self._key_identifier(), _alternative_names(hosts)} <= found and _now() < due
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
-        """Name the signing key as its certificate does; tools differ in how they derive that name."""
+        """Return the authority key identifier, copied from the CA's certificate if possible, because tools derive
+        it differently.
+        """
         with suppress(x509.ExtensionNotFound):
             own = self.chain[0].extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
             return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
@@ -247,9 +257,11 @@ def _sign(builder: x509.CertificateBuilder, key: Key) -> x509.Certificate:
 
 
 def _shake_hands(chain_and_key: bytes, root: bytes) -> None:
-    """Connect two members in memory, with the strict checks of Python 3.13. Raises SSLError if one refuses.
+    """Run a mutual TLS handshake in memory, with Python 3.13's strict checks.
 
-    This finds whatever is wrong with somebody's own authority, such as its dates, purposes or permitted names.
+    Raises SSLError if either side rejects it.
+
+    This detects problems in a user-supplied CA, such as its validity period, key usage or name constraints.
     """
     wires = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = []

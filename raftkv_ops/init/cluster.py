@@ -65,7 +65,7 @@ BACKUP_KEY: Final = "backup.key"
 CREDENTIALS: Final = "backup.env"
 _ENVIRONMENT: Final = "admin.env"
 _FOLDER: Final = "_raftkv_folder"
-"""The shell's variable in which admin.env has its own folder."""
+"""The shell variable that holds the directory of admin.env."""
 TOKEN: Final = "admin.token"  # noqa: S105 - the name of its file
 CHOICES: Final = "cluster.toml"
 _HOSTS: Final = "hosts"
@@ -91,20 +91,20 @@ class Choices(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
     etcd: bool = False
     http_port: int = HTTP_PORT
     namespace: str = ""
-    """Of Kubernetes; empty for a cluster on machines."""
+    """The Kubernetes namespace; empty for a cluster on machines."""
     ca_file: str = ""
-    """One's own authority; empty for the cluster's."""
+    """The certificate file of a user-supplied CA; empty for the generated CA."""
     ca_key_file: str = ""
     backup: str = ""
     """The address of the backups' target."""
     backup_recipient: str = ""
-    """Their public key."""
+    """The public key for which backups are encrypted."""
     observers: list[str] | None = None
     """The ids of the nodes that have no vote. Without it, `deploy` leaves all roles as they are."""
 
     @property
     def backup_folder(self) -> str:
-        """The target if it is a folder; otherwise empty."""
+        """The backup target if it is a directory; otherwise empty."""
         return self.backup if self.backup.startswith("/") else ""
 
     @property
@@ -114,7 +114,7 @@ class Choices(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=T
 
 @dataclass
 class Cluster:
-    """A cluster's folder, which need not be written yet."""
+    """In-memory model of the configuration folder that `raftkv init` writes. The folder may not exist yet."""
 
     folder: Path
     choices: Choices
@@ -123,7 +123,7 @@ class Cluster:
     shared: Files
     """The files of which each node gets a copy."""
     removed: list[str] = field(default_factory=list)
-    """The ids of the other nodes."""
+    """The ids of the removed nodes."""
     extra_hosts: list[str] = field(default_factory=list)
     """Further names and addresses in every node's certificate, such as a proxy's."""
 
@@ -134,7 +134,7 @@ class Cluster:
 
     @classmethod
     def read(cls, folder: Path) -> Cluster:
-        """Raises ConfigError if `raftkv init` did not write the folder."""
+        """Load a cluster folder. Raises ConfigError if `raftkv init` did not write it."""
         if not (folder / CHOICES).is_file():
             raise ConfigError(
                 f"{folder} has no {CHOICES}; name the folder that `raftkv init` wrote, or begin one with --hosts"
@@ -184,7 +184,7 @@ class Cluster:
         return node_id
 
     def add_extra_hosts(self, hosts: Sequence[str]) -> None:
-        """Raises ConfigError for a bad host."""
+        """Add names or addresses to include in every node's certificate. Raises ConfigError for an invalid host."""
         self.extra_hosts = sorted({*self.extra_hosts, *map(parse_host, hosts)})
 
     def observes(self, node_id: str) -> bool | None:
@@ -208,12 +208,14 @@ class Cluster:
         return path.read_bytes() if (path := self.folder / name).exists() else new_key()
 
     def argument(self, name: str) -> str:
-        """Return a file's path for a printed command, where it must pass neither for an option nor for scp's host."""
+        """Return a file's shell-quoted path for a printed command, in a form that cannot be mistaken for an option
+        or an scp host.
+        """
         path = str(self.folder / name)
         return shlex.quote(f"./{path}" if re.match(r"-|[^/]*:", path) else path)
 
     def record_hosts(self) -> Files:
-        """Return the files that follow the hosts."""
+        """Return the files that depend on the host list: the records in hosts/, and admin.env."""
         hosts = {node_id: f"{host}\n" for node_id, host in self.hosts.items()} | dict.fromkeys(self.removed, "")
         records = {f"{_HOSTS}/{node_id}": line.encode() for node_id, line in hosts.items()}
         return records | self._admin_environment("URL|ENDPOINTS")
@@ -223,7 +225,9 @@ class Cluster:
         return {_EXTRA_HOSTS: lines.encode()} if lines else {}
 
     def record_choices(self, variables: str) -> Files:
-        """Return cluster.toml, which marks the folder as complete, and admin.env with these variables renewed."""
+        """Return cluster.toml, which marks the folder as complete, and admin.env with the matching `variables`
+        updated.
+        """
         title = "Written by `raftkv init`, which reads it again in later runs."
         chosen = {
             key: value for key, value in msgspec.structs.asdict(self.choices).items() if value not in ("", None)
@@ -235,12 +239,12 @@ class Cluster:
         return {} if (self.folder / _ENVIRONMENT).exists() else self._admin_environment(".")
 
     def own_files(self) -> Files:
-        """Return the files that belong to no node."""
+        """Return the cluster-level files, as opposed to those of individual nodes."""
         ignored = {} if (self.folder / ".gitignore").exists() else {".gitignore": template("gitignore").encode()}
         return ignored | self.shared | self.record_hosts() | self.record_extra_hosts() | self.record_choices(".")
 
     def write(self, contents: Files) -> None:
-        """Write files and their folders, for their owner only."""
+        """Write files and create their directories, with owner-only permissions."""
         for name, content in contents.items():
             for parent in reversed(Path(name).parents):
                 (self.folder / parent).mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -249,8 +253,12 @@ class Cluster:
     def configuration(
         self, node_id: str, members: Mapping[str, str], *, host: str, bind: str, data_dir: str, at: str = ""
     ) -> str:
-        """Return a node's raftkv.toml. `members` has the host of each first member, and is empty for a later one.
-        `at` comes before the name of each file; it is read-only, so the audit log then lies beside the data."""
+        """Return a node's raftkv.toml.
+
+        `members` maps the initial members to their hosts, and is empty for a node that joins later. `at` is a
+        directory prefix for file names. That directory is read-only, so with `at` the audit log is stored beside the
+        data.
+        """
         ports, engine = self.choices.ports, self.choices.consensus
 
         def listens(prefix: str, port: int) -> dict[str, str]:
@@ -295,7 +303,7 @@ class Cluster:
         return _tables({"service": {"use": [SERVICE]}, f"service.{SERVICE}": settings})
 
     def host_environment(self, host: str) -> bytes:
-        """Return the variables for commands on a host."""
+        """Return host.env, the environment variables for running `raftkv` commands on a host."""
         ports = self.choices.ports
         return (
             f"RAFTKV_URL=https://{address(host, ports.http)}\n"
@@ -304,7 +312,10 @@ class Cluster:
         ).encode()
 
     def _admin_environment(self, variables: str) -> Files:
-        """Set those variables of admin.env in which this pattern is found. The operator's other lines stay."""
+        """Return admin.env, updating the variables whose names match the regex `variables`.
+
+        Other lines are preserved.
+        """
         values, path = self._variables(), self.folder / _ENVIRONMENT
         if path.exists():
             text = path.read_text("utf-8", "surrogateescape").removesuffix("\n") + "\n"

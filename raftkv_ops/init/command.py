@@ -28,7 +28,7 @@ _NEEDS: Final = {
     **dict.fromkeys(("at", "epoch", "drill", "min_revision", "short_revisions"), ("restore",)),
     **dict.fromkeys(("key_file", "credentials_file"), ("restore", "backup")),
 }
-"""Options that need one of some others."""
+"""Maps an option to the options of which it requires at least one."""
 _TO_BEGIN: Final = {"consensus", "storage", "etcd", "ca", "ca_key", "extra_hosts", "backup", "restore", *_NEEDS}
 _OPTIONS: Final = {
     "hosts": {*_TO_BEGIN, "http_port"},
@@ -40,7 +40,7 @@ _OPTIONS: Final = {
     "renew": {"ca", "ca_key", "extra_hosts"},
     "backup": {"key_file", "credentials_file"},
 }
-"""The things that `init` does, each with the options that apply to it."""
+"""The actions of `init`, each with the options that apply to it."""
 _PORT_MIN: Final = HTTP_PORT - min(Ports()) + 1024
 _PORT_MAX: Final = HTTP_PORT - max(Ports()) + 65_535
 
@@ -184,7 +184,10 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
 
 
 def _action(given: set[str]) -> str:
-    """Return what the options ask for. Raises ConfigError unless that is one thing, to which all of them apply."""
+    """Return the action that the options select.
+
+    Raises ConfigError unless there is exactly one, and all options apply to it.
+    """
     asked = (given & _OPTIONS.keys()) - {"backup"}
     if not asked and "restore" not in given:
         asked = given & {"backup"}

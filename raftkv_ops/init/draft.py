@@ -14,16 +14,16 @@ __all__ = ["Draft"]
 
 
 class Draft:
-    """The folder as it will be. Names are paths within it."""
+    """A cluster folder with pending, unsaved changes. File names are relative to the folder."""
 
     def __init__(self, cluster: Cluster, changes: Mapping[str, bytes] | None = None) -> None:
         self.cluster = cluster
         self.changes: dict[str, bytes | None] = {**(changes or {})}
-        """None deletes a file."""
+        """New contents by path; None deletes the file."""
         self.nodes: dict[str, Options] = {}
         """The options of each node, once the shared ones are merged into them."""
         self.notes: list[str] = []
-        """What the operator must know of, such as edits that were kept."""
+        """Notices for the operator, for example about preserved edits."""
 
     def get(self, name: str) -> bytes | None:
         return self.changes[name] if name in self.changes else self._stored(name)

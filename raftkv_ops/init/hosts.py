@@ -1,4 +1,4 @@
-"""The hosts of a cluster, checked by their spelling alone: this machine may not resolve their names."""
+"""Validates host names and addresses by syntax only, since this machine may be unable to resolve them."""
 
 from __future__ import annotations
 

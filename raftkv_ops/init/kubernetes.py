@@ -83,7 +83,7 @@ def pod_names(name: str, count: int) -> list[str]:
 
 
 def members_domain(name: str, namespace: str) -> str:
-    """Return the domain in which each pod has its name."""
+    """Return the DNS domain of the pods' headless Service."""
     return f"{name}-members.{namespace}.svc"
 
 
@@ -125,7 +125,10 @@ class Kubernetes:
         ]
 
     def _restore_steps(self, restore: Restore) -> list[str]:
-        """Each step, and the one that follows them, runs only if all before it have succeeded."""
+        """Return the shell commands that restore every volume.
+
+        Each ends in `&&`, so that a failure skips all later commands.
+        """
         cluster, copy = self._cluster, f"/data/{BACKUP}"
         stop = f"{self._kubectl} delete statefulset {self._name} --ignore-not-found --cascade=foreground"
         ready = f"'--for=jsonpath={{.status.readyReplicas}}={len(cluster.hosts)}'"
@@ -139,7 +142,10 @@ class Kubernetes:
         return [about, *(f"{step} &&" for step in (*steps, stop))]
 
     def parse(self, text: str) -> str:
-        """Return the pod of a new node. Raises ConfigError unless it exists, or is the next one."""
+        """Validate the pod name given to `--add`.
+
+        Raises ConfigError unless the pod exists or has the next ordinal.
+        """
         *present, following = pod_names(self._name, len(set(self._cluster.hosts.values())) + 1)
         if text not in (*present, following):
             raise ConfigError(
@@ -157,7 +163,10 @@ class Kubernetes:
         return [self._deploy]
 
     def remove_steps(self, pod: str, _node_id: str) -> list[str]:
-        """Raises ConfigError if a later pod stays, as a StatefulSet shrinks from its end."""
+        """Return the commands that remove a pod.
+
+        Raises ConfigError if a higher ordinal remains, as a StatefulSet shrinks from its end.
+        """
         pods = set(self._cluster.hosts.values())
         if pods != set(pod_names(self._name, len(pods))):
             raise ConfigError(f"a StatefulSet can only lose its last pod; to replace {pod}, use --add {pod}")
@@ -168,7 +177,10 @@ class Kubernetes:
         )
 
     def update(self, draft: Draft, new: Collection[str] = ()) -> None:
-        """Give the manifests what the cluster shares. The `new` nodes have not run yet. Raises ConfigError."""
+        """Merge the shared options and files into the manifests.
+
+        The `new` nodes have not run yet. Raises ConfigError.
+        """
         nodes, entries = self._read_nodes(draft), {each: f"{pod}.toml" for each, pod in self._cluster.current.items()}
         texts = {each: nodes["data"][name].encode() for each, name in entries.items() if name in nodes["data"]}
         generated = {each: parse(self._configuration(each, {}).encode(), each) for each in texts}

@@ -34,7 +34,10 @@ _FIXED: Final = ("raftkv.service", "raftkv.logrotate", "install.sh")
 
 
 class Machines:
-    """Makes the files of a cluster on machines. The methods that end in `_steps` return what to do with them."""
+    """Generates the files of a cluster on machines.
+
+    The `*_steps` methods return the commands for the operator to run next.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -48,7 +51,8 @@ class Machines:
         if restore is not None:
             words = [self._cluster.choices.id, secrets.token_hex(8), restore.checksum(), *restore.options]
             marks["restore"] = f"{' '.join(words)}\n".encode()
-            marks[str(Layout("data").unrestored_file)] = b""  # so that it begins no empty cluster where it lies
+            # prevents bootstrapping an empty cluster from this folder
+            marks[str(Layout("data").unrestored_file)] = b""
         for node_id in hosts:
             nodes |= {f"{node_id}/{name}": content for name, content in marks.items()}
             nodes |= self._node(authority, node_id, hosts)
@@ -77,7 +81,7 @@ class Machines:
         return self._start([node_id])
 
     def remove_steps(self, _host: str, node_id: str) -> list[str]:
-        """`node_id` is the newest of the nodes that were removed."""
+        """Return the commands that complete a host's removal. `node_id` is the newest of the removed nodes."""
         by_hand = [f"raftkv members remove {node_id}    # if it is still a member", f"# stop {node_id}"]
         return [
             *(by_hand if self._is_trial else [f"{self._deploy}    # or: raftkv members remove {node_id}"]),
@@ -89,7 +93,10 @@ class Machines:
         return parse(self._configuration(node_id, {}), node_id)
 
     def update(self, draft: Draft, new: Collection[str] = ()) -> None:
-        """Give each node's folder what the cluster shares. The `new` nodes have not run yet. Raises ConfigError."""
+        """Merge the shared options and files into each node's folder.
+
+        The `new` nodes have not run yet. Raises ConfigError.
+        """
         cluster = self._cluster
         texts = {each: text for each in cluster.current if (text := draft.get(f"{each}/{CONFIGURATION}"))}
         for node_id in texts:
@@ -113,7 +120,9 @@ class Machines:
         return address(self._cluster.hosts[node_id], self._cluster.choices.ports.raft)
 
     def renew(self, authority: Authority) -> Files:
-        """Sign each node's key again. A single file changes, so a node never sees a pair that does not match."""
+        """Reissue each node's certificate for its existing key, so that a node never reads a mismatched
+        certificate and key.
+        """
         renewed: Files = {}
         for node_id in self._present():
             key = renewed[f"{node_id}/{KEY}"] = self._cluster.key(f"{node_id}/{KEY}")
@@ -132,7 +141,7 @@ class Machines:
 
     def _configuration(self, node_id: str, members: dict[str, str]) -> bytes:
         host = self._cluster.hosts[node_id]
-        # On its own machine, a name often stands for a loopback address, at which nobody else could connect.
+        # A host often resolves its own name to a loopback address, which other machines could not reach.
         bind = host if ip_of(host) or is_loopback(host) else ANY_ADDRESS
         return self._cluster.configuration(node_id, members, host=host, bind=bind, data_dir="data").encode()
 
@@ -165,7 +174,7 @@ class Machines:
 
 
 def _backup_right(options: Options) -> Files:
-    """Return the addition to the unit that lets the node write its backups, if they go to a folder."""
+    """Return the systemd drop-in that lets the node write its backups, if they go to a folder."""
     if not (folder := str(options.get(("service", SERVICE, "target"), ""))).startswith("/"):
         return {}
     quoted = re.sub(r'["\\]', r"\\\g<0>", folder).replace("%", "%%")

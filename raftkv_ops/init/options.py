@@ -43,7 +43,7 @@ PLUGIN_FILES: Final = ("plugins", "files")
 
 
 def parse(content: bytes, name: object) -> Options:
-    """Raises ConfigError, which begins with `name`."""
+    """Parse TOML into flat options. Raises ConfigError with a message that starts with `name`."""
     try:
         return dict(_leaves(msgspec.toml.decode(content.decode("utf-8-sig")), ()))
     except (msgspec.DecodeError, UnicodeError) as error:
@@ -51,7 +51,7 @@ def parse(content: bytes, name: object) -> Options:
 
 
 def edit(content: bytes, changes: Options) -> bytes:
-    """Return a file with these values. None removes an option."""
+    """Return the TOML `content` with `changes` applied and comments preserved. None removes an option."""
     wanted = {key: value for key, value in (parse(content, "") | changes).items() if value is not None}
     edited = content
     with suppress(TOMLKitError, ConfigError, TypeError, ValueError):
@@ -79,14 +79,19 @@ def differing(old: Options, new: Options) -> Options:
 
 
 def reordered_tables(old: Options, new: Options) -> list[Key]:
-    """Return the tables within plugins' options whose common entries have another order. It can decide: of a
-    sign-in's `names`, the first that fits wins."""
+    """Return the tables in plugin options whose common entries were reordered.
+
+    Order can matter: in a sign-in plugin's `names`, the first match wins.
+    """
     tables = dict.fromkeys(key[:-1] for key in new if len(key) > 3)
     return [table for table in tables if _entries(old, table, new) != _entries(new, table, old)]
 
 
 def reorder(content: bytes, model: Options) -> bytes:
-    """Return a file in which such tables have the order of `model`. Entries that it lacks keep their places."""
+    """Return `content` with the tables in plugin options ordered as in `model`.
+
+    Entries missing from `model` keep their positions.
+    """
     options = parse(content, "")
     for table in reordered_tables(options, model):
         common, keys = iter(_entries(model, table, options)), _entries(options, table, options)
@@ -100,7 +105,9 @@ def _entries(options: Options, table: Key, among: Options) -> list[Key]:
 
 
 def _ordered(value: Any) -> Any:
-    """Return a value that also compares the order of those tables, within a list of tables."""
+    """Convert a value so that comparisons also detect reordered entries in tables nested within an array of
+    tables.
+    """
     if isinstance(value, dict):
         return {name: [*each.items()] if isinstance(each, dict) else _ordered(each) for name, each in value.items()}
     return [*map(_ordered, value)] if isinstance(value, list) else value
@@ -124,7 +131,7 @@ def is_founding(key: Key) -> bool:
 
 
 def is_local(key: Key) -> bool:
-    """Whether an option says who or where one node is."""
+    """Return whether an option is node-specific: identity, data directory, addresses or bootstrap settings."""
     return (
         is_founding(key) or key in [("node", "id"), ("node", "data_dir")] or key[-1].endswith(("bind", "advertise"))
     )
@@ -167,7 +174,7 @@ def _edit_in_place(content: bytes, key: Key, value: Any) -> bytes:
     else:
         for table, part in reversed([*zip(tables, key, strict=False)]):
             table.pop(part, None)
-            if table:  # an empty one goes too, as that of a plugin that is gone would be refused
+            if table:  # empty tables are removed too, as the table of an uninstalled plugin would be rejected
                 break
     return tomlkit.dumps(tables[0]).encode()
 

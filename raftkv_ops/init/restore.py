@@ -1,4 +1,4 @@
-"""`raftkv init --restore`: the one backup file with which all nodes of a new cluster begin."""
+"""`raftkv init --restore`: the one backup file from which all nodes of a new cluster are restored."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ class Restore:
 
     @classmethod
     def prepare(cls, source: BackupSource, folder: Path, min_revision: int | None, *, short: bool) -> Restore:
-        """Put the backup into `folder`. After an error, that is as it was. Raises RaftkvError or OSError."""
+        """Fetch and validate the backup, and store it in `folder`.
+
+        An error leaves the folder unchanged. Raises RaftkvError or OSError.
+        """
         is_new = not folder.exists()
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
@@ -45,7 +48,7 @@ class Restore:
                 if source.address:
                     file.replace(folder / BACKUP)
                 else:
-                    deque(read_rows(snapshot_in(file)), maxlen=0)  # damage shows here, and not on each host
+                    deque(read_rows(snapshot_in(file)), maxlen=0)  # detect corruption here rather than on each host
                     with file.open("rb") as given, saving(folder / BACKUP) as copy:
                         shutil.copyfileobj(given, copy)
         except BaseException:
@@ -57,7 +60,7 @@ class Restore:
 
     @property
     def options(self) -> list[str]:
-        """Those of `raftkv restore`."""
+        """The command-line options to pass to `raftkv restore`."""
         above = [] if self.min_revision is None else [f"--min-revision={self.min_revision}"]
         return [*above, *["--short-revisions"] * self.short]
 

@@ -24,7 +24,10 @@ _KEEP: Final = ("service", "backup", "keep")
 
 
 def rotate_key(cluster: Cluster) -> None:
-    """Recipients whose keys are not in the folder stay."""
+    """Generate a new backup key, and retire the folder's old keys.
+
+    Recipients whose private keys are elsewhere are kept.
+    """
     if not cluster.choices.backup:
         raise ConfigError(f"{cluster.folder} makes no backups; set them up with --backup ADDRESS")
     target, key_file, (private_key, recipient) = target_of(cluster), cluster.folder / BACKUP_KEY, api.make_key()
@@ -52,7 +55,8 @@ def rotate_key(cluster: Cluster) -> None:
         except ValueError as error:
             raise ConfigError(f"{name}: {error}") from None
     until = datetime.now(timezone.utc) + timedelta(days=min(max(ages_s) / 86_400 + 1, 1_000_000))
-    write_file(key_file.resolve(), keys)  # before any file names it, and through a link, as into a vault
+    # save the key before any file refers to it; follow symlinks, e.g. into a vault
+    write_file(key_file.resolve(), keys)
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
     for each in others:

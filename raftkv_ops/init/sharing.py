@@ -1,4 +1,4 @@
-"""Carries what all nodes share into each node's files, and keeps what was edited there.
+"""Merges shared options and files into each node's files, preserving per-node edits.
 
 D/raftkv.toml        options for all nodes, beyond those that `init` sets; with the files that it names
 D/plugins/           wheels and one-file plugins
@@ -56,8 +56,10 @@ def is_released(content: bytes) -> bool:
 
 
 def first_options(generated: Options, present: Options) -> Options:
-    """Return what an earlier release wrote into a file that now has the options `present`. It may have written it
-    before there were backups or an audit log."""
+    """Reconstruct the options that an earlier release generated for a file that now contains `present`.
+
+    That release may predate backups or the audit log.
+    """
     marks = [("security", "audit_file"), ("service", SERVICE, "target")]
     later = {mark[0] for mark in marks if mark not in present}
     return {key: value for key, value in generated.items() if key[0] not in later}
@@ -110,7 +112,7 @@ def shared_files(draft: Draft) -> Files:
 
 
 def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
-    """Give a node's folder these files, and delete those that are no longer wanted. Edited ones stay."""
+    """Sync a node's folder to the `wanted` files, deleting obsolete files. Manually edited files are preserved."""
     record = f"{node_id}/.written"
     written = json.loads(draft.get(record) or b"{}")
     for name in sorted({*written, *wanted}):
@@ -145,7 +147,7 @@ def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
     """Move the edits on which all these nodes agree into the shared file, so that later nodes get them."""
     shared, common = draft.options(CONFIGURATION), {}
     for key, value in next(iter(edits.values()), {}).items():
-        is_own = is_local(key) or key == ZONE  # a later node may stand elsewhere
+        is_own = is_local(key) or key == ZONE  # a later node may be in another zone
         if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
             continue
         names = [name for name in named_files({key: value}) if name not in CERTIFICATES]

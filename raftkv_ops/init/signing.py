@@ -1,4 +1,4 @@
-"""Finds the authority that signs for a cluster, and checks that its members will accept it."""
+"""Loads a cluster's certificate authority, and checks that the members will trust it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["check_authority", "load_authority", "trusted_authority", "trusted_ro
 
 
 def load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Path | None) -> Authority:
-    """Read the authority from where the options say, else from where it was at the first run."""
+    """Load the CA from `ca` and `ca_key` if given, otherwise from the location used by the first `raftkv init`."""
     if ca:
         chain_file, key_file = ca, ca
     elif choices.ca_file:
@@ -27,7 +27,7 @@ def load_authority(folder: Path, choices: Choices, ca: Path | None, ca_key: Path
 
 
 def trusted_authority(cluster: Cluster, ca: Path | None, ca_key: Path | None) -> Authority:
-    """Return the authority of an existing cluster, and let new nodes trust its newest root."""
+    """Return the CA of an existing cluster, and let new nodes trust its newest root."""
     authority = load_authority(cluster.folder, cluster.choices, ca, ca_key)
     cluster.shared[ROOT] = trusted_roots(cluster, authority)
     return authority

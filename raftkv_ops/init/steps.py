@@ -1,4 +1,6 @@
-"""What all actions of `raftkv init` share: the maker of a cluster's files, and the lines that they print."""
+"""Helpers shared by the actions of `raftkv init`: selecting the file generator, saving, and printing the next
+steps.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,10 @@ def target_of(cluster: Cluster, image: str = "") -> Machines | Kubernetes:
 
 
 def save(cluster: Cluster, written: Files, new: Sequence[str] = (), image: str = "") -> Draft:
-    """Write these files, and give each node what the cluster shares. `new` has the nodes that were just made."""
+    """Write the files, and merge the shared configuration into every node.
+
+    `new` lists the nodes that were just created.
+    """
     draft = Draft(cluster, written)
     target_of(cluster, image).update(draft, new)
     draft.save()

@@ -1,1 +1,3 @@
-"""A node in one process: for the client's `file:` and `memory:`, and for `raftkv up --single-process`."""
+"""An embedded, single-process node, for the client's `file:` and `memory:` URLs and for
+`raftkv up --single-process`.
+"""

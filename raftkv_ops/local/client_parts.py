@@ -1,4 +1,4 @@
-"""What the store uses of a client from 0.1.7 on. A separately installed `raftkv-client` may be older."""
+"""Imports from client 0.1.7 or later, with fallbacks, because a separately installed `raftkv-client` may be older."""
 
 from __future__ import annotations
 

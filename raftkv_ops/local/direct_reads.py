@@ -1,7 +1,9 @@
-"""Answers a plain get on the caller's thread, if storage already shows every change. All else is left to the route.
+"""Fast path for embedded stores: serves a plain get on the caller's thread if storage is up to date.
 
-The node's loop keeps one view of storage open for this. Callers begin no transaction, so they hold no lock that the
-node waits for: a signal handler or a finalizer may interrupt them and use the store.
+All other reads use the HTTP route.
+
+The node's event loop keeps one read transaction (the view) open for this. Callers begin no transaction, so they hold
+no lock that the node waits for: a signal handler or a finalizer may interrupt them and use the store.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ _BARRIER_TIMEOUT_S: Final = 5.0
 
 
 class DirectReads(InProcessTransport):
-    """A transport, so that the node stops it before it closes storage."""
+    """Serves gets directly from storage.
+
+    It is registered as a transport so that the node stops it before closing storage.
+    """
 
     def __init__(self, parts: Assembly) -> None:
         self._machine, self._storage, self._barrier = parts.machine, parts.state.storage, parts.reads.barrier
@@ -43,11 +48,11 @@ class DirectReads(InProcessTransport):
         self._retired: ReadTransaction | None = None
         """The previous view, until its last reader has left."""
         self._view_lock = threading.RLock()
-        """A view is for one thread at a time. The loop never blocks on this."""
+        """Serializes access to the read transaction. The event loop never blocks on this lock."""
         self._wanted = asyncio.Event()
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
-        """Return the result in a tuple, or None if the route must answer. Any thread may call this."""
+        """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
         if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.hiding or self._digest_check.faulty:
             return None
         with self._view_lock:
@@ -106,7 +111,7 @@ class DirectReads(InProcessTransport):
 
 
 def _to_entry(key: bytes, record: Record) -> Entry:
-    """Return what the client makes of the route's answer."""
+    """Convert a record to the same `Entry` that the client would build from the HTTP response."""
     content_type = writer = ""
     if record.attributes:
         content_type = content_type_of(record.attributes).strip()

@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary
 __all__ = ["park_at_exit"]
 
 _PARK_TIMEOUT_S: Final = 1.0
-"""A loop that takes longer is inside a callback, where Python stops its thread safely."""
+"""How long to wait for a loop to park. A slower loop is inside a callback, where Python stops its thread safely."""
 
 _PROCESS_OF: Final[WeakKeyDictionary[AbstractEventLoop, int]] = WeakKeyDictionary()
 
@@ -47,7 +47,8 @@ class _AfterLastHandler:
     """
 
     def __call__(self) -> None:
-        """Join the end of the list again, so that the finalizers of what other handlers hold can use a store too.
+        """Register again as the newest `atexit` handler, so that finalizers of objects held by other handlers can
+        still use a store.
 
         CPython drops the oldest handler first.
         """

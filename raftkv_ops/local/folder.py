@@ -37,12 +37,15 @@ class StoreFolder:
         self._data = str(self.node / "data")
 
     def check_may_open(self) -> None:
-        """Raise OSError if background work, such as a view's, is about to create a store."""
+        """Raise OSError if a client's background task, such as a view's watch, would recreate a removed store."""
         if not may_open(str(self.path)):
             raise OSError("its folder was removed, and background work creates no store; put the folder back")
 
     def create(self) -> None:
-        """Make the two private folders that a host or a server needs, unless they exist. Raises OSError."""
+        """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.
+
+        Raises OSError.
+        """
         self.check_may_open()
         if os.path.islink(self.node) and not os.path.exists(self.node):  # noqa: PTH110, PTH114 - these never raise
             raise OSError(
@@ -66,7 +69,10 @@ class StoreFolder:
             ) from error
 
     def _refuse_foreign_link(self, maker: Owner) -> None:
-        """The link's maker would get the folder for sharing, which would lock the data's owner out."""
+        """Raise OSError if the `node1` symlink and the data have different owners.
+
+        The symlink's owner would get the sharing directory, locking out the data's owner.
+        """
         if (owner := self._find_data_owner()) and owner.uid != maker.uid:
             raise OSError(
                 f"user {maker.uid} has made the link {self.node}, but the store belongs to user {owner.uid}; open it "
@@ -74,8 +80,11 @@ class StoreFolder:
             )
 
     def other_owner(self) -> Owner | None:
-        """Return whose store it is, if this is root and that is another user. Whoever may write the folder can
-        replace `node1`, for example by a link to something of root's or of a third user's."""
+        """When running as root, return the store's non-root owner; otherwise None.
+
+        Whoever may write the folder can replace `node1`, for example by a link to something of root's or of a third
+        user's.
+        """
         owner, maker = self._find_data_owner(), self._find_link_maker()
         return maker if maker and not (owner and owner.uid == maker.uid) else owner
 
@@ -87,7 +96,7 @@ class StoreFolder:
         return other_owner(Path(self._data)) if is_folder else None
 
     def _find_link_maker(self) -> Owner | None:
-        """Return the user who made `node1` a link, if this is root and that is another user."""
+        """When running as root, return the non-root owner of the `node1` symlink; otherwise None."""
         if system.IS_LINUX and not os.geteuid():
             with suppress(FileNotFoundError, NotADirectoryError):
                 if stat.S_ISLNK((entry := self.node.lstat()).st_mode) and entry.st_uid:
@@ -98,15 +107,17 @@ class StoreFolder:
         return any(each.is_symlink() for each in self.path.rglob("*"))
 
     def drop_inherited_locks(self) -> None:
-        """Call this in a child that was forked while another thread opened the store. Its copies of that thread's
-        descriptors would keep the folder locked after the parent's end, and no object may know them yet."""
+        """Drop the lock descriptors in a child that was forked while another thread was opening the store.
+
+        They would keep the folder locked after the parent exits, and may not belong to any object yet.
+        """
         locked = []
         for layout in (self.host, Layout(self.path), Layout(self._data)):
             with suppress(OSError):  # the thread had not come so far
                 locked += [layout.lock_file.stat(), layout.path.stat()]
         with suppress(OSError), Path(os.devnull).open("rb") as nothing:
             for descriptor in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
-                with suppress(OSError):  # the listing's own
+                with suppress(OSError):  # the descriptor of `listdir` itself is already closed
                     if any(os.path.samestat(os.fstat(descriptor), each) for each in locked):
                         os.dup2(nothing.fileno(), descriptor, inheritable=False)  # its owner may still close it
 

@@ -1,7 +1,7 @@
 """How a program reaches the server of a `file:` store: by a Unix socket in its folder, or else by a loopback port.
 
-Either way, the program sends a secret from `address.json` and the `Purpose` of the connection. The server answers
-with a second secret, so that no stranger on the port of a dead server is sent any data.
+Either way, the program sends a secret from `address.json` and the `Purpose` of the connection. The server replies
+with a second secret, so that no unrelated process on a dead server's port is sent any data.
 """
 
 from __future__ import annotations
@@ -43,35 +43,43 @@ _PROBE_TIMEOUT_S: Final = 2.0
 
 class Purpose(Enum):
     PROBE = b"P"
-    """Finds out whether the server answers."""
+    """Checks whether the server responds."""
     SESSION = b"S"
-    """Keeps the server running. The server sends one line: an empty one once the store is open, or else why it cannot
-    be opened. When the program ends its side, the server ends its own; for the last session, after the store."""
+    """Keeps the server running.
+
+    The server sends one line: an empty one once the store is open, or else why it cannot be opened. When the program
+    closes its side, so does the server; for the last session, it closes the store first.
+    """
     HTTP = b"H"
     CHECK_CODE = b"C"
     """The server sends `OUTDATED` if its code was removed or changed. A server of 0.1.6 sends nothing."""
     RETIRE = b"R"
-    """An outdated server frees the folder, and then closes the connection. Any other closes it and goes on."""
+    """Requests that an outdated server release the folder and then close the connection.
+
+    An up-to-date server only closes the connection.
+    """
 
 
 _Secret = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
-"""Only digits, so that the folder's owner cannot make root send anything meaningful to another socket."""
+"""A secret has only hex digits, so that the folder's owner cannot make root send anything meaningful to another
+socket.
+"""
 
 
 class _Address(msgspec.Struct, frozen=True):
-    """Later protocols must keep these fields."""
+    """The content of `address.json`. Later protocol versions must keep these fields."""
 
     protocol: int
     port: Annotated[int, msgspec.Meta(ge=0, le=65_535)]
-    """0 for the Unix socket."""
+    """The loopback port, or 0 if the server uses the Unix socket."""
     inode: int
-    """Of the server's folder. A copy of the store has another, and must not lead to the original's port."""
+    """The inode of the server's directory, so that a copy of the store does not connect to the original's port."""
     client_secret: _Secret
     server_secret: _Secret
 
 
 class Listener:
-    """The server's side. Its process holds the server's lock."""
+    """The listening socket and server side of the handshake. The process must hold the server lock."""
 
     def __init__(self, folder: StoreFolder) -> None:
         self._folder = folder
@@ -91,14 +99,17 @@ class Listener:
         write_file(folder.address_file, self._content)
 
     def is_reachable(self) -> bool:
-        """Return False if somebody has removed or replaced its files."""
+        """Return False if the socket file or `address.json` was removed or replaced."""
         with suppress(OSError):
             has_socket = bool(self._address.port) or self._folder.socket_file.exists()
             return has_socket and self._folder.address_file.read_bytes() == self._content
         return False
 
     def greet(self, sock: socket.socket) -> Purpose:
-        """Raises OSError or ValueError for a stranger."""
+        """Authenticate a new connection, and return its purpose.
+
+        Raises OSError or ValueError if the handshake fails.
+        """
         hello = _receive(sock, len(self._address.client_secret) + 1)
         if not hmac.compare_digest(hello[:-1], self._address.client_secret.encode()):
             raise ValueError("it sent a wrong secret")
@@ -110,13 +121,16 @@ class Listener:
 
 
 def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.socket | None:
-    """Return a connection to the server, or None if none answers in time. Raises OSError for an unusable one."""
+    """Connect to the store's server; return None if none responds in time.
+
+    Raises OSError if the server is incompatible.
+    """
     try:
         address = msgspec.json.decode(folder.address_file.read_bytes(), type=_Address)
         if address.inode != _inode(folder):
             return None
     except (FileNotFoundError, NotADirectoryError, PermissionError, msgspec.DecodeError):
-        return None  # whoever takes the locks next reports or mends it
+        return None  # the next lock holder reports or repairs the problem
     if address.protocol != _PROTOCOL:
         raise OSError(
             f"process {folder.server.lock_holder()} serves it with a newer release of raftkv; upgrade this "
@@ -125,7 +139,7 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
     with suppress(OSError), ExitStack() as undo:
         sock = undo.enter_context(socket.socket() if address.port else system.unix_socket())
         if address.port:
-            sock.settimeout(min(timeout_s, _PROBE_TIMEOUT_S))  # a stranger may be silent
+            sock.settimeout(min(timeout_s, _PROBE_TIMEOUT_S))  # an unrelated process may never reply
             sock.connect((_LOOPBACK, address.port))
         else:
             sock.settimeout(timeout_s)
@@ -139,14 +153,14 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
 
 
 def is_served(folder: StoreFolder) -> bool:
-    """Return whether a server answers. Raises like `dial`."""
+    """Return whether a server responds. Raises like `dial`."""
     if sock := dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S):
         sock.close()
     return sock is not None
 
 
 def is_outdated(folder: StoreFolder, timeout_s: float = _PROBE_TIMEOUT_S) -> bool:
-    """Return whether a server says that it has outlived its environment. Raises like `dial`."""
+    """Return whether a server reports that its code was changed or removed. Raises like `dial`."""
     return _ask(folder, Purpose.CHECK_CODE, timeout_s) == OUTDATED
 
 
@@ -197,7 +211,7 @@ def _short_path(folder: StoreFolder) -> Iterator[str]:
 
 
 def _receive(sock: socket.socket, size: int) -> bytes:
-    """Read exactly that much, and nothing of what follows."""
+    """Read exactly `size` bytes, without reading ahead."""
     data = b""
     while len(data) < size:
         if not (part := sock.recv(size - len(data))):

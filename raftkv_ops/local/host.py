@@ -28,12 +28,15 @@ _POLL_INTERVAL_S: Final = 0.1
 
 
 class Host:
-    """Holds the host's lock for as long as its node runs."""
+    """Runs the node of a `file:` store in this process, and holds the store's host lock meanwhile."""
 
     def __init__(
         self, folder: StoreFolder, registry: Registry, is_wanted_elsewhere: Callable[[], bool] = lambda: False
     ) -> None:
-        """Raises DirectoryLocked if there is another host, and otherwise RaftkvError or OSError."""
+        """Start the node.
+
+        Raises DirectoryLocked if another process hosts the store, and RaftkvError or OSError for other failures.
+        """
         self._folder = folder
         self._is_wanted_elsewhere = is_wanted_elsewhere
         self._closing, self._closed = Latch(), Latch()
@@ -56,12 +59,12 @@ class Host:
         return not (self._closing.is_set() or self.node.has_ended.is_set())
 
     def close(self) -> None:
-        """Wait until the folder is free. May be called twice."""
+        """Stop the node, and wait until the folder is unlocked. Idempotent."""
         self._closing.set()
         self._closed.wait()  # `join` would leave a dummy thread behind for a finalizer's thread
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child."""
+        """In a forked child, close the inherited lock descriptors without releasing the parent's locks."""
         self.node.data.leave_to_parent()
         self._lock.leave_to_parent()
 

@@ -1,4 +1,4 @@
-"""Starts the server of a `file:` store, so that it depends on nothing of the program that needed it first."""
+"""Starts the server of a `file:` store as a daemon, independent of the program that launches it."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ STARTED: Final = b"started\n"
 _DETACH: Final = (
     "import os, subprocess as s, sys; kept = s.Popen(sys.argv[1:], stdin=0, stdout=1, stderr=2); os._exit(0)"
 )
-"""Starts the server and ends, which leaves the server nobody's child."""
+"""Script that spawns the server and exits, which detaches the server from the launching program."""
 _HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
 _NO_GROUP: Final = 65534
 _KILLED: Final = "it ended without a message"
 _RESTARTS_MAX: Final = 3
-"""Further starts of a server that was killed while it started."""
+"""Maximum number of restarts of a server that is killed during startup."""
 
 
 def find_python() -> str | None:
@@ -43,8 +43,10 @@ def find_python() -> str | None:
 
 
 def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
-    """Return whether a folder keeps the store's owner from Python, this package or the store. The owner's own folders
-    do not count, so that the owner cannot bring it about."""
+    """Return whether directory permissions deny the store's owner access to Python, this package or the store.
+
+    The owner's own directories are ignored, so that the owner cannot force this result.
+    """
     if not (account := _account(folder)):
         return False
     own, groups = {account["user"], folder.path.stat().st_uid} - {0}, {account["group"], *account["extra_groups"]}
@@ -57,7 +59,10 @@ def is_closed_to_owner(python: str, folder: StoreFolder) -> bool:
 
 
 def launch_server(python: str, folder: StoreFolder) -> Future[None]:
-    """Return a future that is done when a server listens. Both raise OSError if this environment cannot run one."""
+    """Spawn the server, and return a future that completes when a server listens.
+
+    The call or the future raises OSError if this environment cannot run a server.
+    """
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(str(Path(each).absolute()) for each in sys.path)}
     if account := _account(folder):  # that user can read the server's environment
         environ = {name: value for name, value in environ.items() if name.startswith(_HARMLESS_VARIABLES)}
@@ -116,7 +121,7 @@ def _read_failure(process: subprocess.Popen[bytes]) -> str:
 
 
 def _account(folder: StoreFolder) -> dict[str, Any]:
-    """Return the options of Popen that turn root into the store's owner."""
+    """Return the Popen arguments that drop privileges from root to the store's owner."""
     if sys.platform == "win32" or (owner := folder.other_owner()) is None:
         return {}
     import pwd  # noqa: PLC0415 - Windows has none

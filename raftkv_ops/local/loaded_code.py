@@ -9,7 +9,7 @@ __all__ = ["LoadedCode"]
 
 
 class LoadedCode:
-    """The files of all modules that are imported by now."""
+    """Records the size and mtime of every imported module's file, to detect later changes."""
 
     def __init__(self) -> None:
         files = [getattr(module, "__file__", None) for module in sys.modules.copy().values()]

@@ -1,4 +1,7 @@
-"""Gives a `memory:` address to one process of a program at a time. Two would each get their own locks from it."""
+"""Restricts a `memory:` URL to one process of a program at a time.
+
+Two processes would get separate stores, whose locks would not exclude each other.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,17 @@ __all__ = ["MemoryLock"]
 
 
 class MemoryLock:
-    """Locks a temporary file for each of two random values: forks share one, and spawned processes the other."""
+    """An inter-process lock on a `memory:` URL.
+
+    It locks two temporary files, named after random values that forked and spawned children inherit, respectively.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = os.fsencode(name)
         self._held: dict[Path, int] = {}
 
     def acquire(self) -> None:
-        """Raises OSError with the remedy."""
+        """Acquire the lock. Raises OSError if another process of this program holds it."""
         self.release()
         for program in (PROGRAM_ID, multiprocessing.current_process().authkey):
             digest = hashlib.sha256(program + self._name).hexdigest()

@@ -44,7 +44,9 @@ _HELPER_THREADS: Final = 2
 
 
 class _Logger:
-    """Takes structlog's place, whose configuration belongs to the program."""
+    """A structlog-style adapter for `logging`, used because structlog's configuration belongs to the embedding
+    program.
+    """
 
     def _log(self, level: int, event: str, exc_info: Any = None, **fields: object) -> None:
         details = "".join(f" {name}={value!r}" for name, value in fields.items())
@@ -60,7 +62,7 @@ class _Logger:
 
 
 def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
-    """On a disk with little room, let a small store keep less of it free than a server does."""
+    """Lower the default free-space threshold for a small store on a nearly full disk."""
     if (usual_bytes := config.limits.space_low_bytes) != LimitSettings().space_low_bytes:
         return config
     low_bytes = min(usual_bytes, max(LOW_BYTES_MIN, used_bytes(data.path), free_bytes(data.path) // 4))
@@ -68,7 +70,7 @@ def _fit_to_disk(config: Config, data: DataDirectory) -> Config:
 
 
 class _Runtime(NodeRuntime):
-    """A node that is its own worker."""
+    """A node runtime that serves HTTP itself, without worker processes."""
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
@@ -88,7 +90,7 @@ class _Runtime(NodeRuntime):
 
 
 class NodeThread:
-    """One run of a node. Its threads are daemons: the end of the program is a crash to it, which loses nothing."""
+    """Runs a node once, on daemon threads. Program exit acts like a crash of the node, which loses no data."""
 
     def __init__(self, config: Config, registry: Registry, *, listens: bool = False) -> None:
         """Start the node, and with `listens` open its HTTP ports. Raises RaftkvError or OSError."""
@@ -100,7 +102,10 @@ class NodeThread:
         self.ended: Final[Future[None]] = Future()
         """Done when the data directory is free again; it has the exception if the node failed."""
         self.has_ended: Final = Latch()
-        """For the program's threads: Ctrl-C in a method of a future can leave its mutex taken."""
+        """Set when the node has stopped.
+
+        Application threads wait on this, as Ctrl-C inside a future's method can leave its mutex locked.
+        """
         self._started = Latch()
         self._has_thread = False
         """Set by the thread itself: after Ctrl-C in `Thread.start`, it may never run."""
@@ -119,7 +124,7 @@ class NodeThread:
             raise
 
     def connect(self) -> socket.socket:
-        """Return a new connection to the node. If that has ended, so has the connection. Any thread may call this."""
+        """Return a new connection to the node, already at EOF if the node has stopped. Thread-safe."""
         ours, theirs = socket.socketpair()
         self.adopt(ours)
         return theirs
@@ -134,12 +139,12 @@ class NodeThread:
         return self._runtime.direct_reads
 
     def stop(self) -> None:
-        """Stop in order, and wait for that."""
+        """Shut the node down gracefully, and wait until it has stopped."""
         self._stopping.cancel()
         self.has_ended.wait()
 
     def _call_soon(self, callback: Callable[[], None]) -> bool:
-        """Return False if the loop is closed."""
+        """Schedule `callback` on the node's event loop. Return False if the loop is closed."""
         try:
             self._loop.call_soon_threadsafe(callback)
         except RuntimeError:

@@ -1,8 +1,8 @@
 """The background process that runs a `file:` store while several programs use it; `launch.py` starts it.
 
 It imports all that it needs before it listens. The program that hosts the store then notices it and closes the store,
-so the store is away only for one stop and one start. The server ends with its last session. If it has outlived its
-environment, it leaves the store to a successor, and keeps that one running for its own sessions.
+so the store is unavailable only for one stop and one start. The server exits with its last session. If its code was
+changed or removed, it leaves the store to a successor, and keeps that one running for its own sessions.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _FIRST_SESSION_S: Final = 10.0
 """How long a new server waits for its first session, and a surplus one for the other to listen."""
 _RETIRE_TIMEOUT_S: Final = 30.0
 _SUCCESSOR_TIMEOUT_S: Final = 5.0
-"""How long a server that has made way waits for its successor to listen. Its programs start none meanwhile."""
+"""How long a retired server waits for its successor to listen. Its clients start no server meanwhile."""
 _GREETING_TIMEOUT_S: Final = 10.0
 _RETRY_INTERVAL_S: Final = 0.02
 _POLL_INTERVAL_S: Final = 0.1
@@ -53,7 +53,7 @@ _logger = logging.getLogger("raftkv.server")
 
 
 class _Server:
-    """Greets each connection on a thread of its own. A session keeps that thread."""
+    """Serves a shared `file:` store. Each connection's handshake runs on its own thread, which a session keeps."""
 
     def __init__(self, folder: StoreFolder, registry: Registry) -> None:
         from raftkv_ops.local.host import Host  # noqa: PLC0415 - slow to import, and surplus servers end sooner
@@ -66,7 +66,10 @@ class _Server:
         self._retired = threading.Event()
         self._sessions_lock = threading.Lock()
         self._sessions: set[socket.socket] = set()
-        """The last ones stay open until the process ends, which tells their programs that the folder is free."""
+        """Open session sockets.
+
+        The last ones close only at process exit, which signals to clients that the folder is unlocked.
+        """
         self._has_had_session = False
         self._began = time.monotonic()
         self._code = LoadedCode()
@@ -86,7 +89,9 @@ class _Server:
                 self._listener.withdraw()
 
     def keep_successor_running(self) -> None:
-        """After making way, have a session with the successor while any of this server's sessions lasts."""
+        """After retiring, keep the successor server alive by holding a session with it while this server has
+        sessions.
+        """
         if not self._is_retiring:
             return
         self._retired.set()
@@ -188,7 +193,10 @@ def _wait_for_turn(folder: StoreFolder) -> DirectoryLock | None:
 
 
 def _prepare(folder: StoreFolder) -> _Server:
-    """Raises RaftkvError if this environment lacks a plugin of the store, before its host is disturbed."""
+    """Set up logging and plugins, and create the server.
+
+    A missing plugin raises RaftkvError before the process that hosts the store is disturbed.
+    """
     if sys.platform != "win32":  # the program's settings are inherited
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
         allow_files(_SOCKETS_MAX)

@@ -1,4 +1,4 @@
-"""A program's use of the server of a `file:` store. The server runs for as long as any session lasts."""
+"""A client's keep-alive connection to the server of a `file:` store. The server runs while any session is open."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Session:
         return not self._has_input()
 
     def close(self) -> None:
-        """Wait until the server has closed the store, if this was its last session."""
+        """Close the session. If it was the last, wait until the server has closed the store."""
         with self._sock, suppress(OSError):  # the server has ended
             self._sock.settimeout(_CLOSE_TIMEOUT_S)
             self._sock.shutdown(socket.SHUT_WR)
@@ -49,5 +49,5 @@ class Session:
                 logging.getLogger("raftkv").warning("the store's server does not answer, and may still have it open")
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child."""
+        """In a forked child, close the inherited socket without ending the parent's session."""
         self._sock.close()

@@ -1,5 +1,8 @@
-"""The stores behind the client's `file:` and `memory:`. It finds them by entry points, and shares each among its
-clients; `raftkv_client.connections.local.Store` is their contract."""
+"""The embedded stores behind `file:` and `memory:` URLs.
+
+The client library finds them by entry points, and shares each store among its clients. They implement
+`raftkv_client.connections.local.Store`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,10 @@ _logger.addHandler(logging.NullHandler())  # or Python would print warnings by i
 
 
 class FileStore:
-    """A folder of `raftkv up` with one node. A lone process hosts it; several have a session each with its server."""
+    """A single-node store in a `raftkv up` folder.
+
+    One process runs the node in-process; several share a background server.
+    """
 
     def __init__(self, name: str) -> None:
         self._folder = StoreFolder(name)
@@ -46,12 +52,18 @@ class FileStore:
         self._host: Host | None = None
         self._session: Session | None = None
         self._launch: Future[None] | None = None
-        """The start of a server. Calls with short timeouts share it, as further servers would only slow it down."""
+        """The pending server launch.
+
+        Calls with short timeouts share it, as further servers would only slow it down.
+        """
         self._may_host = True
         """False in a fork of a host, whose copy of the node's storage can be neither closed nor opened again."""
         self._is_opening = False
         self._is_shared = False
-        """Whether it has had a session since its last release. Others may then depend on the server."""
+        """Whether a server session was opened since the last `release`.
+
+        Other processes may then depend on the server.
+        """
 
     def connect(self, timeout_s: float) -> socket.socket:
         self._folder.check_may_open()  # first, so that the program's own next call gets the error below
@@ -107,13 +119,15 @@ class FileStore:
         self._host = self._session = self._launch = self._folder_id = None
 
     def at_exit(self) -> None:
-        """Leave root's files to the folder's owner. Nothing needs closing: the log has every acknowledged write, and
-        the server notices the end of a session."""
+        """Chown the files that root created to the folder's owner.
+
+        Nothing needs closing: the log has every acknowledged write, and the server notices the end of a session.
+        """
         if self._host is not None and (owner := self._folder.other_owner()):
             owner.give_back()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
-        """Take one step towards an open store. Returns None if more are needed."""
+        """Make one attempt to open the store and connect. Return None if the caller should retry."""
         if self._host is None and self._session is None:
             self._open(until)
         if self._host is not None and self._host.is_serving:
@@ -126,7 +140,7 @@ class FileStore:
         return None
 
     def _open(self, until: float) -> None:
-        """Join the server, or else become the host, or else start a server."""
+        """Connect to a running server, or else run the node in this process, or else launch a server."""
         folder = self._folder
         if Layout(folder.path).identity_file.exists():
             raise OSError(
@@ -163,7 +177,10 @@ class FileStore:
                     raise
 
     def _launch_server(self, python: str, timeout_s: float) -> bool:
-        """Return whether a server listens within that time. Raises OSError if this environment cannot run one."""
+        """Launch a server, and return whether it listens within `timeout_s`.
+
+        Raises OSError if this environment cannot run it.
+        """
         launch = self._launch = self._launch or launch_server(python, self._folder)
         try:
             if not wait((launch,), timeout_s).done:
@@ -176,7 +193,10 @@ class FileStore:
         return True
 
     def _replace_outdated_server(self, until: float) -> None:
-        """Start a successor from this environment. If that fails or takes long, the call goes to the old server."""
+        """Launch a new server if the running server's code has changed.
+
+        If that fails or is slow, keep using the old server.
+        """
         python = find_python()
         if python is None or not is_outdated(self._folder, _left_s(until) / 2):
             return
@@ -187,7 +207,10 @@ class FileStore:
             _logger.warning("the server of %s has outlived its environment, but stays: %s", self._folder.path, error)
 
     def _wait_for_successor(self, until: float) -> bool:
-        """Return whether another program's server answers soon. A deploy may have removed this one's environment."""
+        """Wait briefly for a server launched by another program, and return whether it responds.
+
+        A deploy may have removed this program's environment.
+        """
         until = min(until, boottime() + _SUCCESSOR_TIMEOUT_S)
         while not is_served(self._folder):
             if boottime() >= until:
@@ -213,7 +236,7 @@ class FileStore:
 
 
 _FORKED_HOSTS: Final[list[Host]] = []
-"""Never freed, as their finalizers would act on the parent's files."""
+"""Hosts inherited through a fork. They are never freed, as their finalizers would act on the parent's files."""
 
 
 def _left_s(until: float) -> float:
@@ -256,7 +279,7 @@ class MemoryStore:
         return None if self._node is None or self._is_parents else self._node.direct_reads.get(key)
 
     def release(self) -> None:
-        """Do nothing: it lasts as long as the process."""
+        """Do nothing: a memory store lives as long as the process."""
 
     def leave_to_parent(self) -> None:
         self._is_parents, self._folder = self._is_parents or bool(self._folder), ""

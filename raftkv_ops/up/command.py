@@ -216,7 +216,10 @@ def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bo
 def _restore(
     source: BackupSource, wanted: ClusterOptions, registry: Registry, data_dir: Path, *, fresh: bool
 ) -> list[Node]:
-    """Create a cluster with the data of a backup. An earlier one is removed only when the backup is here."""
+    """Create a cluster with the data of a backup.
+
+    An existing cluster is removed only after the backup was fetched and validated.
+    """
     from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
 
     if not fresh:

@@ -75,7 +75,7 @@ class ClusterOptions:
     http_port: int | None = None
     management_port: int | None = None
     restored: bool = False
-    """All nodes start with the data of a backup."""
+    """Whether all nodes are restored from a backup."""
     etcd_port: int | None = None
     observers: int | None = None
 
@@ -119,8 +119,10 @@ def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Map
 
 
 def check_conflict(root: Path, wanted: ClusterOptions) -> bool:
-    """Raise ConfigError if `root` holds another cluster than the wanted one. Return True instead if that has never
-    run, so that its choices can still change."""
+    """Check whether the cluster in `root` conflicts with `wanted`.
+
+    On conflict, raise ConfigError if it has data, and return True if it has never run and can be recreated.
+    """
     directories = _node_directories(root)
     conflict = _conflict(directories, wanted) if directories else ""
     if conflict and any(Layout(directory / _DATA).holds_data() for directory in directories):
@@ -372,7 +374,7 @@ def _binds(settings: type[Struct], path: tuple[str, ...]) -> list[tuple[str, str
 
 
 def _is_bind(key: str) -> bool:
-    """By convention, plugins name these keys `bind` or `…_bind`."""
+    """Return whether a configuration key is a listen address, by convention named `bind` or `…_bind`."""
     return key.rpartition(".")[2] == "bind" or key.endswith("_bind")
 
 

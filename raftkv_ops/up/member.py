@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["LocalMember"]
 
 ANSWER_S: Final = 3.0
-"""Seconds after which a node's last answer is considered out of date."""
+"""Seconds after which a node's last status is considered out of date."""
 STARTING_S: Final = 0.03
 """Seconds between polls while a node starts."""
 RESTART_S: Final = 2.0
@@ -42,7 +42,10 @@ _WORDS: Final = {
 
 
 class LocalMember:
-    """Holds the data directory's lock from construction until `close`."""
+    """Supervises and polls one node of `raftkv up`.
+
+    Holds the data directory's lock from construction until `close`.
+    """
 
     def __init__(self, node: Node, registry: Registry, *, restart: bool) -> None:
         """Raises DirectoryLocked if the node is already running."""
@@ -58,9 +61,9 @@ class LocalMember:
         self._probe: StatusProbe | None = None
         """Set while the node runs."""
         self._status: dict[str, Any] | None = None
-        """The latest answer."""
+        """The latest status response."""
         self._answered_at = 0.0
-        """Time of the latest answer, or of the node's start before the first one."""
+        """Time of the latest status response, or of the node's start before the first one."""
         self.samples: Final = Samples()
         self._listening = False
         """Whether its transports have accepted connections since the start."""
@@ -74,11 +77,11 @@ class LocalMember:
 
     @property
     def own_fds(self) -> tuple[int, ...]:
-        """What it holds open before its start."""
+        """The file descriptors held for this node before it starts."""
         return self._log.fileno(), *self._launch.own_fds
 
     def use_forks(self) -> None:
-        """Start its processes as forks of this one, after `forks.preload`."""
+        """Start the node's processes by forking this process. Call `forks.preload` first."""
         self._supervisor.launch = replace(self._launch, forks=True)
 
     def start(self) -> None:
@@ -102,7 +105,10 @@ class LocalMember:
 
     @property
     def _will_restart(self) -> bool:
-        """Whether it is restarted after it ends. A node that refused its configuration or data would refuse again."""
+        """Whether the node is restarted after it exits.
+
+        A node that rejected its configuration or data would fail again.
+        """
         return self._restart and not self._stopping and self.exit_code not in REFUSALS
 
     @property
@@ -157,7 +163,7 @@ class LocalMember:
             self.samples.take(answer, now)
 
     def _forget(self) -> None:
-        """Drop the connection and the last answer, because the node is no longer running."""
+        """Drop the connection and the last status, because the node is no longer running."""
         if self._probe is not None:
             self._probe.close()
             self._probe = self._status = None
@@ -201,7 +207,7 @@ def _open_log(path: Path) -> TextIO:
 
 
 def _last_lines(node: Node) -> list[str]:
-    """Return the end of the log, which shows the reason."""
+    """Return the last log lines of a failed node, which show why it exited."""
     with node.log_file.open("rb") as file:
         file.seek(max(0, file.seek(0, 2) - (16 << 10)))
         lines = file.read().decode(errors="replace").splitlines()[-LAST_LINES:]

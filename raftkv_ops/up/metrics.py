@@ -1,6 +1,6 @@
 """Metrics that `raftkv up` computes from the nodes' statuses: writes per second, and whether digests agree.
 
-It polls all nodes at the same moments (`next_round`); otherwise their answers could not be compared.
+It polls all nodes at the same moments (`next_round`); otherwise their statuses could not be compared.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _DIGESTS_KEPT: Final = 60
 """Nodes under load rarely report the same index, so a minute of digests is kept to find one in common."""
 
 Place = tuple[str, int]
-"""Epoch and applied index. Two nodes at the same place must hold the same data."""
+"""Epoch and applied index. Two nodes at the same position must hold the same data."""
 
 
 def next_round(now: float) -> float:
@@ -30,7 +30,7 @@ def next_round(now: float) -> float:
 
 
 class Samples:
-    """Recent answers of one node."""
+    """The recent digests and write rate of one node, derived from its status responses."""
 
     def __init__(self) -> None:
         self.digests: dict[Place, str] = {}
@@ -41,8 +41,7 @@ class Samples:
         """Time and revision of the last rate calculation."""
 
     def take(self, status: Mapping[str, Any], now: float) -> None:
-        """Record an answer that arrived at `now`. A new epoch resets the rate: its first revisions are not
-        writes."""
+        """Record a status that arrived at `now`. A new epoch resets the rate: its first revisions are not writes."""
         if status["history_id"] != self._history:
             self._history = status["history_id"]
             self.forget_rate()
@@ -61,13 +60,15 @@ class Samples:
 
 
 def compare(rows: Sequence[Row], digests: Mapping[str, dict[Place, str]]) -> list[Row]:
-    """Fill in `digest` for each row. `digests` holds those of the nodes that answer, by node name."""
+    """Fill in `digest` for each row. `digests` holds the digests of the responding nodes, by node name."""
     return [replace(row, digest=_agreement(digests.get(row.name, {}), digests.values())) for row in rows]
 
 
 def _agreement(own: dict[Place, str], of_all: Collection[dict[Place, str]]) -> str:
-    """Compare at the newest place that other nodes reported too: `same`, or `DIFFERS` from the majority. "" if there
-    is no such place."""
+    """Compare a node's digest with the majority's at the newest shared log position.
+
+    Return `same`, `DIFFERS`, or "" if no position is shared.
+    """
     for place in reversed(own):
         there = Counter(digests[place] for digests in of_all if place in digests)
         if there.total() > 1:

@@ -21,11 +21,11 @@ from raftkv_server.process.observability import configure_logging
 __all__ = ["one_node", "serve"]
 
 _WAKE_INTERVAL_S: Final = 0.2
-"""On Windows, Ctrl-C does not interrupt a wait."""
+"""Poll interval of the main thread: on Windows, Ctrl-C does not interrupt a wait."""
 
 
 def one_node(wanted: ClusterOptions, *, restart: bool | None) -> ClusterOptions:
-    """Return the options for one process. Raises ConfigError for those that need more."""
+    """Restrict the options to a single node. Raises ConfigError for options that need several processes."""
     for option, is_given in {
         f"--nodes {wanted.nodes}": wanted.nodes not in (None, 1),
         f"--consensus {wanted.consensus}": wanted.consensus not in (None, "solo"),

@@ -19,9 +19,12 @@ from raftkv_server.process.datadir import Layout
 __all__ = ["StatusProbe"]
 
 ANSWER_S: Final = 60.0
-"""Long, because a suspended node answers once it resumes, and the end of a node is noticed anyway."""
+"""Status request timeout.
+
+It is long, because a suspended node responds once it resumes, and an exit is detected anyway.
+"""
 ITERATIONS: Final = 10
-"""Iterations of the loop per `step`: more than an answer needs to reach its waiter."""
+"""Iterations of the loop per `step`: more than a response needs to reach its waiter."""
 
 
 class StatusProbe:

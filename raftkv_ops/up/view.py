@@ -27,7 +27,7 @@ class Row:
     """`starting`, `ready`, `catching up`, `waiting` (for a leader), `not answering`, `restarting`, `stopping`,
     `stopped`, `down`."""
     detail: str = ""
-    """The reason, where it helps."""
+    """The reason for the state, if useful."""
     role: str = ""
     urls: Sequence[tuple[str, str]] = field(default=())
     """Listener and URL, client listener first."""
