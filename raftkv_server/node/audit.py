@@ -1,6 +1,6 @@
 """Writes the audit log: one JSON object per line, in a file of this node.
 
-Changes of rights, settings and chosen keys are logged when they are applied. So the log records effects, not
+Changes of permissions, settings and chosen keys are logged when they are applied. So the log records effects, not
 requests, and every member logs the changes of the whole cluster. Workers report the rest: refusals and member
 changes.
 """
@@ -38,9 +38,12 @@ __all__ = ["AuditLog"]
 TAIL_BYTES: Final = 1 << 20
 """How much of the file's end is searched for the last entry that was logged."""
 PART_EVENTS: Final = 1_100
-"""Changes logged between two pauses, which takes about ten milliseconds. An ordinary transaction has fewer."""
+"""Changes logged before yielding to the event loop, which takes about ten milliseconds.
+
+An ordinary transaction has fewer.
+"""
 UNLABELLED_MAX: Final = 100_000
-"""Commands whose label is remembered until they are applied. Those that failed are never applied."""
+"""Limit on pending commands whose sender is remembered. Failed commands are never applied, so they accumulate."""
 
 _LOGGED: Final = frozenset(op for op, kind in TYPES.items() if kind.audit_name)
 
@@ -48,7 +51,7 @@ Event = Mapping[str, Any]
 
 
 class _Logged(NamedTuple):
-    """The last entry that was logged, which a replay must not repeat."""
+    """The last Raft entry written to the audit log, so that a replay does not log it again."""
 
     history: str = ""
     index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
@@ -57,10 +60,10 @@ class _Logged(NamedTuple):
 
 
 class AuditLog:
-    """Without `audit_file`, it only writes raises of the format to the node's log."""
+    """Appends audit events to `audit_file`. Without that option, it only logs format upgrades to the node's log."""
 
     def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
-        """Raises ConfigError for an unusable file or prefix."""
+        """Open the audit log. Raises ConfigError for an unusable file or key prefix."""
         self._path = settings.audit_file
         self._bytes_max = settings.audit_bytes_max
         self._machine = machine
@@ -68,7 +71,7 @@ class AuditLog:
         self._logger = logger
         self._admin_name = settings.audit_admin_name
         self._unlabelled: dict[int, tuple[int, Event]] = {}
-        """The commands that are on their way without label or person, by their hash: how many, and who sent them."""
+        """In-flight commands whose sender was stripped, as command hash -> (count, sender)."""
         self._failure = ""
         """Why the last write failed."""
         self.lines_lost = self._lines_admitted = 0
@@ -86,8 +89,11 @@ class AuditLog:
         return {"lines_lost": self.lines_lost}
 
     def write(self, *events: Event) -> None:
-        """Append events. The file is opened each time, so that it can be rotated. If it cannot be written, the node
-        logs that and goes on."""
+        """Append events.
+
+        The file is opened each time, so that it can be rotated. If it cannot be written, the node logs that and
+        continues.
+        """
         if self._path and events and not self._append(events):
             self.lines_lost += len(events)
 
@@ -98,7 +104,7 @@ class AuditLog:
             self._lines_admitted = self.lines_lost
 
     def note_unlabelled(self, command: bytes, person: str) -> None:
-        """Implement `Admission.on_unlabelled`, so that this node's lines name the sender in every format."""
+        """Remember the sender of a command whose format cannot carry it. Implements `Admission.on_unlabelled`."""
         if self._path and self._may_log([command]):
             if len(self._unlabelled) >= UNLABELLED_MAX:
                 self._unlabelled.clear()
@@ -107,14 +113,14 @@ class AuditLog:
             self._unlabelled[hash(command)] = count + 1, sender if sender == earlier else {}  # it never guesses
 
     def _label_of(self, command: bytes) -> Event:
-        """Return what was taken off a command, and forget it."""
+        """Pop the sender that `note_unlabelled` remembered for a command."""
         count, sender = self._unlabelled.pop(hash(command), (0, {}))
         if count > 1:
             self._unlabelled[hash(command)] = count - 1, sender
         return sender
 
     def _may_log(self, commands: Sequence[bytes]) -> bool:
-        """Implement `StateMachine.is_reported`."""
+        """Return whether any of the commands may need auditing. Implements `StateMachine.is_reported`."""
         if not self._keys.bounds:
             return not _LOGGED.isdisjoint(map(operation_of, commands))
         keys = (key_of_put(split_principal(data)[1]) for data in commands)
@@ -142,7 +148,10 @@ class AuditLog:
         return not self._failure
 
     def executed(self, index: int, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Steps[None]:
-        """Implement `StateMachine.on_executed`. It writes a large entry in parts, and pauses between them."""
+        """Audit an applied entry, yielding between the chunks of a large one.
+
+        Implements `StateMachine.on_executed`.
+        """
         history = entry.history_id.hex()
         logged, self._logged = self._logged, _Logged(history, index)
         raises = (each for each in self._machine.format_raises if each.at.index == index)
@@ -161,7 +170,10 @@ class AuditLog:
             yield
 
     def _log_raise(self, raised: FormatRaise, via: str) -> None:
-        """Implement `StateMachine.on_format_raised`. It is a warning if it ends the way back without being asked."""
+        """Log a store format upgrade, as a warning if it was not requested, since it prevents a downgrade.
+
+        Implements `StateMachine.on_format_raised`.
+        """
         event = self._describe(raised)
         if raised.op is None:  # otherwise `executed` audits it
             self.write(event)
@@ -188,7 +200,7 @@ class AuditLog:
         return {"event": "format_raise", "name": raised.name, "from": raised.old, "to": raised.new, "cause": cause}
 
     def _events(self, entry: DecodedEntry, outcomes: Sequence[Outcome], revision: int) -> Iterator[Event]:
-        """Describe an entry. A change that is not logged gives an empty event, so that the caller can pause."""
+        """Yield an entry's audit events. Unaudited changes yield an empty event, so that the caller can pause."""
         for data, outcome in zip(entry.commands, outcomes, strict=True):
             label = self._label_of(data) if self._unlabelled and entry.proposal.node_id == self._node_id else {}
             if outcome.status or outcome.replayed:

@@ -1,7 +1,8 @@
-"""Follows, on the leader, the members that are behind: how far their copies are, and whether they gain on the writes.
+"""Tracks lagging members on the leader: their snapshot progress, and whether they are catching up.
 
-Only a member knows how much of a copy it has, and a new one is in nobody's survey yet. So the leader asks for the
-status of each member whose log stands still, and shows those figures in its own, and why a new member's copies fail.
+Only the receiver knows how much of a snapshot it has, and cluster status queries do not include a new member yet. So
+the leader requests the status of each member whose log is not advancing. It reports that progress in its own status,
+along with the reasons why a new member's snapshots fail.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ __all__ = ["CatchUpMonitor"]
 POLL_INTERVAL_S: Final = 1.0
 ASK_TIMEOUT_S: Final = 2.0
 TREND_S: Final = 15.0
-"""Least time for which a member must have lost ground."""
+"""How long a member's lag must have been growing before it is reported."""
 GAP_S: Final = 45.0
-"""After this long without progress a member is stuck or away, not slow. One message may take most of it."""
+"""After this long without progress a member is stuck or down, not slow. One message may take most of it."""
 STEPS_MAX: Final = 30
 UNSTATED_FORMAT: Final = 5
 """No release whose status lacks `format_max` reads a newer format."""
 
 
 class _Described(msgspec.Struct):
-    """Part of another node's status; empty if it gave none."""
+    """The relevant fields of another node's status; defaults if it did not respond."""
 
     version: str = ""
     format_max: int = UNSTATED_FORMAT
@@ -41,7 +42,10 @@ class _Described(msgspec.Struct):
 
 
 class _Step(NamedTuple):
-    """A moment at which a member had advanced. Both amounts are in entries, or both in bytes."""
+    """A progress sample: how much a member had received, and how much was written.
+
+    Both are entries, or both bytes.
+    """
 
     at: float
     taken: int
@@ -49,7 +53,7 @@ class _Step(NamedTuple):
 
 
 class _Trend:
-    """The newest steps of one member, through the log or through one copy."""
+    """Recent progress samples of one member's log replication or snapshot transfer."""
 
     def __init__(self) -> None:
         self._steps: deque[_Step] = deque(maxlen=STEPS_MAX)
@@ -63,8 +67,10 @@ class _Trend:
         steps.append(step)
 
     def share(self, now: float) -> float | None:
-        """Return the member's rate against that of the writes, if it has lost much ground, and in both halves of its
-        steps; otherwise None."""
+        """Return the member's replication rate as a fraction of the write rate, if it is clearly falling behind.
+
+        Returns None unless its lag grew in both halves of the samples.
+        """
         steps = self._steps
         if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
             return None
@@ -76,7 +82,7 @@ class _Trend:
 
 
 class CatchUpMonitor:
-    """Watches the other members for as long as `run` is running."""
+    """Monitors, on the leader, how lagging members catch up. Active while `run` is running."""
 
     def __init__(
         self, engine: Consensus, clock: Clock, *, logged_bytes: Callable[[], int], store_format: Callable[[], int]
@@ -86,12 +92,12 @@ class CatchUpMonitor:
         self._logged_bytes = logged_bytes
         self._store_format = store_format
         self._failures: list[Finding] = []
-        """Why the members that are being added get no copy."""
+        """Why snapshot transfers to joining members fail."""
         self._matches: dict[str, int | None] = {}
         self._trends: dict[tuple[str, str], _Trend] = {}
         """By node id, and "log" or "copy"."""
         self.copies: list[CopyStatus] = []
-        """The copies that other members are receiving or have refused."""
+        """The snapshots that other members are receiving or have refused."""
 
     async def run(self) -> None:
         while True:
@@ -143,8 +149,9 @@ class CatchUpMonitor:
         return f"{node_id} runs release {said.version}, which cannot read this store's format {form}"
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
-        """Add a member through the engine, but raise Refused as soon as it turns out too old for the store: it would
-        be sent copies until the timeout, and reject each."""
+        """Add a member through the engine, but raise Refused as soon as it turns out too old for the store: it
+        would be sent snapshots until the timeout, and reject each.
+        """
         adding = asyncio.ensure_future(self._engine.add_member(member, timeout_s))
         too_old = asyncio.ensure_future(self._wait_until_too_old(member.node_id))
         try:

@@ -1,8 +1,9 @@
-"""Lets leases age while a store inside a program is closed. A program that runs for a second would never see one end.
+"""Counts the time an embedded store is closed against lease TTLs, or short-lived programs would never see expiry.
 
-While there are leases, the node notes with each entry what its clock and the machine's clocks show. At the next start
-it sends ticks until its clock has caught up, before it answers anybody. The note names the goal and not an amount, so
-a crash on the way counts nothing twice. If the note may be outdated, no time is counted: a lease then ends late.
+While leases exist, the node writes a checkpoint of its lease clock and the system clocks with each entry. At the next
+start it proposes ticks until the lease clock has caught up, before it serves requests. The checkpoint defines a
+target and not an increment, so a crash meanwhile counts nothing twice. If the checkpoint may be outdated, no time is
+counted, and leases expire late.
 """
 
 from __future__ import annotations
@@ -38,26 +39,32 @@ _NOTE: Final = Struct(">16sQQQdd36p")
 
 
 class _Reading(NamedTuple):
-    """What the clocks showed at one moment."""
+    """The lease clock, boot clock and wall clock at one moment."""
 
     clock_ms: int
     boottime_s: float
     now_s: float
     boot_id: bytes
-    """b"" if the system has none."""
+    """The kernel's boot id, or b"" if the system has none."""
 
     def seconds_since(self, earlier: _Reading) -> float:
-        """Without ids a reboot may go unnoticed. The boot clock then gives too little, which is safe."""
+        """Return the elapsed time, by the boot clock or, after a reboot, by the wall clock.
+
+        Without boot ids a reboot may go unnoticed; the result is then too small, which is safe.
+        """
         if self.boot_id == earlier.boot_id and self.boottime_s >= earlier.boottime_s:
             return self.boottime_s - earlier.boottime_s
         return max(0.0, self.now_s - earlier.now_s)
 
 
 class ClosedTime:
-    """Make it before the engine starts. Call `note` after the replay and before each answer, and `catch_up` once."""
+    """Advances the lease clock by the time an embedded store was closed.
+
+    Create it before the engine starts. Call `note` after the replay and before each response, and `catch_up` once.
+    """
 
     def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
-        """`opened` closes the note's file again."""
+        """The clock checkpoint file is registered with `opened` for closing."""
         self._env = env
         self._machine = machine
         self._proposer = proposer
@@ -96,8 +103,11 @@ class ClosedTime:
                 os.truncate(path, 0)
 
     def _read_note(self) -> _Reading | None:
-        """A note of another term is from before a server used the folder. It is not synced, so after a power loss it
-        may also be older than the last leases; only entries that nobody was told of may follow it."""
+        """Read the clock checkpoint; return None if it is missing or may be outdated.
+
+        A checkpoint from another term predates a server's use of the directory. The file is not synced, so after a
+        power loss it may be older than the last leases; only unacknowledged entries may follow it.
+        """
         try:
             history_id, index, term, *clocks = _NOTE.unpack(self._env.data.clock_file.read_bytes())
         except (OSError, StructError):
@@ -108,7 +118,7 @@ class ClosedTime:
         return reading if is_current and (history_id, term) == (self._machine.history_id, applied.term) else None
 
     async def catch_up(self, term: int) -> None:
-        """Advance the clock as the leader in `term`, and wait for the end of the leases that are over then."""
+        """Advance the lease clock as the leader of `term`, and wait until the expired leases are removed."""
         if not self._has_replayed:  # the engine takes no writes
             return
         try:
@@ -125,8 +135,11 @@ class ClosedTime:
         self.note()
 
     async def _tick(self, term: int, left_ms: int) -> bool:
-        """Send one entry of ticks, and return whether the clock advanced. For a long time, the entry raises
-        `tick_ms` and puts it back; its cost keeps other commands out of it, so it is never split."""
+        """Send one entry of ticks, and return whether the clock advanced.
+
+        To cover a long interval, the entry raises `tick_ms` and restores it; its cost keeps other commands out of it,
+        so it is never split.
+        """
         usual_ms, before_ms = self._machine.settings["tick_ms"], self._machine.state.clock_ms
         step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
         intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
@@ -142,7 +155,10 @@ class ClosedTime:
         return self._machine.state.clock_ms > before_ms
 
     async def _wait_for_expiries(self) -> None:
-        """`LeaseExpirer` ends them. It leaves a damaged one, so give up when nothing changes."""
+        """Wait until `LeaseExpirer` has removed all expired leases.
+
+        It skips corrupt ones, so give up without progress.
+        """
         clock, machine = self._env.clock, self._machine
         deadline, index = 0.0, -1
         while (due := machine.leases.due(1)) and machine.leases.is_readable(due[0][0]):

@@ -40,10 +40,10 @@ class Fatal(Protocol):
 
 @dataclass(frozen=True)
 class Blame:
-    """A plugin, as error messages name it."""
+    """Attributes exceptions to one plugin, and formats error messages that name it."""
 
     what: str
-    """Kind, name and distribution."""
+    """The plugin's kind, name and distribution."""
     package: str
     """The package that contains its code."""
     logger: Any
@@ -71,8 +71,9 @@ class Blame:
 
     @contextmanager
     def refusing(self, doing: str, *, sure: bool = False) -> Iterator[None]:
-        """Turn exceptions that the plugin must not raise into PluginError. OSError passes, because the machine causes
-        it.
+        """Turn exceptions that the plugin must not raise into PluginError.
+
+        OSError passes, because the operating system causes it.
 
         Set `sure` if only the plugin can have failed, even if none of its lines appears in the traceback.
         """

@@ -1,5 +1,6 @@
-"""Collects what an operator must act on, for the node's status. `raftkv doctor`, the console and the alert
-`RaftkvFinding` show every finding without knowing its check.
+"""Collects findings (problems that need an operator), for the node's status.
+
+`raftkv doctor`, the console and the alert `RaftkvFinding` show every finding without knowing its check.
 
     findings.watch(space.findings)           # a state: asked for with every status
     findings.tell("backups", [failed])       # a state that another process knows: shown until it tells again
@@ -19,12 +20,12 @@ __all__ = ["Findings", "summaries"]
 
 
 def summaries(findings: Iterable[Finding], field: Literal["alarms", "warnings"]) -> list[str]:
-    """Return the sentences for that field of the status."""
+    """Return the summaries of the findings that belong in the status field `field`."""
     return [finding.summary for finding in findings if finding.listed_in == field]
 
 
 class Findings:
-    """The findings of one node. Use it on the node's event loop."""
+    """Collects one node's findings: problems reported to the operator. Use it on the node's event loop."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
@@ -33,7 +34,10 @@ class Findings:
         self._events: dict[tuple[str, str], tuple[float, Finding]] = {}
 
     def watch(self, *finders: Callable[[], Iterable[Finding]]) -> None:
-        """Call these for every status, so also for each probe of readiness: they must be quick, and never block."""
+        """Register functions that return findings.
+
+        They run for every status and readiness probe, so they must be quick and never block.
+        """
         self._finders += finders
 
     def tell(self, source: str, findings: Sequence[Finding]) -> None:
@@ -41,13 +45,13 @@ class Findings:
         self._told[source] = findings
 
     def note(self, finding: Finding) -> None:
-        """Show a finding for `WINDOW_S`, in place of an earlier event of its check and severity."""
+        """Report a one-time finding for `WINDOW_S`, replacing an earlier one with the same check and severity."""
         self._events[finding.check, finding.severity] = (self._now() + WINDOW_S, finding)
         if finding.severity != "note":
             self._events.pop((finding.check, "note"), None)
 
     def take_incidents(self, incidents: Iterable[Finding]) -> None:
-        """Show what the node's processes have reported."""
+        """Add the incidents reported by the node's processes as findings."""
         for finding in incidents:
             if finding.check in LASTING:
                 self.tell(finding.summary, [finding])

@@ -1,4 +1,4 @@
-"""Says how far back in time the history reaches, and who used it up when that becomes short.
+"""Reports how much time the revision history covers, and which user filled it if that time is short.
 
 The history records the writer of each change. So a sample of it covers the whole cluster, and survives restarts.
 """
@@ -26,13 +26,13 @@ WANTED_S: Final = 3_600
 FULL_PART: Final = 0.9
 """A history that is less full is short because it is young or was compacted, which no rate changes."""
 SAMPLES: Final = 20
-"""Each reads a record or two, on the event loop."""
+"""Number of revisions sampled. Each sample reads a record or two on the event loop."""
 KEEP_S: Final = 5.0
 CHANGE_BYTES: Final = 150
 """What a change takes in the history besides its key and the value that it replaces, at most."""
 
 _GOLDEN: Final = 0.618033988749895
-"""Its multiples spread evenly, and never in step with writers that take turns."""
+"""The golden ratio's multiples spread samples evenly, without aliasing with alternating writers."""
 
 
 class HistoryReach:
@@ -58,7 +58,10 @@ class HistoryReach:
         return {"reach_s": None if oldest_ms is None else max(0, int(self._now_s() - oldest_ms / 1_000))}
 
     def findings(self) -> Iterator[Finding]:
-        """All members have the same history, so only the leader speaks of it."""
+        """Report a history that covers less than an hour.
+
+        All members have the same history, so only the leader does.
+        """
         machine = self._machine
         revisions_max, bytes_max = machine.settings["history_revisions"], machine.settings["history_bytes"]
         kept = machine.revision - machine.compacted
@@ -100,14 +103,16 @@ class HistoryReach:
 
 
 def _half_of_the_rates(revisions_max: int, bytes_max: int, nodes: int) -> dict[str, int]:
-    """Return the limits with which a user fills half of the history in an hour, even if it writes at every node."""
+    """Return the rate limits with which a user fills half of the history in an hour, even if it writes at every
+    node.
+    """
     seconds = 2 * WANTED_S * nodes
     writes = min(revisions_max, bytes_max // (2 * CHANGE_BYTES)) // seconds
     return {"writes": writes, "write_bytes": bytes_max // seconds - writes * CHANGE_BYTES}
 
 
 def _sample_writers(txn: ReadTransaction, *, by_bytes: bool) -> Counter[str]:
-    """Count the writers at `SAMPLES` places that are spread over the kept revisions, or over their bytes."""
+    """Count the writers at `SAMPLES` points that are spread over the kept revisions, or over their bytes."""
     state = read_state(txn)
     kept = range(state.compacted + 1, state.revision + 1)
     if not kept:

@@ -34,7 +34,7 @@ __all__ = ["Joiner", "find_member", "find_serving_members"]
 RETRY_INTERVAL_S: Final = 2.0
 CONNECT_S: Final = 5.0
 ANSWER_S: Final = 660.0
-"""Longer than a member takes to bring a new node up to date."""
+"""Timeout of a join request; longer than a member takes to bring a new node up to date."""
 ATTEMPTS: Final = 5
 ANSWER_BYTES_MAX: Final = 64 << 10
 CLUSTER_ID: Final = "raftkv-cluster-id"
@@ -53,7 +53,7 @@ AUTO_JOIN_REMEDY: Final = (
 class _Answer(NamedTuple):
     status: int
     headers: dict[str, str]
-    """By name, in lower case."""
+    """Keyed by lower-case header name."""
     text: str
 
 
@@ -62,7 +62,7 @@ class _Members(msgspec.Struct):
 
 
 class Joiner:
-    """Asks to join until a member accepts. For nodes that were never members."""
+    """Sends join requests until a member adds this node. Only for nodes that were never members."""
 
     def __init__(
         self,
@@ -88,11 +88,13 @@ class Joiner:
         self._tls = join_tls(node)
         join_token(node)
         self.refusal = _JOINING if node.auto_join else ""
-        """Why the node has not joined yet, as far as a member said."""
+        """Why the node has not joined yet, according to the members' responses."""
 
     async def run(self) -> bool:
-        """Ask until the node is a member, and return True; False if it is to begin a cluster instead. Raises
-        IdentityMismatch if the cluster is not the one this node belongs to."""
+        """Retry until the node is a member, and return True; False if it must bootstrap a cluster instead.
+
+        Raises IdentityMismatch if the cluster is not the one this node belongs to.
+        """
         self._logger.info("asking a member to be let in", at=self._node.join_addr, **self._parameters)
         asking = asyncio.ensure_future(self._ask_until_in())
         try:
@@ -125,7 +127,7 @@ class Joiner:
             await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def _ask(self, address: str) -> str:
-        """Send one request. Returns why the node was not added, or "" if it was."""
+        """Send one join request. Returns why the node was not added, or "" if it was."""
         try:
             if len(self._node.join_addresses) > 1:  # one that hangs must not keep this node from the others
                 await asyncio.wait_for(_request(self._node, address, "/livez"), CONNECT_S)
@@ -181,8 +183,9 @@ async def find_member(node: NodeSettings) -> str:
 
 
 async def find_serving_members(node: NodeSettings) -> list[str]:
-    """Return the ids of the members at the first address in `node.join_addr` that has a leader; none if no such node
-    answers."""
+    """Return the ids of the members at the first address in `node.join_addr` that has a leader; none if no such
+    node responds.
+    """
     for address in node.join_addresses:
         try:
             answer = await asyncio.wait_for(_request(node, address, "/v1/members"), CONNECT_S)
@@ -195,7 +198,10 @@ async def find_serving_members(node: NodeSettings) -> list[str]:
 
 
 async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:
-    """Ask again while the node behind a listener hangs or restarts. A proxy without nodes counts as absent."""
+    """Request the member list, retrying while the node hangs or restarts.
+
+    A proxy without backends counts as absent.
+    """
     for _ in range(ATTEMPTS):
         try:
             answer = await asyncio.wait_for(_request(node, address, "/v1/members"), 2 * CONNECT_S)

@@ -25,11 +25,13 @@ __all__ = ["Leadership", "Move", "can_lead", "choose_move"]
 
 POLL_INTERVAL_S: Final = 5.0
 CALM_S: Final = 30.0
-"""How long no member must have started, stopped or fallen behind, and no election have happened."""
+"""Required quiet period before a priority transfer: no election, and no member starting, stopping or lagging."""
 CALM_S_MAX: Final = 3_600.0
-"""That time doubles with each try, up to this. A member that has led for so long begins anew."""
+"""The quiet period doubles with each attempt, up to this limit. It resets once the member has led for this long."""
 HOLD_S: Final = 600.0
-"""How long an operator's transfer stands, and how long a member that is not healthy may be part of a deploy."""
+"""How long an operator's transfer remains in force, and how long a member that is not healthy may be part of a
+deploy.
+"""
 LAG_ENTRIES_MAX: Final = 1_000
 TRANSFER_TIMEOUT_S: Final = 10.0
 
@@ -59,14 +61,14 @@ class Move(NamedTuple):
 
 
 def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowness: bool) -> Move | None:
-    """Return the move of a leader that is impaired for `reason`; None unless a majority would be better off."""
+    """Decide how a leader impaired for `reason` gives up leadership; None unless a majority would be better off."""
     majority = (len(reports) + 1) // 2 + 1
     responses = {member: report for member, report in reports.items() if report is not None}
     known = {member: report for member, report in responses.items() if report.is_known}
     eligible = {member: report for member, report in known.items() if report.can_lead}
 
     def is_majority(better: int) -> bool:
-        """Members that report no facts are not impaired, so they may complete a majority."""
+        """Return whether `better` members form a majority, counting those that send no health report as healthy."""
         return better > 0 and better + len(responses) - len(known) >= majority
 
     if reason == "hung_storage":
@@ -101,7 +103,9 @@ def _best(reports: Mapping[str, HealthReport]) -> str | None:
 
 
 class _RecentReports:
-    """A saturated link delays some reports. That must not make a busy follower look like one that is cut off."""
+    """Caches health reports, so that a busy follower behind a saturated link is not mistaken for a partitioned
+    one.
+    """
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[float, HealthReport]] = {}
@@ -120,12 +124,14 @@ class _RecentReports:
 
 
 class Leadership:
-    """Carries out the moves for as long as `leave_when_impaired` and `request_by_priority` are running."""
+    """Transfers leadership automatically while `leave_when_impaired` and `request_by_priority` are running."""
 
     def __init__(
         self, node: NodeSettings, engine: Consensus, clock: Clock, logger: Any, transfer_file: Path, *, now_s: float
     ) -> None:
-        """The time of `transfer_file` keeps an operator's choice over a restart."""
+        """The mtime of `transfer_file` records the last manual transfer, so that it stays in force across a
+        restart.
+        """
         self._is_enabled = node.auto_transfer
         self._priority = node.leader_priority
         self._engine = engine
@@ -143,7 +149,7 @@ class Leadership:
         """A term whose leader has at least this member's priority."""
 
     async def transfer_for_operator(self, node_id: str | None, timeout_s: float) -> None:
-        """Transfer leadership. Unless the transfer is refused, the operator's choice stands for `HOLD_S`."""
+        """Transfer leadership. Unless the transfer is refused, the operator's choice stays in force for `HOLD_S`."""
         previous, self._held_until = self._held_until, self._clock.monotonic() + HOLD_S
         try:
             await self._engine.transfer_leadership(node_id, timeout_s)
@@ -162,7 +168,7 @@ class Leadership:
             self._logger.warning("a restart will forget that an operator chose the leader", reason=str(error))
 
     def held_s(self) -> int:
-        """Return how long an operator's choice still stands."""
+        """Return the seconds for which the last manual leadership transfer remains in force."""
         return round(max(0, self._held_until - self._clock.monotonic()))
 
     # ---------------------------------------------------------------- an impaired leader
@@ -174,7 +180,10 @@ class Leadership:
         is_sending_snapshot: Callable[[], bool],
         note: Callable[[Finding], None],
     ) -> None:
-        """`is_sending_snapshot` includes backups. `note` keeps a finding for `raftkv doctor`."""
+        """Give up leadership, with backoff, whenever this leader is impaired and others would do better.
+
+        `is_sending_snapshot` includes backups. `note` records a finding for `raftkv doctor`.
+        """
         backoff_s, impaired_at, next_move_at = BACKOFF_S, -inf, -inf
         sending_at, recent = -inf, _RecentReports()
         while self._is_enabled:

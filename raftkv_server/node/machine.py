@@ -37,7 +37,7 @@ BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
 
 
 class NodeMachine:
-    """Implements `raftkv_core.interfaces.consensus.Machine`."""
+    """The state machine as the consensus engine sees it. Implements `raftkv_core.interfaces.consensus.Machine`."""
 
     def __init__(
         self,
@@ -73,7 +73,7 @@ class NodeMachine:
         self.applied = machine.applied
         """The last entry that was applied or is in the backlog."""
         self._backlog: deque[Callable[[], None]] = deque()
-        """Calls that wait for a paused entry, beginning with the one that brought it."""
+        """Calls queued behind an entry that is applied in steps, starting with the call that delivered that entry."""
         self._working: asyncio.Task[None] | None = None
         """Works through the backlog."""
         self._storage_waiters = 0
@@ -93,8 +93,9 @@ class NodeMachine:
         self.leader_changes = 0
         self.is_alone = False
         self.on_acknowledged: Callable[[int], None] = lambda _index: None
-        """Called before outcomes are sent, while this node decides alone, with the index that they reach; called with
-        0 when it no longer does."""
+        """Called with the applied index before results are sent, while this node commits without peers; then once
+        with 0.
+        """
         proposer.applied((), machine.applied)
         proposer.set_history(machine.history_id)
 
@@ -260,8 +261,10 @@ class NodeMachine:
     # ---------------------------------------------------------------- snapshots
 
     async def snapshot(self, begin: BeginSnapshot | None = None) -> Snapshot:
-        """Pin a snapshot, by default for another member. Its label is at least the index applied at the time of the
-        call."""
+        """Pin a snapshot, by default for another member.
+
+        Its position is at least the index applied at the time of the call.
+        """
         label = self.applied
         await self._committer.make_durable(label.index)
         snapshot = await (begin or self._begin_snapshot)(self._storage.read)
@@ -272,8 +275,8 @@ class NodeMachine:
         """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
 
         The engine may go on applying entries meanwhile. Entries that arrive while the store is being switched are
-        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the
-        disk has no room for it.
+        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the disk
+        has no space for it.
         """
         async with self._restoring:
             try:

@@ -1,4 +1,6 @@
-"""The node's part in quotas (`fsm/quotas.py`): the leader has new ones counted, and each node warns of full ones."""
+"""Quota upkeep (see `fsm/quotas.py`): the leader computes the usage of new quotas, and each node warns of full
+ones.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ NAMED_MAX: Final = 3
 
 
 class QuotaMonitor:
-    """Call `poll` after entries that changed more than keys, and about once a second."""
+    """Drives the initial usage count of new quotas, and warns of nearly full ones.
+
+    Call `poll` after entries that changed more than keys, and about once a second.
+    """
 
     def __init__(self, machine: StateMachine, propose: Propose) -> None:
         self._machine = machine
@@ -27,8 +32,11 @@ class QuotaMonitor:
         self.leads = False
 
     def poll(self) -> None:
-        """Propose the next step of a count. Only one is in flight, so that writes wait for no more than one. New
-        quotas take turns. The store knows how far each has come, so a new leader or a repeated step does no harm."""
+        """Propose the next step of counting a new quota's usage, round-robin across quotas.
+
+        Only one step is in flight, so writes wait for at most one. Progress is stored, so a new leader or a repeated
+        step does no harm.
+        """
         quotas = self._machine.quotas
         if self.leads and quotas.uncounted and not self._commands.in_flight and self._machine.accepts_commands:
             prefixes = quotas.being_counted()
@@ -36,7 +44,10 @@ class QuotaMonitor:
             self._commands.send(step, lambda _outcome: self.poll())
 
     def findings(self) -> Iterator[Finding]:
-        """The summary has no exact use, so that `raftkv doctor` sees that all members report the same."""
+        """Warn of nearly full quotas.
+
+        Exact usage is omitted, so that `raftkv doctor` can merge the members' reports.
+        """
         prefixes = self._machine.quotas.nearly_full()
         if prefixes:
             named = ", ".join(map(describe_prefix, prefixes[:NAMED_MAX]))

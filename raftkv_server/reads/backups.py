@@ -1,4 +1,4 @@
-"""The bytes of a backup file, from a running node: for `raftkv backup`, and for transports that send one.
+"""Streams a backup file from a running node, for `raftkv backup` and for transports.
 
 async with open_backup(store) as backup:
     async for chunk in backup.chunks():     # `backup.length_bytes` in all
@@ -22,15 +22,15 @@ from raftkv_server.fsm.snapshots.snapshot import read_header
 __all__ = ["BackupStream", "open_backup", "open_stream"]
 
 CONFIRM_WITHIN_S: Final = 10.0
-"""Longer than an election takes."""
+"""Timeout of the read barrier before a backup; longer than an election takes."""
 
 _Barrier = Callable[..., Awaitable[object]]
-"""Takes `timeout_s`, and returns once the node shows every write that was acknowledged before."""
+"""A read barrier: takes `timeout_s`, and returns once all previously acknowledged writes are visible."""
 _Status = Callable[[], Awaitable[dict[str, Any]]]
 
 
 class BackupStream:
-    """A backup that has begun."""
+    """An open backup stream of known length."""
 
     def __init__(self, first: bytes, rest: AsyncIterator[bytes]) -> None:
         self._first = first
@@ -38,18 +38,18 @@ class BackupStream:
         self.length_bytes = read_header(first).length_bytes
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """Yield the file, once. Raises RequestError if the node goes away or the caller loses its right."""
+        """Yield the file's chunks, once. Raises RequestError if the node stops or the caller loses its permission."""
         yield self._first
         async for chunk in self._rest:
             yield chunk
 
 
 def open_backup(store: Store, *, stale: bool = False) -> AbstractAsyncContextManager[BackupStream]:
-    """Begin a backup with every write that was acknowledged before, as `raftkv restore` reads it.
+    """Open a backup that includes all previously acknowledged writes, in the format of `raftkv restore`.
 
-    Raises Unavailable if the node cannot confirm that with a majority. With `stale` it then gives the data that it
-    has, and the backup says since when it may lack writes. Without `stale`, it also raises Unavailable while a move
-    copies keys. A `LimitedStore` needs the right `backup`, and audits the request.
+    Raises Unavailable if the node cannot confirm that with a quorum, or while an etcd migration is copying keys. With
+    `stale`, the node sends its local data instead, and the backup records since when writes may be missing. A
+    `LimitedStore` requires the `backup` permission, and audits the request.
     """
     return open_stream(partial(store.get_many, []), store.status, store.backup, stale=stale)
 
@@ -76,8 +76,10 @@ async def open_stream(
 
 
 async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
-    """Wait until the node shows every write acknowledged by now. With `stale`, a node that cannot confirm this
-    returns since when it may lack writes."""
+    """Pass a read barrier, and return the backup's timestamps.
+
+    With `stale`, a failed barrier is tolerated, and the label records since when writes may be missing.
+    """
     now_s = int(time.time())
     try:
         await barrier(timeout_s=CONFIRM_WITHIN_S)

@@ -32,7 +32,7 @@ PAGE_CHANGES: Final = 100
 """Limit on changes read in one step of a watch; each may hold a value of the largest size."""
 
 HELD_BYTES: Final = 8 << 20
-"""A watch loses its pages and reads from storage instead if the feed delivered this many bytes after its oldest."""
+"""How far a watch may lag, in bytes delivered, before its queue is dropped and it reads from storage."""
 
 CHANGE_BYTES: Final = 500
 """Memory that a change takes in addition to its key and values."""
@@ -44,10 +44,13 @@ WAKE_COST: Final = 20
 """The work of waking a watch that then sends a page, in the units of `Pacer`."""
 
 EARLY_WATCHES_MAX: Final = 16
-"""More watches of one range wait for a storage commit, so that a busy range wakes them once for many changes."""
+"""Maximum watches per range for fast-path delivery.
+
+With more, they wait for a storage commit, so that a busy range wakes them once for many changes.
+"""
 
 RECENT_PAGES: Final = 64
-"""Early pages that are kept until storage shows them, for watches that begin or catch up meanwhile."""
+"""Number of fast-path pages kept until storage commits them, for watches that start or catch up meanwhile."""
 
 LINGER_S: Final = 1.0
 """How long a range stays subscribed after its last watch, because a long poll is usually followed by another."""
@@ -57,7 +60,7 @@ RETRY_INTERVAL_S: Final = 0.2
 RETRY_INTERVAL_S_MAX: Final = 2.0
 
 STARTING_S: Final = 30.0
-"""How long patient watches wait for a restarted node to serve reads. After that, their clients should use another."""
+"""How long `is_patient` watches wait for a restarted node to serve reads, before clients should switch nodes."""
 
 
 class ReadChanges(Protocol):
@@ -69,14 +72,14 @@ class ReadChanges(Protocol):
 
 
 class _Subscription:
-    """One range that the node is asked to report."""
+    """A key range subscribed at the node, and the local watches on it."""
 
     __slots__ = ("is_confirmed", "last", "lingering", "watches")
 
     def __init__(self) -> None:
         self.watches: dict[WatchPosition, None] = {}
         self.is_confirmed = False
-        """The node has confirmed it on the current connection."""
+        """Whether the node has confirmed the subscription on the current connection."""
         self.last: int | None = None
         """The range has no change above this revision, up to the feed's. None until the first confirmation."""
         self.lingering: asyncio.TimerHandle | None = None
@@ -96,9 +99,12 @@ class Feed:
         hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`subscribe(begin, end, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call
-        with `watching`. `hurry` asks for a storage commit, when a watch did not get an early page. `check` raises
-        Unavailable while the node cannot be reached."""
+        """`subscribe(begin, end, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call with
+        `watching`.
+
+        `hurry` requests a storage commit when a watch missed a fast-path page. `check` raises Unavailable while the
+        node cannot be reached.
+        """
         self._subscribe = subscribe
         self._hurry = hurry
         self._check = check
@@ -108,7 +114,7 @@ class Feed:
         self._begin: list[KeyRange] = []
         self._end: list[KeyRange] = []
         self._progress_requests: list[asyncio.Future[int]] = []
-        """Calls of `progress` that the node has not been asked for yet."""
+        """Calls of `progress` that have not been sent to the node yet."""
         self._asked: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
@@ -119,7 +125,7 @@ class Feed:
         self._delivered = RevisionNotifier(check=check)
         """The feed has delivered all changes up to its revision."""
         self._ahead = 0
-        """The revision of the newest early page."""
+        """The revision of the newest page received ahead of its storage commit."""
         self._recent: deque[tuple[KeyRange, int, ChangesPage]] = deque(maxlen=RECENT_PAGES)
         """The arguments of the newest calls of `applied`."""
         self._due = RevisionSpans()
@@ -133,7 +139,7 @@ class Feed:
     async def follow(
         self, after: int, start: bytes, end: bytes | None, *, is_patient: bool, heartbeat_s: float
     ) -> AsyncIterator[ChangesPage]:
-        """Yield pages of changes, without end. This is the whole of a watch."""
+        """Run a watch: yield pages of the range's changes after revision `after`, indefinitely."""
         watch = self._join(after, (start, end), is_patient=is_patient)
         connections = self._connections
         try:
@@ -159,7 +165,7 @@ class Feed:
                         after = watch.after = self.quiet_until(watch.after, start=start, end=end)
                         yield ChangesPage([], after)
         except Compacted:
-            if watch.after > after:  # say how far nothing was missed
+            if watch.after > after:  # report the revision up to which nothing was missed
                 yield ChangesPage([], watch.after)
             raise
         finally:
@@ -168,8 +174,11 @@ class Feed:
     async def _catch_up(
         self, watch: WatchPosition, wanted: KeyRange, connections: int, wait_s: float
     ) -> ChangesPage | None:
-        """Read the watch's next page. A patient watch tries again while the node restarts, and gets None after
-        `wait_s`. `connections` is their number when the watch began."""
+        """Read the watch's next page from storage.
+
+        With `is_patient`, retry while the node restarts, and return None after `wait_s`. `connections` is the feed's
+        connection count when the watch started.
+        """
         now = asyncio.get_running_loop().time
         until, pause_s = now() + wait_s, RETRY_INTERVAL_S
         while True:
@@ -219,8 +228,10 @@ class Feed:
         return watch
 
     def _queue_recent(self, watch: WatchPosition, wanted: KeyRange) -> None:
-        """Queue the early pages that the watch lacks, as one page, as far as none is missing. Without this, a watch
-        of a busy range that once fell back to storage would stay there."""
+        """Queue the recent fast-path pages that the watch lacks as one page, up to the first gap.
+
+        Without this, a watch of a busy range that once fell back to storage would stay there.
+        """
         reached = max(watch.after, watch.queued)
         if reached >= self._ahead or not watch.is_live:
             return
@@ -271,7 +282,7 @@ class Feed:
     # ---------------------------------------------------------------- the node
 
     def _send_soon(self) -> None:
-        """Send the subscriptions and questions at the end of this event loop iteration, together with others."""
+        """Batch subscription changes and progress requests, and send them at the end of this event loop iteration."""
         if not self._begin and not self._end and not self._progress_requests:
             asyncio.get_running_loop().call_soon(self._send_subscriptions)
 
@@ -283,7 +294,7 @@ class Feed:
         self._subscribe(begin, end, bool(progress_requests))
 
     def connected(self) -> None:
-        """Subscribe all ranges again, at a node that does not know them yet."""
+        """Resubscribe all ranges after connecting to the node."""
         self._asked.clear()
         self._begin.clear()
         self._end.clear()
@@ -349,12 +360,15 @@ class Feed:
         self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
-        """Ask for a commit if the watch may lack an early page, because the node does not hurry with those."""
+        """Request a storage commit if the watch may have missed a fast-path page.
+
+        The node does not expedite commits for changes that it has already sent.
+        """
         if self._ahead > max(watch.after, watch.queued, self._reported):
             self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
-        """End all waits with the error."""
+        """Fail the waiting watches and progress requests with `error`."""
         waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._progress_requests]
         waiters += [request for _ranges, progress_requests in self._asked for request in progress_requests]
         waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
@@ -485,8 +499,10 @@ class Feed:
             self._miss(watch, watch.after)
 
     def _miss(self, watch: WatchPosition, quiet_until: int) -> None:
-        """Make the watch read storage itself, up to all that the node has reported. Apart from its pages, it lacks
-        nothing up to `quiet_until`."""
+        """Drop the watch's queued pages, so that it catches up from storage to the node's reported revision.
+
+        Apart from those pages, it has missed nothing up to `quiet_until`.
+        """
         if watch.is_live:
             watch.after = max(watch.after, watch.pages[0][1].changes[0].revision - 1 if watch.pages else quiet_until)
         watch.since = max(watch.since or 0, self._reported)

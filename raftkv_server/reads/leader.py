@@ -25,7 +25,10 @@ CUT_OFF_S: Final = 3.0
 
 
 class Monitor:
-    """The `LeaderMonitor` of a store."""
+    """Tracks whether the node has a leader, and interrupts guarded waits on a partition.
+
+    Implements `LeaderMonitor`.
+    """
 
     def __init__(self, check_node: Callable[[], None] = lambda: None) -> None:
         """`check_node` raises while the node process hangs, as `state` is out of date then."""
@@ -60,7 +63,7 @@ class Monitor:
 
 
 class LeaderTimer:
-    """Derives the state from the roles that the consensus engine reports."""
+    """Derives the `LeaderState` (present, election or cut off) from the consensus engine's role changes."""
 
     def __init__(self, publish: Callable[[LeaderState], None]) -> None:
         self._on_state = publish
@@ -75,7 +78,10 @@ class LeaderTimer:
         return self._state is LeaderState.CUT_OFF
 
     def set_starved(self, is_starved: bool) -> None:
-        """A node that receives no entries counts as cut off, even though it knows a leader."""
+        """Record whether replication to this node has stalled.
+
+        It then counts as cut off, even with a known leader.
+        """
         self._is_starved = is_starved
         self._publish(self._state)
 
@@ -84,7 +90,10 @@ class LeaderTimer:
         self._on_state(LeaderState.CUT_OFF if self._is_starved else state)
 
     def on_role(self, role: Role, leader: str | None) -> None:
-        """A node that starts or stops says nothing about its cluster's leader, so only the timeout applies to it."""
+        """Update the leader state after a role change.
+
+        A starting or stopping node implies no election, so only the cut-off timeout applies to it.
+        """
         if leader is not None:
             if self._timer is not None:
                 self._timer.cancel()

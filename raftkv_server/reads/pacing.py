@@ -1,4 +1,6 @@
-"""Keeps long work from blocking an event loop, by steps of a few milliseconds or a thread. It reads no clock.
+"""Keeps long work from blocking an event loop, by yielding every few milliseconds or using a thread.
+
+It reads no clock.
 
 pacer = Pacer()
 for change in changes:
@@ -26,7 +28,7 @@ ResultT = TypeVar("ResultT")
 
 
 class Pacer:
-    """Counts the work since the last pause."""
+    """Estimates the work done since the caller last yielded to the event loop."""
 
     __slots__ = ("_cost",)
 
@@ -59,5 +61,5 @@ def is_small(data: object, bytes_max: int | None = None) -> bool:
 
 
 async def build_from(data: object, build: Callable[[], ResultT]) -> ResultT:
-    """Call `build`, which makes an answer of `data`: in a thread if that is large."""
+    """Call `build` to make a response from `data`, in a thread if `data` is large."""
     return build() if is_small(data) else await asyncio.to_thread(build)

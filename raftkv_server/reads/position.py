@@ -11,7 +11,7 @@ __all__ = ["WatchPosition"]
 
 
 class WatchPosition:
-    """The feed changes the fields and calls `wake`; the watch's own task waits in `woken`."""
+    """One watch's revision and queue of pages. The feed updates it and calls `wake`; the watch waits in `woken`."""
 
     __slots__ = ("_due", "_loop", "_timer", "after", "is_patient", "pages", "queued", "since", "waiter")
 
@@ -26,7 +26,7 @@ class WatchPosition:
         has confirmed the subscription."""
         self.is_patient = is_patient
         self.pages: deque[tuple[int, ChangesPage]] = deque()
-        """Each with the number of bytes that the feed had delivered, this page included."""
+        """The queued pages, each with the feed's total of delivered bytes up to and including that page."""
         self.queued = 0
         """The revision of the newest page in `pages`, or of the last one taken from there."""
         self.waiter: asyncio.Future[bool] | None = None
@@ -43,7 +43,8 @@ class WatchPosition:
     def woken(self, timeout_s: float) -> asyncio.Future[bool]:
         """Wait until the watch is woken. The result is False after `timeout_s`, which must be the same each time.
 
-        The timer outlives the wait and moves on when it rings early: a new one would cost more than the event."""
+        One timer is reused, and rescheduled when it fires early: a timer per wait would cost more than the event.
+        """
         waiter = self.waiter = self._loop.create_future()
         self._due = self._loop.time() + timeout_s
         if self._timer is None:
@@ -58,7 +59,7 @@ class WatchPosition:
             self.wake(has_news=False)
 
     def close(self) -> None:
-        """End the watch, which then needs nothing more."""
+        """Close the watch, so that the feed delivers nothing more to it."""
         self.since = None
         if self._timer is not None:
             self._timer.cancel()

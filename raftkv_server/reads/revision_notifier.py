@@ -18,7 +18,7 @@ LINGER_S: Final = 1.0
 
 
 class RevisionNotifier:
-    """The newest revision that storage is known to show, and the listeners waiting for newer ones."""
+    """Tracks the newest revision visible in storage, and notifies listeners that wait for newer revisions."""
 
     def __init__(
         self,
@@ -41,8 +41,10 @@ class RevisionNotifier:
         self._lingering: asyncio.TimerHandle | None = None
 
     def announce(self, revision: int) -> None:
-        """Announce the revision that storage shows. Repeating it has no effect; a lower one belongs to another
-        store."""
+        """Publish the revision now visible in storage.
+
+        Repeats are ignored; a lower revision means a replaced store.
+        """
         if revision == self.revision:
             return
         self.revision = revision
@@ -69,13 +71,13 @@ class RevisionNotifier:
         return stop
 
     def hurry(self) -> None:
-        """Make storage show new revisions soon, for `LINGER_S`, as after a listener."""
+        """Request prompt storage commits for the next `LINGER_S`, as if a listener had just unsubscribed."""
         self.subscribe(lambda _revision: None)()
 
     async def reached(
         self, revision: int, limit: Callable[[asyncio.Future[None]], None] = lambda _wait: None
     ) -> None:
-        """Wait until storage shows `revision` or a later one. `limit` gets the future, and may fail it."""
+        """Wait until `revision` is visible in storage. `limit` receives the future, and may fail it on a timeout."""
         if self.revision >= revision:
             return
         self._check()
@@ -93,7 +95,7 @@ class RevisionNotifier:
                 self._note()
 
     def fail(self, error: Exception) -> None:
-        """End all waits with the error."""
+        """Fail all waiters with `error`."""
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters:
             if not waiter.done():

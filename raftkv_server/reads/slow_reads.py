@@ -28,17 +28,17 @@ RANGE_THREADS: Final = 1
 
 CHECK_EVERY_ROWS: Final = 256
 TRIAL_ROWS_MAX: Final = 1_024
-"""Rows that a read of a whole range may examine in a thread for pages."""
+"""Rows that a full-range read may scan in the paging thread pool, before it moves to the range thread."""
 
 ResultT = TypeVar("ResultT")
 Hold = Callable[[], AbstractContextManager[Callable[[], ReadTransaction]]]
 
 
 class SlowReads:
-    """Runs read functions until they finish, time out or lose their caller."""
+    """Runs long reads in thread pools, and aborts them on timeout or cancellation."""
 
     def __init__(self, hold: Hold) -> None:
-        """`hold` is that of `ReadViews`."""
+        """`hold` is `ReadViews.hold`, which keeps the store open while a thread reads."""
         self._loop = asyncio.get_running_loop()
         self._hold = hold
         self._pages = thread_pool(PAGE_THREADS, "raftkv-read")
@@ -55,7 +55,9 @@ class SlowReads:
         deadline: float | None = None,
         whole_range: bool = False,
     ) -> tuple[ResultT, State]:
-        """Run `function` on a view that has reached `index`. Returns its result and the view's state.
+        """Run `function` in a thread, on a read transaction that has reached `index`.
+
+        Returns its result and the state read.
 
         `deadline` is in event loop time. Raises the errors of `function`, Overloaded if the read timed out before it
         began, and Unavailable if it timed out while running.
@@ -124,7 +126,7 @@ class SlowReads:
 
 
 class _TooLong(Exception):
-    """Ends the trial of a read that has examined too many rows."""
+    """Aborts a full-range read in the paging thread pool after `TRIAL_ROWS_MAX` rows."""
 
 
 class _Work:
@@ -148,7 +150,7 @@ class _Work:
 
 
 class _CancellableTransaction(ReadTransaction):
-    """A transaction that ends the read once its result is no longer wanted."""
+    """A read transaction that raises once the read has been cancelled or has timed out."""
 
     def __init__(self, txn: ReadTransaction, work: _Work) -> None:
         self._txn = txn
@@ -175,7 +177,7 @@ class _CancellableTransaction(ReadTransaction):
         return chain.from_iterable(self._batches(self._txn.scan_sizes(*table_and_range)))
 
     def _batches(self, rows: Iterator[ResultT]) -> Iterator[Iterable[ResultT]]:
-        """Split a scan, and check between the parts. No Python code runs for the rows within one."""
+        """Split a scan into batches, and check for cancellation between them. No Python code runs per row."""
         yield islice(rows, CHECK_EVERY_ROWS)
         for first in rows:
             self._work.check(CHECK_EVERY_ROWS)

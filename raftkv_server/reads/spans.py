@@ -21,7 +21,7 @@ SPANS_MAX: Final = 16
 
 
 class RevisionSpan(NamedTuple):
-    """Says that the range `wanted` may have changed in the revisions above `after` up to `last`."""
+    """A revision interval (`after`, `last`] in which the key range `wanted` may have changed."""
 
     wanted: KeyRange
     after: int
@@ -38,7 +38,7 @@ def spans_of(wanted: KeyRange, revisions: Sequence[int]) -> list[RevisionSpan]:
 
 
 class RevisionSpans:
-    """The spans of many ranges. Those of one range are in order and do not overlap."""
+    """The revision intervals with changes, per key range. A range's intervals are sorted and disjoint."""
 
     def __init__(self) -> None:
         self._by_range: dict[KeyRange, list[RevisionSpan]] = {}

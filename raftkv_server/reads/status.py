@@ -15,11 +15,11 @@ __all__ = ["Audience", "ClusterStatus", "NodeFacts", "ScrubStatus", "StoreStatus
 
 
 class Audience(IntEnum):
-    """Each sees all that those before it see."""
+    """Access levels for status fields. Each level also sees the fields of the lower levels."""
 
     USERS = 1
     MONITORS = 2
-    """Callers with the right `metrics`."""
+    """Callers with the permission `metrics`."""
     ADMINS = 3
     NODES = 4
 
@@ -27,7 +27,7 @@ class Audience(IntEnum):
 class _Shown(NamedTuple):
     to: Audience
     reduce: Callable[[Any, Audience], Any] | None = None
-    """Returns what another caller gets in place of the value. Without it, the field is left out."""
+    """Returns the redacted value for less privileged callers. If None, the field is omitted."""
 
 
 def _emptied(value: Any, _audience: Audience) -> Any:
@@ -35,7 +35,11 @@ def _emptied(value: Any, _audience: Audience) -> Any:
 
 
 def _reduce_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) -> list[Mapping[str, Any]]:
-    """Findings other than alarms may name files and keys, so their alert gets only check and severity."""
+    """Redact findings for non-admins.
+
+    Those other than alarms may name files and keys, so monitors get only their check and severity, and users get
+    none.
+    """
     alarms = [each for each in findings if each.get("listed_in") == "alarms"]
     if audience < Audience.MONITORS:
         return alarms
@@ -54,20 +58,20 @@ _Object = Mapping[str, Any]
 
 
 class ScrubStatus(TypedDict):
-    """docs/run/damage.md explains these."""
+    """The status of the background integrity scrub and of repair; see docs/run/damage.md."""
 
     state: Annotated[str, _USERS]
     ended_s: Annotated[int | None, _USERS]
     passes: Annotated[int, _USERS]
     damage: Annotated[str, _USERS]
     miscount: Annotated[str, _ADMINS]
-    """A difference of digests."""
+    """The digest mismatch that the scrub found, if any."""
     repair: Annotated[str, _USERS]
     repaired_s: Annotated[int | None, _USERS]
 
 
 class NodeFacts(TypedDict):
-    """docs/reference/http-api.md explains these."""
+    """The fields of a node's status; see docs/reference/http-api.md."""
 
     node_id: Annotated[str, _USERS]
     cluster_id: Annotated[str, _USERS]
@@ -94,7 +98,7 @@ class NodeFacts(TypedDict):
     format_max: Annotated[int, _USERS]
     sizes: Annotated[_Object, _USERS]
     digest: Annotated[str, _ADMINS]
-    """It would let a caller test guesses at the values of others."""
+    """Admins only: the digest would let a caller verify guesses about other users' values."""
     storage: Annotated[str, _USERS]
     consensus: Annotated[str, _USERS]
     transports: Annotated[list[str], _USERS]
@@ -115,7 +119,7 @@ class NodeFacts(TypedDict):
     findings: Annotated[list[_Object], _Shown(Audience.ADMINS, _reduce_findings)]
     alarms: Annotated[list[str], _USERS]
     warnings: Annotated[list[str], _ADMINS]
-    """They name ports that ask for no token, as `exposed_listeners` does."""
+    """Admins only: like `exposed_listeners`, warnings name ports that require no token."""
     scrub: Annotated[ScrubStatus, _USERS]
     restart_check: Annotated[str, _USERS]
     members: Annotated[list[_Object], _USERS]
@@ -141,10 +145,10 @@ class StoreStatus(NodeFacts):
 
 
 class ClusterStatus(TypedDict):
-    """What each status gains for a look at the whole cluster."""
+    """Extra fields that a member's status has in a cluster-wide status query."""
 
     usage: Annotated[Any, _Shown(Audience.NODES)]
-    """`top` shows each caller its own part."""
+    """Usage counters, which `raftkv top` filters for each caller."""
     shared_options: Annotated[Mapping[str, Mapping[str, str]], _Shown(Audience.ADMINS)]
 
 

@@ -51,7 +51,9 @@ class ReadingStore:
         self.forget_store()
 
     def forget_store(self) -> None:
-        """Assume nothing about the store: the node may have replaced it, during a repair by an empty one."""
+        """Drop cached state about the store, which the node may have replaced (with an empty store during a
+        repair).
+        """
         self._reading.require_data = self._require_data
         self._counter = RangeCounter()
 
@@ -276,12 +278,15 @@ class ReadingStore:
         end: bytes | None = None,
         is_patient: bool = True,
         heartbeat_s: float = 15.0,
-        is_early: bool = False,  # noqa: ARG002 - all watches are
+        is_early: bool = False,  # noqa: ARG002 - all watches use the fast path
     ) -> AsyncIterator[ChangesPage]:
         return self._feed.follow(after, start, end, is_patient=is_patient, heartbeat_s=heartbeat_s)
 
     async def _require_data(self) -> None:
-        """Raise Unavailable while a new member is catching up: "no such key" would not be old there, but wrong."""
+        """Raise Unavailable until a new member has caught up.
+
+        Until then, "no such key" would be wrong, not just stale.
+        """
         if self._shows_data():
             return
         whole = cast("Store", self)
@@ -294,8 +299,10 @@ class ReadingStore:
         await whole.raise_floor(status["revision"])  # storage may not show it yet
 
     def _shows_data(self) -> bool:
-        """Return whether storage holds a restored backup, or this node's first report. That follows in the log all
-        that was written before the node joined."""
+        """Return whether storage holds a restored backup, or this node's member record.
+
+        That record is logged after all writes from before the node joined.
+        """
         (meta, report), state = self._reading.now(
             lambda txn: (read_meta(txn), txn.get("members", self._node_id.encode()))
         )

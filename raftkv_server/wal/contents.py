@@ -23,7 +23,7 @@ from raftkv_server.wal.writer import Written
 __all__ = ["Contents", "FrameIndex", "RecentEntries", "Terms"]
 
 _FIRST: Final = itemgetter(0)
-"""The first index of an extent, or of a run of terms."""
+"""Sort key: the first index of an extent, or of a run of terms."""
 
 
 Extent = tuple[int, int, int, int]
@@ -169,8 +169,10 @@ class RecentEntries:
 
 
 class Contents:
-    """Knows the terms of all entries, the location of those on disk, and the data of recent ones. Use it only on the
-    event loop.
+    """The log's in-memory index: the terms of all entries, the location of those on disk, and the data of recent
+    ones.
+
+    Use it only on the event loop.
 
     `DurableLog` adds durability. Public methods are those of `raftkv_core.interfaces.log.Log`.
     """
@@ -183,7 +185,7 @@ class Contents:
         self._terms = terms
         self._recent = RecentEntries(cache_bytes)
         self._decoded: list[Entry] = []
-        """All entries of the last frame read, so that reading in small steps decodes each frame once."""
+        """All entries of the last frame read, so that reading in small batches decodes each frame once."""
         self._decoded_at: tuple[Segment, int] | None = None
         self._cuts: list[tuple[int, int]] = []
         """(ticket, index) of truncations that the writer had not processed when it last reported. Frames written
@@ -234,7 +236,7 @@ class Contents:
         return first.segment
 
     def _begin(self, base: Position) -> None:
-        """Forget everything, and begin after `base`."""
+        """Discard all entries, and restart the log after `base`."""
         self.base = base
         self.last_index = self.synced_index = base.index
         self._terms = Terms(base)
@@ -243,7 +245,7 @@ class Contents:
         self._cuts.clear()
 
     def _enter(self, written: Written) -> None:
-        """Record the location of a written group, except for entries truncated meanwhile."""
+        """Index the disk location of a written batch, except for entries truncated meanwhile."""
         last = written.last
         if self._cuts:
             self._cuts = [cut for cut in self._cuts if cut[0] > written.seen]
@@ -284,7 +286,7 @@ class Contents:
 
 
 def _read_frame(segment: Segment, extent: Extent) -> list[Entry]:
-    """Read and check a frame again, because it may have been damaged since the log was opened."""
+    """Read a frame's entries. Checksums are verified again, as the file may have been corrupted since startup."""
     first, last, offset, size = extent
     data = segment.file.read(offset, size)
     header = decode_header(segment.seed, data)

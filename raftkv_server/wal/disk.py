@@ -79,11 +79,14 @@ class Disk(Protocol):
 
 
 class _RealFile:
-    """Writes with `sync` bypass the page cache where the file system allows it (`O_DIRECT`). A sync then has no pages
-    to search for; this saved a third of the time and half of the CPU."""
+    """A `DiskFile` on the real file system.
+
+    Writes with `sync` bypass the page cache where possible (`O_DIRECT`). An fsync then has no pages to search for,
+    which saves a third of the time and half of the CPU.
+    """
 
     def __init__(self, descriptor: int, direct: int) -> None:
-        """`direct` is a descriptor of the same file opened with O_DIRECT, or -1."""
+        """Wrap an open file. `direct` is a second descriptor opened with O_DIRECT, or -1."""
         self._descriptor = descriptor
         self._direct = direct
         self._aligned: mmap.mmap | None = None
@@ -176,8 +179,10 @@ class Timer(Protocol):
 
 
 class SyncExecutor(Protocol):
-    """Runs jobs outside of the event loop, one after another, and returns to the loop. Each log has its own
-    executor."""
+    """Runs blocking jobs serially off the event loop, and schedules callbacks on it.
+
+    Each log has its own executor.
+    """
 
     def submit(self, job: Callable[[], None], /) -> None:
         """Run the job after all earlier ones. May be called on the loop and by jobs."""
@@ -192,11 +197,11 @@ class SyncExecutor(Protocol):
         """Return seconds of a monotonic clock. May be called anywhere."""
 
     def close(self, timeout_s: float) -> bool:
-        """Run all submitted jobs, then end. Returns False if that takes longer than `timeout_s`."""
+        """Run all submitted jobs, then shut down. Returns False if that takes longer than `timeout_s`."""
 
 
 class ThreadExecutor:
-    """Runs the jobs in a daemon thread, and returns to an event loop."""
+    """A `SyncExecutor` that runs jobs in a daemon thread."""
 
     time = staticmethod(time.monotonic)
 

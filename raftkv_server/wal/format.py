@@ -1,5 +1,6 @@
-"""The on-disk format of frames. A frame holds one group of entries, protected against damage and against leftovers of
-earlier frames.
+"""The on-disk format of frames.
+
+A frame holds one group of entries, protected against corruption and against leftovers of earlier frames.
 
 A frame starts at a multiple of `FRAME_ALIGN` and is padded with zeros to the next one. So a write never touches a
 page that an earlier sync made durable, and frames can be found without knowing where the previous one ended.
@@ -66,7 +67,7 @@ _ROOM_AFTER: Final = 8
 
 
 class Ballot(NamedTuple):
-    """The small durable state of a Raft node. `vote` is the id of the node voted for in `term`, or None."""
+    """Raft's hard state. `vote` is the id of the node voted for in `term`, or None."""
 
     term: int
     vote: str | None

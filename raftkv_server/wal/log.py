@@ -36,8 +36,10 @@ SEGMENT_BYTES: Final = 64 << 20
 CACHE_BYTES: Final = 16 << 20
 STALL_S: Final = 30.0
 STALL_RECHECK_S: Final = 1.0
-"""The last part of `stall_s`, at most half of it. It begins only when this process runs: one that was suspended has
-not read the disk's answer yet."""
+"""Grace period at the end of `stall_s`, at most half of it.
+
+It starts only while this process runs, because a suspended process may not have seen the write complete yet.
+"""
 
 
 class DurableLog(Contents):
@@ -78,7 +80,7 @@ class DurableLog(Contents):
         self.history_id = pointer.value.history_id
         """16 bytes, or b"" until `set_history` or `reset` has set one."""
         self.cuts = recovered.cuts
-        """Places where unfinished writes were cut off after a crash, as text for the log."""
+        """Log messages that locate the torn writes truncated during recovery."""
         self._on_failed = on_failed
         self._executor = executor
         self._pointer = pointer
@@ -98,9 +100,9 @@ class DurableLog(Contents):
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
-        """The newest durable ticket."""
+        """The sequence number (ticket) of the newest durable write request."""
         self._moved_at = 0.0
-        """When the disk last answered, or was first asked, while an answer is pending."""
+        """When the disk last made progress, or when the pending write was submitted."""
         self._rechecked = False
         self._timer: Timer | None = None
         self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
@@ -316,7 +318,7 @@ class DurableLog(Contents):
             self._waiters.popleft()[1]()
 
     def _check_stall(self) -> None:
-        """Fail the log if the disk has not answered for too long."""
+        """Fail the log if a disk write has been pending for too long."""
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
@@ -336,7 +338,7 @@ class DurableLog(Contents):
             self._on_failed(reason)
 
     def _end(self, reason: str) -> None:
-        """End all waits, because nothing more will be flushed."""
+        """Fail all pending flush waiters, because nothing more will be flushed."""
         self._ended = self._ended or reason
         if self._timer is not None:
             self._timer.cancel()

@@ -1,5 +1,7 @@
-"""Opens a directory's log, or creates it. Creation writes the pointer file last: without it, nothing was promised
-yet."""
+"""Opens a directory's log, or creates it.
+
+Creation writes the pointer file last: without it, nothing was acknowledged yet.
+"""
 
 from __future__ import annotations
 

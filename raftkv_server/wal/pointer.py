@@ -1,4 +1,4 @@
-"""The pointer file: says which log the segments belong to, where that begins, and its epoch.
+"""The log's pointer file, which records the log id, the first segment and the epoch.
 
 It is always replaced as a whole (write a new file, sync, rename), so a crash leaves either the old one or the new
 one. So a reset or a trim happens at one moment: segments below `first` are then no longer part of the log, whether or

@@ -1,4 +1,4 @@
-"""Reads the segments after a crash, and distinguishes an unfinished write from damage.
+"""Reads the segments after a crash, and distinguishes a torn write from corruption.
 
 A frame is written only after the previous one was synced, and records that. So a crash can spoil only the last frame,
 which is cut off. If a bad frame is followed by one whose writer knew that everything before it was synced, the bad
@@ -46,7 +46,7 @@ class Recovered(NamedTuple):
     at: WriterState
     files: SegmentFiles
     cuts: list[str]
-    """Places where unfinished frames were cut off, as text for the log."""
+    """Log messages that locate the torn frames truncated during recovery."""
 
 
 def recover(disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, *, sync: bool) -> Recovered:
@@ -170,7 +170,7 @@ def _misfit(segment: Segment, offset: int, what: str) -> LogDamaged:
 
 
 class _Window:
-    """Reads a file from start to end in large pieces."""
+    """Reads a file from start to end in large chunks."""
 
     def __init__(self, file: DiskFile) -> None:
         self._file = file

@@ -22,7 +22,7 @@ __all__ = ["Segment", "SegmentFiles", "is_full", "segment_name", "segment_number
 
 _NAME = re.compile(r"(\d{12})\.segment")
 _FILL_BYTES = 256 << 10
-"""Zeros written in one step. A group may have to wait for this."""
+"""Bytes zero-filled in one step. A log write may have to wait for that step."""
 
 RETIRED_MAX: Final = 2
 """Number of trimmed segments kept for reuse."""
@@ -129,7 +129,10 @@ class SegmentFiles:
         return Segment(number, path, file, size, 0)
 
     def fill(self, segment: Segment, above: int) -> bool:
-        """Fill one step with zeros, at or above `above`. Returns False if nothing was left to fill."""
+        """Zero-fill the segment's next chunk, at or after offset `above`.
+
+        Returns False if nothing was left to fill.
+        """
         start = max(segment.filled, above)
         if start >= segment.size:
             return False

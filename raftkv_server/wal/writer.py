@@ -27,11 +27,11 @@ from raftkv_server.wal.segments import Segment, SegmentFiles, is_full
 __all__ = ["GROUP_BYTES_MAX", "Failed", "Report", "ResetDone", "Writer", "WriterState", "Written"]
 
 GROUP_BYTES_MAX: Final = 1 << 20
-"""Size at which a group takes no further entry. A single entry may be larger."""
+"""Size limit of a group commit. A single entry may be larger."""
 
 
 class Written(NamedTuple):
-    """Reports that a group is on disk, in one frame, which cut the log at `first`."""
+    """Reports that a batch of entries is on disk as one frame, replacing any entries from index `first` on."""
 
     reset_count: int
     """Number of resets. Reports from before a reset do not apply to the new log."""
@@ -71,7 +71,7 @@ Report = Written | ResetDone | Failed
 
 @dataclass
 class WriterState:
-    """The place where writing continues."""
+    """The position in the segment files at which the next frame is written."""
 
     segments: list[Segment]
     """Oldest first. The last one is being written."""
@@ -79,7 +79,7 @@ class WriterState:
     sequence: int
     """Sequence number of the last frame."""
     state: Ballot
-    """The newest ballot written in a frame."""
+    """The newest term and vote written in a frame."""
 
 
 class Writer:
@@ -109,7 +109,7 @@ class Writer:
         self._lock = threading.RLock()
         """Protects the fields below. Held for microseconds."""
         self.ticket = 0
-        """The newest ticket. Only the event loop changes it."""
+        """The sequence number of the newest write request. Only the event loop changes it."""
         self.reset_count = 0
         self._first = last.index + 1
         """Index at which the next group begins, and cuts the log."""
@@ -124,7 +124,7 @@ class Writer:
         self._scheduled = False
 
     def hand_over(self, entries: Sequence[Entry] = (), state: Ballot | None = None) -> None:
-        """Write entries and state after everything passed earlier."""
+        """Queue entries and hard state for writing, after everything queued earlier."""
         with self._lock:
             self.ticket += 1
             self._entries.extend(entries)
@@ -143,7 +143,7 @@ class Writer:
             self.hand_over()
 
     def trim(self, first: Segment) -> None:
-        """Make the log begin with this segment."""
+        """Queue the removal of all segments before `first`."""
         self._orders.append(partial(self._trim, first))
         self.wake()
 
@@ -158,14 +158,14 @@ class Writer:
             self.wake()
 
     def wake(self) -> None:
-        """Schedule a step, because there may be work."""
+        """Schedule the writer's next step on the executor, unless one is already scheduled."""
         with self._lock:
             if not (self._scheduled or self._stopped):
                 self._scheduled = True
                 self._executor.submit(self._step)
 
     def stop(self) -> None:
-        """Start no further step."""
+        """Stop the writer after its current step."""
         self._stopped = True
 
     def finish(self) -> None:

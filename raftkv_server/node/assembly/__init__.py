@@ -1,8 +1,8 @@
 """Builds and connects the parts of a node; `runtime` starts and stops them.
 
 The constructor follows the picture in docs/design.md from the bottom up, without starting the engine or the socket.
-The modules of this package build the groups of parts, and the methods below carry news from lower groups to higher
-ones.
+The modules of this package build the groups of parts, and the methods below forward events from lower groups to
+higher ones.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ __all__ = ["Assembly"]
 
 
 class Assembly:
-    """All parts of one node."""
+    """Constructs and wires together all components of one node."""
 
     def __init__(
         self,
@@ -152,7 +152,7 @@ class Assembly:
         return SlowWrites(log, read_totals)
 
     def _make_node_machine(self, fatal: Fatal) -> NodeMachine:
-        """Make the engine's view of the store."""
+        """Create the state machine adapter that the consensus engine calls."""
         state = self.state
         return NodeMachine(
             state.machine,
@@ -179,7 +179,7 @@ class Assembly:
         )
 
     def _make_store(self) -> LocalStore:
-        """Make the store for this process."""
+        """Create the `Store` used by code in the node process."""
         env, state, admission = self.env, self.state, self.writes.admission
         return LocalStore(
             storage=state.reader,
@@ -204,7 +204,7 @@ class Assembly:
         )
 
     def _make_server(self) -> NodeServer:
-        """Make the node socket, for the other processes."""
+        """Create the IPC server to which worker processes connect."""
         return NodeServer(
             Services(
                 node_id=self.env.config.node.id,
@@ -228,7 +228,7 @@ class Assembly:
         self.node_machine.fatal(reason)
 
     def _on_acknowledged(self, index: int) -> None:
-        """Report an acknowledged entry. A guest has no socket, so its own store is told directly."""
+        """Report an acknowledged entry. An embedded node has no socket, so its store is notified directly."""
         assert self.closed_time is not None
         self.closed_time.note()
         self.store.acknowledged(index)

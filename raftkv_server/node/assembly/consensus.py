@@ -1,4 +1,4 @@
-"""Makes the consensus engine, and keeps the core's log for it: the box "consensus" of docs/design.md."""
+"""Creates the consensus engine, and manages its write-ahead log: the "consensus" box in docs/design.md."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ from raftkv_server.wal import DurableLog
 __all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
 
 QUESTIONS_FORMAT: Final = 8
-"""Members that can read this format answer questions about rows and digests, whatever format the store has."""
+"""Members that support this format also support peer requests about rows and digests, whatever the store's format."""
 HEALTH_TIMEOUT_S: Final = 1.0
 
 EngineFactory = Callable[[ConsensusContext, Any], Consensus]
@@ -52,7 +52,10 @@ Spawn = Callable[[Coroutine[Any, Any, None], str], Any]
 
 @dataclass(frozen=True)
 class EngineCallbacks:
-    """What the engine asks of the rest of the node. `fail` stops the node; see `ConsensusContext` for the others."""
+    """Callbacks from the consensus engine into the node.
+
+    `fail` stops the node; see `ConsensusContext` for the others.
+    """
 
     spawn: Spawn
     fail: Callable[[str], None]
@@ -77,7 +80,10 @@ class ConsensusParts:
         make_engine: EngineFactory | None,
         begins_log: bool,
     ) -> None:
-        """`opened` closes the log again. See `Assembly` for the last two."""
+        """Create the engine.
+
+        The log is closed through `opened`. See `Assembly` for `make_engine` and `begins_log`.
+        """
         self._env = env = state.env
         self._state, self._machine = state, state.machine
         self._callbacks = callbacks
@@ -145,7 +151,7 @@ class ConsensusParts:
         return [member.node_id for member in self.engine.members()]
 
     def askable_ids(self) -> list[str]:
-        """Return the other voters that may be sent the requests of `damage/copies.py`."""
+        """Return the other voters whose release supports the peer requests in `damage/copies.py`."""
         return [] if self.stopping else [each for each in self.voter_ids() if self._is_askable(each)]
 
     def _is_askable(self, member: str) -> bool:
@@ -179,7 +185,10 @@ class ConsensusParts:
             await self._bootstrap()
 
     async def _may_begin(self) -> bool:
-        """Another node may have begun a cluster meanwhile, or be about to. An empty node then joins that."""
+        """Return whether `raftkv begin` requested a bootstrap, and no other cluster is found.
+
+        If another node has bootstrapped meanwhile, or is about to, an empty node joins it instead.
+        """
         data = self._env.data
         if not data.beginning_file.exists():
             return False
@@ -269,7 +278,10 @@ class ConsensusParts:
                 self._log.resize(self._trimmer.segment_bytes, self._log_reserve_bytes)
 
     def keep_log_short(self, index: int) -> None:
-        """Call this for each acknowledged entry of a guest."""
+        """Sync storage when needed so that the log can be trimmed.
+
+        Call it for each entry an embedded node acknowledges.
+        """
         if self._trimmer.needs_commit(index, is_storage_durable=self._state.is_durable):
             self._callbacks.spawn(self._make_durable(index), "shortening the log")
 
@@ -285,8 +297,10 @@ class ConsensusParts:
             self.engine.trim(index)
 
     def trim_after_start(self, store_bytes: int) -> None:
-        """Drop the entries that the last process kept for receivers of snapshots. The budget comes first, as it keeps
-        those that absent members need."""
+        """Trim the entries that the previous process retained for snapshot receivers.
+
+        The log budget is set first, because it protects entries that unreachable members need.
+        """
         if self.is_replicated and self._log is not None:
             self.set_log_budget(store_bytes)
             self.on_durable(self._machine.durable)
@@ -299,7 +313,7 @@ class ConsensusParts:
             self.engine.set_log_budget(log_budget(config.log, store_bytes=store_bytes, spare_bytes=spare))
 
     def adopt_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
-        """Record an epoch that begins or is joined in the data directory and the log, before storage commits it."""
+        """Record a new or joined epoch's ids in the data directory and the log, before storage commits them."""
         self._env.data.adopt_cluster_id(cluster_id.hex())
         if self._log is not None:
             known = self._log.history_id

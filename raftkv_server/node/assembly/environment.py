@@ -1,4 +1,4 @@
-"""What a node takes from outside: this machine's clock, network, disk and threads, or those of a simulation."""
+"""A node's injectable dependencies: the real clock, network, disk and threads, or simulated versions."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ __all__ = ["NodeEnvironment"]
 LOG_RESERVE_BYTES: Final = 16 << 20
 
 SpoolSnapshot = Callable[[Callable[[], ReadTransaction], SenderLimits], Awaitable[Snapshot]]
-"""Like `SnapshotSender.begin`."""
+"""The signature of `SnapshotSender.begin`."""
 
 
 @dataclass(frozen=True)
 class NodeEnvironment:
-    """The environment of a node: by default, this machine. A simulation passes its own."""
+    """A node's configuration and system dependencies. The defaults are real; a simulation injects its own."""
 
     config: Config
     registry: Registry
@@ -61,10 +61,13 @@ class NodeEnvironment:
     )
     log_reserve_bytes: int = LOG_RESERVE_BYTES
     is_guest: bool = False
-    """Whether the node runs inside another program. It then changes nothing in its process, starts no other, and has
-    no node socket; its log starts small, and grows with the data directory."""
+    """Whether the node is embedded in another program.
+
+    It then changes nothing in its process, starts no other, and has no node socket; its log starts small, and grows
+    with the data directory.
+    """
     make_checks: MakeChecks = NoChecks
-    """The write checks of the node's own store. Only a guest needs them, as it has no workers."""
+    """The write checks of the node's own store. Only an embedded node needs them, as it has no workers."""
     notes: Callable[[Path], Notes] = NotesFile
     begin_snapshot: SpoolSnapshot = SnapshotSender.begin
     free_bytes: Callable[[Path], int] = free_bytes

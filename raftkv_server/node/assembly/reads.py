@@ -1,4 +1,4 @@
-"""Builds the parts that know how fresh and how right this node's data and users are."""
+"""Builds the read-side components: read barriers, lag and health monitors, digest checks and user publishing."""
 
 from __future__ import annotations
 
@@ -118,7 +118,9 @@ class ReadParts:
         return self._consensus.engine.read_index(level, timeout_s)
 
     def _users_confirmed_at(self) -> float | None:
-        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
+        """Return when this node's user list was last confirmed current; None before log replay, or if data is
+        faulty.
+        """
         if (
             self._consensus.started
             and self._consensus.replays

@@ -1,4 +1,4 @@
-"""Builds the parts that find and mend damage, here and on other members: see `damage/DESIGN.md`."""
+"""Builds the components that detect and repair corruption, locally and for other members; see `damage/DESIGN.md`."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ class RepairParts:
         spawn: Spawn,
         on_hiding: Callable[[], None],
     ) -> None:
-        """`on_hiding` is called when other tables than before hide rows."""
+        """`on_hiding` is called when the set of tables in which corruption may hide rows changes."""
         env, triage = state.env, state.triage
         self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
         self._digest_check = reads.digest_check
         self._spawn = spawn
         self._on_hiding = on_hiding
         self._was_damaged = env.data.hiding_file.exists()
-        """Whether the last census, also that of an earlier process, was of a damaged store."""
+        """Whether the last corruption scan, possibly by an earlier process, found the store corrupt."""
         self.reopenings = 0
-        """Added to the generation that workers are told, so that they open the store again."""
+        """Added to the storage generation sent to workers, to make them reopen the store."""
         self._write_gate: WriteGate | None = None
         self.scrubber = Scrubber(
             state.storage,
@@ -88,7 +88,9 @@ class RepairParts:
         self.guard_writes()
 
     def _on_census(self) -> None:
-        """Tell the readers of all processes which tables hide rows, and the next start that the store is damaged."""
+        """Publish to all readers in which tables corruption may hide rows, and persist a marker for the next
+        start.
+        """
         hiding, is_damaged, data = self.scrubber.census.hiding, bool(self.scrubber.damage), self._state.env.data
         is_new = hiding != {*self._state.reader.hiding}
         if is_damaged and (is_new or not self._was_damaged):
@@ -102,7 +104,7 @@ class RepairParts:
             self._on_hiding()
 
     def guard_writes(self) -> None:
-        """Lead writes through the gate while the store is damaged. A node that is always whole never builds one."""
+        """Route writes through the `WriteGate` while the store is corrupt. The gate is created on first need."""
         is_damaged = self._writes.expirer.is_store_damaged = self._was_damaged or bool(self.scrubber.damage)
         if is_damaged and self._write_gate is None:
             self._write_gate = WriteGate(

@@ -35,12 +35,12 @@ __all__ = ["StateParts"]
 
 
 class StateParts:
-    """Storage, the state machine, and what commits, shows and copies its data."""
+    """Storage, the state machine, and the components for commits, change notification and snapshots."""
 
     def __init__(
         self, env: NodeEnvironment, triage: Triage, opened: ExitStack, *, fail: Callable[[str], None]
     ) -> None:
-        """`opened` closes storage again. Raises DataDirectoryError or StorageError."""
+        """Open storage, and register it with `opened` for closing. Raises DataDirectoryError or StorageError."""
         config, data = env.config, env.data
         self.env, self.triage = env, triage
         self.blame = Blame.of(env.registry.storage(config.storage.name), env.registry, env.logger)
@@ -48,7 +48,7 @@ class StateParts:
             self.storage, self.snapshot_file = self._open_storage(opened)
         self.is_durable = self.snapshot_file is None
         self.reader = CheckedReader(self.storage.engine, triage.note)
-        """For clients' requests. Unlike apply, they fail where a row may be hidden."""
+        """The reader for client requests. Unlike apply, these fail where corruption may hide a row."""
         with self.blame.refusing("read"):
             self.machine = machine = StateMachine(self.storage, storage_durable=self.is_durable, settled=False)
         if not self.is_durable:
@@ -69,7 +69,7 @@ class StateParts:
             on_sync_time=partial(log_slow_sync, env.logger, "storage"),
         )
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
-        """Told whether anybody watches, whenever that may have changed."""
+        """Called with whether any watch exists, whenever that may have changed."""
         self.notifier = RevisionNotifier(
             machine.revision, on_watched=self._on_watched, on_awaited=self.committer.show
         )
@@ -120,7 +120,9 @@ class StateParts:
             )
 
     def _make_senders(self) -> BeginSnapshot:
-        """Backups and members each get their own number of senders, so that backups never keep a member waiting."""
+        """Return a snapshot factory with its own concurrency limit, so that backups never delay a member's
+        snapshot.
+        """
         env, limits, limit_bytes = self.env, self.env.config.limits, self.storage.space().limit_bytes
         allowed = SenderLimits(
             spool_directory=env.data.streams,
@@ -150,7 +152,7 @@ class StateParts:
         self.on_watches(self.notifier.watched or bool(self.watched.ranges))
 
     def announce_visible(self, *, is_other_store: bool) -> None:
-        """Tell the watches what storage shows now."""
+        """Notify watches and waiting reads of the revision now visible in storage."""
         machine = self.machine
         self.notifier.announce(machine.visible_revision)
         self.watched.shown(machine.visible_revision, machine.visible_compacted, is_other_store=is_other_store)

@@ -1,4 +1,4 @@
-"""Builds what feeds the box "proposer" of docs/design.md: the admission of clients' commands, and the node's own."""
+"""Builds the components that submit commands to the proposer: client admission and the node's background tasks."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class WriteParts:
         self.space.measure()
 
     def _build_background_tasks(self) -> None:
-        """Build the parts that propose commands by themselves."""
+        """Build the background tasks that propose commands, such as lease expiry."""
         config, data, logger, machine = self._env.config, self._env.data, self._env.logger, self._machine
         self.ticker = Ticker(machine, self._env.clock, self._proposer.propose)
         self.timekeeper = Timekeeper(
@@ -119,7 +119,7 @@ class WriteParts:
         )
 
     def on_leadership(self, term: int | None) -> None:
-        """Tell the parts that work only on the leader. None means that this node does not lead."""
+        """Notify the leader-only tasks of a leadership change. `term` is None if this node is not the leader."""
         leads = term is not None
         self.ticker.on_leadership(term)
         self.timekeeper.on_leadership(leads)

@@ -1,1 +1,1 @@
-"""Finds damage in this node's store, and mends it from another member. DESIGN.md shows the steps."""
+"""Detects corruption in this node's store, and repairs it from another member. DESIGN.md shows the steps."""

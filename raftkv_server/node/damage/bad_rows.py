@@ -1,5 +1,8 @@
-"""Tells whether a command names a bad row. Apply could not pass it, so it would stop a node that has no other member
-to repair it. `write_gate.py` keeps such commands out of the log."""
+"""Checks whether a command touches a corrupt row.
+
+Applying such a command fails, which would stop a node that has no other member to repair it. `write_gate.py` keeps
+such commands out of the log.
+"""
 
 from __future__ import annotations
 
@@ -21,20 +24,20 @@ __all__ = ["NamedRows", "can_read", "rows_of"]
 
 READ_BYTES_MAX: Final = 32 << 20
 ROW_COST_BYTES: Final = 2 << 10
-"""The event loop reads the rows, so a command with more is refused unread."""
+"""Limits on the check, which runs on the event loop. A command that touches more data is rejected."""
 
 
 class NamedRows(msgspec.Struct, array_like=True):
-    """What apply may read for a command, in any of its branches. Members send this to each other."""
+    """The keys, ranges and leases that applying a command may read, in any branch. Sent between members."""
 
     keys: list[bytes] = []
     ranges: list[tuple[bytes, bytes]] = []
-    """Both hold table keys."""
+    """`keys` and `ranges` hold encoded storage keys."""
     leases: list[int] = []
     ended_lease: int = 0
 
     def include(self, keys: Collection[bytes], leases: Leases) -> bool:
-        """Return whether one of these table keys is named. Call it only after `can_read` has passed."""
+        """Return whether the command touches any of these storage keys. Call it only after `can_read` has passed."""
         leased = map(table_key, leases.keys(self.ended_lease)) if self.ended_lease else ()
         return any(key in keys for key in (*self.keys, *leased)) or any(
             start <= key < end for start, end in self.ranges for key in keys
@@ -42,7 +45,7 @@ class NamedRows(msgspec.Struct, array_like=True):
 
 
 def rows_of(operation: TypedOperation) -> NamedRows:
-    """Return the rows that an operation names."""
+    """Return the storage rows that applying an operation may read."""
     rows = NamedRows(leases=[*operation.named_leases()])
     if isinstance(operation, LeaseEnd):
         rows.ended_lease = operation.lease

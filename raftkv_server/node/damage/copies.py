@@ -1,8 +1,7 @@
-"""What members ask of each other through `Consensus.ask_member`: a scrub, the chunks of a copy of the store,
-whether they can read some rows, their digests, and their health.
+"""Peer requests over `Consensus.ask_member`: scrubs, snapshot chunks, row readability, digests and health.
 
-Never ask a member of release 0.1.4, which knows no such message. Release 0.1.5 refuses all but the first two, and
-releases up to 0.1.7 the last.
+Never send these to release 0.1.4, which does not know the message. Release 0.1.5 rejects all but the first two, and
+releases up to 0.1.7 reject the last.
 """
 
 from __future__ import annotations
@@ -33,7 +32,10 @@ __all__ = [
 ]
 
 CHUNK_TIMEOUT_S: Final = 60.0
-"""Before the first chunk, the source makes its store durable. A source drops a copy that nobody pulls for as long."""
+"""Timeout per snapshot chunk, which covers the source's initial sync.
+
+The source also drops a snapshot that is idle for this long.
+"""
 TIMEOUT_S: Final = 2.0
 
 
@@ -42,7 +44,7 @@ class _Scrub(msgspec.Struct, tag="scrub", array_like=True):
 
 
 class _Pull(msgspec.Struct, tag="pull", array_like=True):
-    """Asks for the next chunk. The first request with an id begins a copy, and ends any other."""
+    """Requests the next snapshot chunk. The first request with an id starts a snapshot, and aborts any other."""
 
     copy_id: bytes
     is_first: bool
@@ -71,7 +73,7 @@ class Readability(msgspec.Struct, array_like=True):
 
 class _Answer(msgspec.Struct, array_like=True):
     chunk: bytes = b""
-    """The encoded answer, or a part of a copy; empty at its end."""
+    """The encoded response or a snapshot chunk; empty at the end of a snapshot."""
     refusal: str = ""
 
 
@@ -80,12 +82,12 @@ _REQUESTS: Final[msgspec.msgpack.Decoder[_Request]] = msgspec.msgpack.Decoder(_R
 
 
 async def request_scrub(engine: Consensus, node_id: str) -> None:
-    """Have a member begin a scrub. Raises Unavailable."""
+    """Request that a member start an integrity scrub. Raises Unavailable."""
     await _ask(engine, node_id, _Scrub(), TIMEOUT_S)
 
 
 async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, None]:
-    """Yield a snapshot of a member's store. Raises Unavailable, also if the member finds damage in it."""
+    """Yield a snapshot of a member's store. Raises Unavailable, also if the member finds corruption in it."""
     request = _Pull(os.urandom(16), is_first=True)
     while chunk := await _ask(engine, node_id, request, CHUNK_TIMEOUT_S):
         request.is_first = False
@@ -93,7 +95,7 @@ async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, No
 
 
 async def ask_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
-    """Raises Unavailable."""
+    """Query whether a member can read the rows of each command. Raises Unavailable."""
     return msgspec.msgpack.decode(await _ask(engine, node_id, _Rows(commands), TIMEOUT_S), type=Readability)
 
 
@@ -105,8 +107,10 @@ async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, positi
 
 
 async def ask_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
-    """Return a member's report. It is empty if its release sends none, or if the member `via` cannot relay it.
-    Raises Unavailable."""
+    """Return a member's health report.
+
+    It is empty if its release sends none, or if the member `via` cannot relay it. Raises Unavailable.
+    """
     answer = await _exchange(engine, via or node_id, _Health(node_id if via else ""), timeout_s)
     return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)
 
@@ -127,7 +131,7 @@ async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: fl
 
 
 class MemberService:
-    """Answers the other members. It sends one copy at a time."""
+    """Handles peer requests for scrubs, snapshots, rows, digests and health. Sends one snapshot at a time."""
 
     def __init__(
         self,
@@ -140,7 +144,7 @@ class MemberService:
     ) -> None:
         self.health: Callable[[], HealthReport] = HealthReport
         self.health_of: Callable[[str], Awaitable[HealthReport | None]]
-        """This member's report, and another's. Both are set once the node's status exists."""
+        """Return this member's and another member's health report. Both are set once the node's status exists."""
         self._digests_at = digests_at
         self._can_read = can_read
         self._bad_keys = bad_keys
@@ -152,7 +156,7 @@ class MemberService:
         self._pulled_at = 0.0
 
     async def answer(self, request: bytes) -> bytes:
-        """Implement `ConsensusContext.answer_member`."""
+        """Handle an encoded peer request. Implements `ConsensusContext.answer_member`."""
         answer = _Answer()
         try:
             if isinstance(asked := _REQUESTS.decode(request), _Scrub):

@@ -1,5 +1,8 @@
-"""Tells whether storage has crashed the node process. An engine that maps a damaged file may die of a signal, where
-Python can catch nothing. So each process leaves its traceback in a file, for the next one to read."""
+"""Detects whether storage has crashed the node process.
+
+An engine that maps a corrupt file may die of a signal, where Python can catch nothing. So each process leaves its
+traceback in a file, for the next one to read.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The steps of a repair on disk. One rename decides each of them, so a crash leaves the step done or not done.
+"""The on-disk steps of a repair. Each step commits with one rename, so it is atomic across a crash.
 
     DATA/damage       what was found
     DATA/damaged/     the damaged store, while an empty one takes its place and is filled
@@ -21,15 +21,18 @@ from raftkv_server.process.datadir import Layout
 __all__ = ["LOST", "RepairFiles"]
 
 LOST: Final = "the store was lost, and the log alone cannot rebuild it"
-"""The one damage that changes no file until the copy is whole. The operator may put the store back, and release 0.1.5
-would remove a store that it finds beside `damaged/`."""
+"""The reason for repairing a missing store.
+
+This repair changes no file until the snapshot is complete. The operator may put the store back, and release 0.1.5
+would remove a store that it finds beside `damaged/`.
+"""
 
 
 class RepairFiles:
-    """The files of one data directory."""
+    """Manages the files with which a data directory quarantines a corrupt store and records its repair."""
 
     def __init__(self, layout: Layout, *, is_durable: bool) -> None:
-        """`is_durable` is the capability of the storage. Without it, the store is a snapshot file."""
+        """`is_durable` is the storage engine's capability. A non-durable store is kept as a snapshot file."""
         self._layout = layout
         self.store = layout.storage if is_durable else layout.streams
         self.damaged = layout.damaged
@@ -68,7 +71,7 @@ class RepairFiles:
         self.clear_store()
 
     def clear_store(self) -> None:
-        """Remove a copy that may be incomplete."""
+        """Empty the store directory, which may hold a partly installed snapshot."""
         assert self.is_set_aside
         if self._is_lost:
             return
@@ -85,7 +88,7 @@ class RepairFiles:
         self._damage_file.unlink(missing_ok=True)
 
     def accept_copy(self) -> None:
-        """Make the copy this node's store. It must be durable, and the log must continue it."""
+        """Make the installed snapshot this node's store. It must be durable, and the log must continue it."""
         sync(self._layout.path)  # the copy's folder is new
         if self._is_lost:
             self._layout.write_running(self._damage_file, f"{LOST}\n".encode())
@@ -96,7 +99,7 @@ class RepairFiles:
             self._rename(self.damaged, self._discarded)
 
     def record_repair(self) -> None:
-        """Remove all that belonged to the damaged store."""
+        """Record the completed repair, and delete the corrupt store and its marker files."""
         self._layout.faulty_file.unlink(missing_ok=True)
         self._layout.write_running(self.repaired_file, f"{self.read_damage()}\n".encode())
         shutil.rmtree(self._discarded)

@@ -1,4 +1,4 @@
-"""Decides what a member with a damaged store does, and refills the store from a member that is whole."""
+"""Decides how a member handles a corrupt store, and rebuilds the store from a healthy member's snapshot."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ __all__ = ["Repair"]
 POLL_INTERVAL_S: Final = 0.5
 RETRY_INTERVAL_S_MAX: Final = 30.0
 PATIENCE_S: Final = 10.0
-"""Longest wait for a source before the damaged store is put back, and for the log to reach a copy."""
+"""Maximum wait for a snapshot source before the corrupt store is put back, and for the log to reach a snapshot."""
 HAND_OVER_S: Final = 2.0
 
 _CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
@@ -36,7 +36,7 @@ _CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
 
 @dataclass
 class Repair:
-    """Runs on a node with its own store, and on one whose store is set aside (`Triage.is_repairing`)."""
+    """Drives the repair of a corrupt store, both before and after it is quarantined (`Triage.is_repairing`)."""
 
     config: Config
     engine: Consensus
@@ -45,9 +45,9 @@ class Repair:
     scrubber: Scrubber
     audit: AuditLog
     set_faulty: Callable[[str], None]
-    """Makes the node refuse requests for this reason; "" ends that."""
+    """Makes the node refuse requests for this reason; "" clears it."""
     lacking_bytes: Callable[[], int]
-    """Returns how much more room the disk needs for a second store."""
+    """Returns how much more free space the disk needs for a second store."""
     clock: Clock
     now_s: Callable[[], float]
     random: random.Random
@@ -83,19 +83,22 @@ class Repair:
             yield Finding("disk", "warning" if self._repaired_today() else "note", summary, remedy)
 
     def poll(self) -> None:
-        """Notice that the operator has removed the record of a repair."""
+        """Check whether the operator has deleted the marker file of the last repair."""
         if self._repaired_s is not None:
             self._repaired_s = self._files.read_repair_time()
 
     def machine_for(self, log: SurvivingLog | None) -> Machine:
-        """Return the machine for the engine while the store is set aside. Raises StorageDamaged without a log."""
+        """Return the placeholder state machine used during a repair. Raises StorageDamaged without a log."""
         if log is None or log.base is None or not log.begun:
             raise self.triage.refusal(self.damage)
         self._stand_in = StandInMachine(self.machine, log, self._install)
         return self._stand_in
 
     async def run(self) -> Callable[[], None]:
-        """Return when the node's parts must restart. Call the result while they are closed."""
+        """Run until a repair step needs the node's components restarted.
+
+        Returns a function to call while they are closed.
+        """
         if self.triage.is_repairing:
             return await self._refill()
         while True:
@@ -171,7 +174,10 @@ class Repair:
         return self._finish
 
     async def _take_turn(self, others: Mapping[str, Status]) -> bool:
-        """Say that this member copies, then look whether another does. Of two, at least one sees the other."""
+        """Return whether this member may fetch a snapshot now, as only one repairs at a time.
+
+        It announces its intent before checking the others, so of two racing members at least one sees the other.
+        """
         if not _is_any_copying(others):
             self._announce("copying", "it repairs itself from another member", is_faulty=True)
             if not _is_any_copying(await self._survey()):
@@ -215,7 +221,11 @@ class Repair:
     # ---------------------------------------------------------------- with either
 
     async def _survey(self) -> dict[str, Status]:
-        """An engine that kept its members in the damaged store knows none, but the members still call it."""
+        """Fetch the other members' statuses.
+
+        If the member list was lost with the corrupt store, use the configured members, the leader and the connected
+        peers.
+        """
         members = member_ids(self.engine)
         leader = filter(None, [self.engine.status().leader])
         known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
@@ -247,7 +257,10 @@ def _older(others: Mapping[str, Status]) -> list[str]:
 
 
 def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
-    """A restore loses writes, so advise it only if no member that answers may be whole."""
+    """Explain why no member can supply a snapshot.
+
+    A restore loses writes, so it is advised only if no responding member may be intact.
+    """
     for name, status in others.items():
         if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
             return f"it repairs itself once {name} has passed its scrub"

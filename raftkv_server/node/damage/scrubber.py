@@ -1,4 +1,4 @@
-"""Scrubs the node's store at a pace that clients do not notice: after each start, daily, and on request.
+"""Checks the store for corruption (a scrub) at a throttled pace: after each start, daily, and on request.
 
 Steps run in the writer thread, between commits (`fsm/storage/scrub.py`).
 """
@@ -35,13 +35,13 @@ BUSY_PAUSE_FACTOR: Final = 30
 """The scrub pauses this many times as long as it worked; the second number holds while clients write."""
 PAUSE_S_MAX: Final = 0.5
 REST_FACTOR: Final = 10
-"""After a suspicion proved wrong, the next one waits this many times as long as that scrub took."""
+"""After a false alarm, the next urgent scrub waits this many times as long as the last one took."""
 
 PassT = TypeVar("PassT", Scrub, Census)
 
 
 class Scrubber:
-    """Call `poll` about once a second while `run` is running."""
+    """Schedules and runs background corruption checks. Call `poll` about once a second while `run` is running."""
 
     def __init__(
         self,
@@ -62,18 +62,18 @@ class Scrubber:
         self._now_s = now_s
         self._logger = logger
         self.damage = ""
-        """What the last scrub found in both of its passes."""
+        """The corruption that the last scrub found and confirmed in a second pass."""
         self.miscount = ""
         """See `Scrub.miscount`."""
         self.on_damage: Callable[[], None] = lambda: None
         self.census = Census()
-        """Of a damaged store that stays in use; otherwise it is empty."""
+        """The inventory of unreadable rows in a corrupt store that stays in use; otherwise empty."""
         self.on_census: Callable[[], None] = lambda: None
         """Called when `census` was replaced. May raise OSError or RaftkvError."""
         self._is_kept = asyncio.Event()
         self._is_bug = False
         self._generation = storage.generation
-        """The store that the last pass has read."""
+        """The storage generation that the last pass read."""
         self._passes = 0
         self._ended_s: int | None = None
         self._ended_at = self._due_at = self._rested_at = clock.monotonic()
@@ -89,18 +89,21 @@ class Scrubber:
             self._wanted.set()
 
     def suspect(self) -> None:
-        """Scrub soon and quickly, because something has happened that damage could explain."""
+        """Schedule an urgent scrub, after an event that suggests corruption."""
         self._is_suspected = True
 
     def keep_store(self, *, is_bug: bool) -> None:
-        """Note that no repair begins now, so a census is due. If a bug has spoiled the counts, no row is hidden."""
+        """Record that the corrupt store stays in use, so that its unreadable rows are inventoried.
+
+        With `is_bug`, only the counters are wrong, and no row is hidden.
+        """
         self._is_kept.set()
         self._is_bug = is_bug
         if is_bug:
             self._set_census(Census())
 
     def note_store(self) -> None:
-        """Forget the damage of a store that a snapshot has replaced."""
+        """Clear the corruption state if a snapshot has replaced the store."""
         if self.damage and self._generation != self._storage.generation:
             self.damage = self.miscount = ""
             self._set_census(Census())
@@ -114,7 +117,7 @@ class Scrubber:
             self.request()
 
     def status(self) -> ScrubStatus:
-        """`Repair` fills in the last two."""
+        """Return the scrub's status. `Repair` fills in `repair` and `repaired_s`."""
         return {
             "state": "running" if self._is_running or self._wanted.is_set() else "idle",
             "ended_s": self._ended_s,
@@ -186,7 +189,7 @@ class Scrubber:
         return scrub
 
     async def _make_pass(self, kind: type[PassT], storage: Storage, *, is_urgent: bool) -> PassT:
-        """Make one pass. It begins anew if a snapshot replaces the store."""
+        """Scan the whole store once, starting over if a snapshot replaces it."""
         try:
             while True:
                 generation, scrub = storage.generation, kind()
@@ -205,7 +208,7 @@ class Scrubber:
             scrub.follow_commit(txn, layer.tables)
 
     def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
-        """Take steps for `WORK_S`. Returns the seconds that they took."""
+        """Scan for about `WORK_S`, and return the elapsed seconds."""
         began, worked_s = self._clock.monotonic(), 0.0
         with storage.read() as txn:
             while not scrub.is_done and worked_s < WORK_S:
@@ -219,7 +222,10 @@ class Scrubber:
         await self._clock.sleep(min(factor * worked_s, PAUSE_S_MAX))
 
     async def _mend_file(self, snapshot_file: SnapshotFile) -> None:
-        """Verify the file of a storage that is not durable. The rows in memory are whole, so they can replace it."""
+        """Verify a non-durable engine's snapshot file.
+
+        If it is corrupt, rewrite it from the intact rows in memory.
+        """
         try:
             step = partial(next, snapshot_file.verify(), False)
             while await self._committer.run_in_writer(step):

@@ -1,4 +1,4 @@
-"""The machine of a member whose store is set aside. With it, the engine goes on voting and keeps its whole log."""
+"""The placeholder state machine used during a repair, with which the engine keeps voting and retains its log."""
 
 from __future__ import annotations
 
@@ -15,8 +15,11 @@ _NO_STORE: Final = "this node has no store until it is repaired"
 
 
 class StandInMachine:
-    """Implements `Machine`. It begins where the log does and applies nothing, so `applied` only says how far the log
-    is committed. `durable` stays behind, so that no entry is trimmed."""
+    """A `Machine` that applies nothing, used while the store is being repaired.
+
+    It starts at the log's base, and `applied` only tracks the commit index. `durable` stays behind, so that no entry
+    is trimmed.
+    """
 
     room = ENTRY_BYTES_MAX
 
@@ -57,7 +60,10 @@ class StandInMachine:
         self.applied = max(self.applied, Position(index, term))
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
-        """Take the leader's snapshot as the copy: this member is so far behind that its log continues no other."""
+        """Repair the store from the leader's snapshot.
+
+        This member is too far behind for its log to continue any other.
+        """
         self.durable = await self._install(chunks)
         self.advance(*self.durable)
         return self.durable
@@ -70,14 +76,14 @@ class StandInMachine:
         raise StorageError(_NO_STORE)
 
     def on_role(self, role: Role, term: int, leader: str | None) -> None:  # noqa: ARG002
-        """Hide the leader: no change arrives here, so watchers must move on as from a node that is cut off."""
+        """Report the role without a leader. Nothing is applied here, so watchers must switch to another node."""
         self._empty.on_role("follower" if role == "leader" else role, term, None)
 
     async def wait_for_room(self) -> None:
-        """Return at once: there is always room."""
+        """Return at once: nothing is applied, so there is no backpressure."""
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
-        """Do nothing: the copy brings the engine's state."""
+        """Do nothing: the repair snapshot contains the engine's state."""
 
     def on_alone(self, alone: bool) -> None:
         """Do nothing: this node serves no reads."""

@@ -1,4 +1,4 @@
-"""Decides whether a node has failed because its store is damaged. It outlasts the restarts of the node's parts."""
+"""Decides whether a node failed because its store is corrupt. Its state survives in-process restarts."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def last_resort(damage: str) -> str:
 
 
 class Triage:
-    """Call `before_start` and `after_failure` while the node's parts are closed."""
+    """Diagnoses node failures, and quarantines a corrupt store for repair.
+
+    Call `before_start` and `after_failure` while the node's components are closed.
+    """
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, logger: Any) -> None:
         self._config = config
@@ -51,13 +54,13 @@ class Triage:
         self._offered = capabilities(config, registry)
         self.files = RepairFiles(data, is_durable="durable" in self._offered)
         self.met = ""
-        """Damage that a read of this process has met since the last scrub began. Any thread may set it."""
+        """Corruption that a read in this process has hit since the last scrub began. Any thread may set it."""
         self.is_repairing = False
-        """The store is set aside, and the node runs on an empty one."""
+        """Whether the corrupt store is quarantined, and the node runs on an empty store."""
         self.is_unusable = False
-        """The node cannot run on the store that is set aside, so putting it back is of no use."""
+        """Whether the node cannot run on the quarantined store, so that putting it back is pointless."""
         self.scans_crash = False
-        """Reading the whole store would end this process."""
+        """Whether a full scan of the store would crash this process."""
         self.has_old_entries = False
         """An earlier process has logged more than the first entry, which a bootstrap writes."""
         self._failures = 0
@@ -83,8 +86,10 @@ class Triage:
                 self._give_up_store(CRASHED)
 
     def after_failure(self, error: BaseException | None) -> bool:
-        """Return whether to start again, because damage caused the failure. `error` is None if its type is unknown.
-        Raises StorageDamaged if no repair is possible."""
+        """Return whether to restart, because corruption caused the failure.
+
+        `error` is None if its type is unknown. Raises StorageDamaged if no repair is possible.
+        """
         if self.is_repairing:
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
@@ -138,7 +143,10 @@ class Triage:
         return ""
 
     def _scrub(self) -> str:
-        """Look for damage behind an error that names none: a row without a checksum can cause any."""
+        """Scan the store for corruption after an unexplained error.
+
+        A corrupt row without a checksum can cause any error.
+        """
         try:
             storage, _snapshot_file = make_storage(self._config, self._registry, self._data, self._logger)
             with closing(storage), storage.read() as txn:

@@ -1,5 +1,7 @@
-"""Keeps a command out of the log unless every member can read its rows. Only a member with a damaged store does so:
-while one member is whole, the others can repair themselves from it."""
+"""Rejects a command unless every member can read the rows it touches.
+
+Only members with a corrupt store check this: while one member is intact, the others can repair themselves from it.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +36,15 @@ class _Waiting(NamedTuple):
 
 @dataclass
 class WriteGate:
-    """Commands pass in their order, while `pass_commands` runs. Run `poll_members` beside it."""
+    """Holds commands until the members confirm that their rows are readable, and forwards them in order.
+
+    Run `pass_commands` and `poll_members` as background tasks.
+    """
 
     machine: StateMachine
     can_read: Callable[[NamedRows], bool]
     others: Callable[[], Sequence[str]]
-    """Returns the members to ask; none once the store is known to be whole."""
+    """Returns the members to query; empty once the store is known to be intact."""
     ask: Callable[[str, list[NamedRows]], Awaitable[Readability]]
     clock: Clock
 
@@ -49,12 +54,15 @@ class WriteGate:
         self._added = asyncio.Event()
         self._is_closed = False
         self._bad_keys: dict[str, frozenset[bytes]] = {}
-        """What each member has said last. It stands in for the answer of one that is away."""
+        """The corrupt keys that each member last reported, used while that member is unreachable."""
         self._silent: set[str] = set()
-        """Members that hang. Commands do not wait for them again until they answer a poll."""
+        """Members that hang. Commands do not wait for them again until they respond to a poll."""
 
     def add(self, batch: Batch, operation: TypedOperation, forward: Callable[[], None]) -> None:
-        """Call `forward`, or fail the batch. `operation` is that of its only command."""
+        """Queue a batch; `forward` is called if it passes the check, or else it fails.
+
+        `operation` is its only command.
+        """
         if self._is_closed:
             batch.fail(node_stopping())
         elif len(self._waiting) >= WAITING_COMMANDS_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
@@ -112,7 +120,7 @@ class WriteGate:
         return member in self._bad_keys and rows.include(self._bad_keys[member], self.machine.leases)
 
     async def _ask(self, member: str, rows: list[NamedRows]) -> list[bool] | None:
-        """Return which of the rows the member can read; None if it does not say."""
+        """Return which of the rows the member can read; None if it does not respond."""
         if rows and member in self._silent:
             return None
         began = self.clock.monotonic()

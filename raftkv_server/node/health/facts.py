@@ -39,7 +39,7 @@ class Sample(NamedTuple):
 
 
 class FactCollector:
-    """Call `add` every `POLL_INTERVAL_S`."""
+    """Derives health `Facts`, such as stall durations, from periodic samples. Call `add` every `POLL_INTERVAL_S`."""
 
     def __init__(self) -> None:
         self.facts = Facts()

@@ -1,4 +1,4 @@
-"""Keeps this member's health verdict current, logs it, and passes it on."""
+"""Periodically evaluates this member's health, and logs and publishes changes."""
 
 from __future__ import annotations
 

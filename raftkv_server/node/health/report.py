@@ -10,7 +10,9 @@ __all__ = ["HealthReport"]
 
 
 class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
-    """Unlike a status, this fits into one small packet, so it also crosses a link that drops large ones.
+    """A member's health summary for its peers.
+
+    Unlike a status, it fits in one small packet, so it crosses links that drop large packets.
 
     The defaults stand for a member of a release that sends no report.
     """
@@ -18,11 +20,11 @@ class HealthReport(msgspec.Struct, frozen=True, kw_only=True):
     impairment: Impairment | None = None
     is_known: bool = False
     can_lead: bool = False
-    """It is ready, has caught up, and knows of no corruption in its data."""
+    """Whether the member is ready, has caught up, and knows of no corruption in its data."""
     fsyncs_s: tuple[float, ...] = ()
-    """See `Facts`."""
+    """Recent fsync latencies; see `Facts`."""
     idle_s: float = 0
-    """See `FactCollector`."""
+    """How long the member has had no entries to receive, sync or apply."""
     leader_priority: int = 0
     leader_held_s: int = 0
-    """How long a transfer that an operator requested at this member still stands."""
+    """Seconds for which a manual leadership transfer requested at this member remains in force."""

@@ -30,7 +30,10 @@ _REMEDIES: Final = {
 
 
 class Facts(NamedTuple):
-    """The defaults describe a healthy member, and also stand for facts that the engine does not report."""
+    """The measurements from which a member's health is judged.
+
+    The defaults mean healthy, and also apply where the engine reports nothing.
+    """
 
     fsyncs_s: tuple[float, ...] = ()
     """The fsync latency in each recent poll that saw an fsync, finished or running; the newest is last."""

@@ -23,7 +23,7 @@ __all__ = ["ReadBarrier"]
 OVERLAP_MAX: Final = 4
 """Rounds of one level that may run at once."""
 DISTANT_S: Final = 0.001
-"""They do so if the quickest recent round took this long."""
+"""Rounds overlap only if the quickest recent round took at least this long."""
 RECENT_ROUNDS: Final = 32
 
 ReadIndex = Callable[[Level, float], Awaitable[int]]
@@ -43,7 +43,7 @@ class ReadBarrier:
     """Combines concurrent read barriers of the same level."""
 
     def __init__(self, read_index: ReadIndex, visible: Callable[[int], Awaitable[None]]) -> None:
-        """`read_index` asks the engine; `visible` waits for the committer."""
+        """`read_index` gets a read index from the engine; `visible` waits until that index is readable."""
         self._loop = asyncio.get_running_loop()
         self._read_index = read_index
         self._visible = visible
@@ -56,11 +56,11 @@ class ReadBarrier:
         self._readers = 0
 
     def metrics(self) -> dict[str, int | float]:
-        """Return the rounds and the readers served since the start."""
+        """Return the numbers of barrier requests and ReadIndex rounds since startup."""
         return {"barriers": self._readers, "barrier_rounds": self._rounds}
 
     def reach(self, level: Level, timeout_s: float) -> asyncio.Future[int]:
-        """Return the index that a read must see, once storage shows it. Raises Unavailable.
+        """Return the index that a read must see, once it is visible in storage. Raises Unavailable.
 
         Cancelling the wait does not affect other readers. The caller enforces its own timeout.
         """
@@ -84,7 +84,7 @@ class ReadBarrier:
         return joined.future
 
     async def close(self) -> None:
-        """End all rounds; their readers get Unavailable."""
+        """Cancel all ReadIndex rounds; their readers get Unavailable."""
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
@@ -94,7 +94,7 @@ class ReadBarrier:
         self._gathering.clear()
 
     async def _ask(self, level: Level) -> None:
-        """Run one round after another while new readers arrive."""
+        """Run one ReadIndex round after another while new readers arrive."""
         try:
             while (begun := self._gathering.pop(level, None)) is not None:
                 self._rounds += 1
