@@ -22,14 +22,14 @@ __all__ = ["OwnNamespace"]
 
 _ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _GROUPS: Final = {"statefulset": "apis/apps/v1", "poddisruptionbudget": "apis/policy/v1"}
-_KEPT: Final = {
+_NO_PRUNE_ANNOTATIONS: Final = {
     "argocd.argoproj.io/sync-options": "Prune=false,Delete=false",
     "argocd.argoproj.io/compare-options": "IgnoreExtraneous",
 }
 """Annotations that prevent pruning: ArgoCD may claim any object with the release's label, and delete it if no
 manifest defines it.
 """
-_ANSWER_S: Final = 30.0
+_REQUEST_TIMEOUT_S: Final = 30.0
 _RETRY_S: Final = 120.0
 """How long a request is retried while the API is unreachable or busy, or a disruption budget rejects it."""
 
@@ -60,7 +60,7 @@ class OwnNamespace(Namespace):
         manager ensures that nothing is overwritten.
         """
         labels = {"app.kubernetes.io/name": "raftkv", "app.kubernetes.io/instance": instance}
-        metadata = {"name": name, "labels": labels, "annotations": _KEPT}
+        metadata = {"name": name, "labels": labels, "annotations": _NO_PRUNE_ANNOTATIONS}
         document = {"apiVersion": "v1", "kind": kind, "metadata": metadata, "data": data}
         path = f"{self._path(f'{kind.lower()}/{name}')}?fieldManager=raftkv-{secrets.token_hex(4)}"
         self._request("PATCH", path, document, "application/apply-patch+yaml")
@@ -92,7 +92,7 @@ class OwnNamespace(Namespace):
     def _send(self, method: str, path: str, document: Any, media_type: str) -> tuple[int, bytes]:
         host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
         token = (_ACCOUNT / "token").read_text().strip()  # the kubelet replaces it each hour
-        connection = HTTPSConnection(host, port, timeout=_ANSWER_S, context=self._tls)
+        connection = HTTPSConnection(host, port, timeout=_REQUEST_TIMEOUT_S, context=self._tls)
         try:
             body = None if document is None else json.dumps(document)
             connection.request(method, path, body, {"Authorization": f"Bearer {token}", "Content-Type": media_type})

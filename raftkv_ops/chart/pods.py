@@ -21,7 +21,7 @@ from raftkv_ops.init.kubernetes import members_domain
 
 __all__ = ["ChartPod", "StatefulSet"]
 
-_ANSWER_S: Final = 5.0
+_STATUS_TIMEOUT_S: Final = 5.0
 _PORTS: Final = Ports()
 
 
@@ -110,7 +110,9 @@ class ChartPod(Pod):
     def read_status(self) -> bytes:
         token_file, ca_file = (Path(os.environ[name]) for name in ("RAFTKV_TOKEN_FILE", "RAFTKV_CA_FILE"))
         try:
-            with CliClient(f"https://{self._host}:{_PORTS.http}", token_file, ca_file, timeout=_ANSWER_S) as db:
+            with CliClient(
+                f"https://{self._host}:{_PORTS.http}", token_file, ca_file, timeout=_STATUS_TIMEOUT_S
+            ) as db:
                 status = bytes(db.ask_once("GET", "/v1/status").body)
         except ClientError as error:
             self._error = str(error)

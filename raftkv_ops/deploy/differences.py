@@ -46,7 +46,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
     """Raise ConfigError with instructions if a node with the `new` files could not connect to a node with the
     `peer` files.
     """
-    one, other = _Link(new), _Link(peer)
+    one, other = _PeerCredentials(new), _PeerCredentials(peer)
     if one.secrets.isdisjoint(other.secrets):
         recipe = (
             "another secret. Put the new secret into a second file, and deploy twice: with cluster.secret_file for "
@@ -63,7 +63,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
     raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, with {recipe}")
 
 
-class _Link:
+class _PeerCredentials:
     """A node's peer authentication settings: cluster secrets and TLS files.
 
     Files outside the node's folder are represented by their paths.
@@ -81,7 +81,7 @@ class _Link:
         self.chain, self.roots = read(*engine, "tls_certificate_file"), read(*engine, "tls_authority_file")
         self.accepts_clear_text = options.get((*engine, "tls_accept_clear_text"), False)
 
-    def trusts(self, other: _Link) -> bool:
+    def trusts(self, other: _PeerCredentials) -> bool:
         try:
             chain, roots = map(x509.load_pem_x509_certificates, (other.chain, self.roots))
         except ValueError:  # without TLS, or left to the check on the host

@@ -226,7 +226,7 @@ class Rollout:
             self._apply(node)
         for node in dead:
             if not (node.may_join or node.id in self.observers):
-                self._watch(node)
+                self._verify_started(node)
         for node in self._joining:
             self._admit(node)
         for words in self._role_changes:
@@ -241,7 +241,7 @@ class Rollout:
             self._await_majority(node)
             self._apply(node)
             if not is_cut_off:
-                self._watch(node, [check for check in _FAILURES if check not in known])
+                self._verify_started(node, [check for check in _FAILURES if check not in known])
 
     def _describe_interruption(self) -> str:
         """Describe the state in which an interruption leaves each node."""
@@ -295,18 +295,18 @@ class Rollout:
         old = [each for each in self.leaving if self.members[each]["address"] == node.address]
         old += [each for each in self.leaving if (each in self.observers) == bool(node.observes)]
         if old:
-            self._take_out("replace", old[0], node.id, node.address)
+            self._remove_member("replace", old[0], node.id, node.address)
         else:
             self._members("add", *["--observer"] * bool(node.observes), node.id, node.address)
         self._await_leader()
-        self._watch(node)
+        self._verify_started(node)
 
     def _remove_leaving(self) -> None:
         for node_id in self._removable:
-            self._take_out("remove", node_id)
+            self._remove_member("remove", node_id)
             self._await_leader()
 
-    def _take_out(self, command: str, node_id: str, *successor: str) -> None:
+    def _remove_member(self, command: str, node_id: str, *successor: str) -> None:
         address = self.members[node_id]["address"]
         self._members(command, node_id, *successor)
         self.removed[node_id] = address
@@ -363,7 +363,7 @@ class Rollout:
     def _await_ready(self, node: Node) -> bool:
         return wait_until(lambda: [node.ask()], lambda: bool(node.status.get("ready")))
 
-    def _watch(self, node: Node, failures: Sequence[str] = ()) -> None:
+    def _verify_started(self, node: Node, failures: Sequence[str] = ()) -> None:
         """Wait until a started node is ready.
 
         Raises RaftkvError if it stays unready, or reports one of `failures`.

@@ -65,7 +65,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         for host in hosts:
             stack.enter_context(closing(host.ssh))
         asked_s = time.time()  # dead hosts keep the next line waiting long after the others have answered
-        on_all(lambda host: _reach(draft, host), hosts)
+        on_all(lambda host: _lock_and_inspect(draft, host), hosts)
         reached = [host for host in inside if not host.obstacle]
         if 2 * len(reached) <= len(inside):
             lost = "; ".join(f"{host.id}: {host.obstacle}" for host in inside if host.obstacle)
@@ -109,7 +109,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
             retire(cluster, host.id, Ssh(host.place, login))
 
 
-def _reach(draft: Draft, host: Host) -> None:
+def _lock_and_inspect(draft: Draft, host: Host) -> None:
     try:
         with host.ssh.limiting_time():
             host.ssh.lock()

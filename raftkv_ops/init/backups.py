@@ -158,7 +158,7 @@ def print_key_advice(draft: Draft, former: str, key_file: Path | None) -> None:
         warn(
             f"{own_key} is missing or cannot read what the nodes will upload; replace no other copy with it. Make "
             "sure that somebody has the key of their `recipients`. If that is lost, append one from `age-keygen` to "
-            f"that file, and run `{_again(cluster)}`; any list of `recipients` that you wrote needs it too"
+            f"that file, and run `{_rerun_command(cluster)}`; any list of `recipients` that you wrote needs it too"
         )
     elif former not in ("", cluster.choices.backup_recipient):
         warn(
@@ -183,10 +183,10 @@ def credential_steps(cluster: Cluster) -> list[str]:
     if CREDENTIALS not in cluster.shared or any(line and not line.startswith(b"#") for line in lines):
         return []
     file = cluster.argument(CREDENTIALS)
-    return [f"# unless the nodes' own identity gives access, fill in {file} and run: {_again(cluster)}"]
+    return [f"# unless the nodes' own identity gives access, fill in {file} and run: {_rerun_command(cluster)}"]
 
 
-def _again(cluster: Cluster) -> str:
+def _rerun_command(cluster: Cluster) -> str:
     return f"raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}"
 
 

@@ -108,7 +108,7 @@ class Machines:
             draft.changes[f"{node_id}/{CONFIGURATION}"] = text
             own = {
                 "host.env": cluster.host_environment(cluster.hosts[node_id]),
-                **_backup_right(parse(text, node_id)),
+                **_backup_drop_in(parse(text, node_id)),
             }
             merge_files(draft, node_id, shared | own)
 
@@ -173,7 +173,7 @@ class Machines:
         return [*self._folder_steps(), *starts]
 
 
-def _backup_right(options: Options) -> Files:
+def _backup_drop_in(options: Options) -> Files:
     """Return the systemd drop-in that lets the node write its backups, if they go to a folder."""
     if not (folder := str(options.get(("service", SERVICE, "target"), ""))).startswith("/"):
         return {}

@@ -182,7 +182,7 @@ class _Server:
                 sock.close()
 
 
-def _wait_for_turn(folder: StoreFolder) -> DirectoryLock | None:
+def _acquire_server_lock(folder: StoreFolder) -> DirectoryLock | None:
     """Return the server's lock, or None if no further server is needed."""
     until = time.monotonic() + _FIRST_SESSION_S
     while folder.host.path.exists() and not is_served(folder) and time.monotonic() < until:
@@ -229,7 +229,7 @@ def main() -> None:
         if is_outdated(folder):
             _load_code(folder)  # first, so that the old server stays if this one cannot serve
             retire_server(folder, _RETIRE_TIMEOUT_S)
-        lock = _wait_for_turn(folder)
+        lock = _acquire_server_lock(folder)
         server = lock and _prepare(folder)
     except (RaftkvError, OSError) as error:
         sys.exit(str(error).replace("\n", " "))

@@ -114,7 +114,7 @@ def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Map
     if directories:
         _move_ports(directories, wanted, registry)
     else:
-        directories = _begin(root, wanted, registry)
+        directories = _create_cluster(root, wanted, registry)
     return [_load(directory, registry, environ) for directory in directories]
 
 
@@ -181,7 +181,7 @@ def _node_directories(root: Path) -> list[Path]:
 # creating a cluster
 
 
-def _begin(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
+def _create_cluster(root: Path, wanted: ClusterOptions, registry: Registry) -> list[Path]:
     count, consensus = _size(wanted, registry)
     names = [f"node{number}" for number in range(1, count + (wanted.observers or 0) + 1)]
     shared: dict[str, Any] = {

@@ -32,7 +32,7 @@ UNSTATED_FORMAT: Final = 5
 """No release whose status lacks `format_max` reads a newer format."""
 
 
-class _Described(msgspec.Struct):
+class _PeerStatus(msgspec.Struct):
     """The relevant fields of another node's status; defaults if it did not respond."""
 
     version: str = ""
@@ -41,7 +41,7 @@ class _Described(msgspec.Struct):
     findings: list[dict[str, str]] = []
 
 
-class _Step(NamedTuple):
+class _ProgressSample(NamedTuple):
     """A progress sample: how much a member had received, and how much was written.
 
     Both are entries, or both bytes.
@@ -56,9 +56,9 @@ class _Trend:
     """Recent progress samples of one member's log replication or snapshot transfer."""
 
     def __init__(self) -> None:
-        self._steps: deque[_Step] = deque(maxlen=STEPS_MAX)
+        self._steps: deque[_ProgressSample] = deque(maxlen=STEPS_MAX)
 
-    def note(self, step: _Step) -> None:
+    def note(self, step: _ProgressSample) -> None:
         steps = self._steps
         if steps and step.taken == steps[-1].taken:
             return
@@ -127,23 +127,25 @@ class CatchUpMonitor:
             self._note(copy["node_id"], "copy", copy["done_bytes"], self._logged_bytes())
 
     def _note(self, node_id: str, way: str, taken: int, written: int) -> None:
-        self._trends.setdefault((node_id, way), _Trend()).note(_Step(self._clock.monotonic(), taken, written))
+        self._trends.setdefault((node_id, way), _Trend()).note(
+            _ProgressSample(self._clock.monotonic(), taken, written)
+        )
 
-    async def _ask(self, node_id: str) -> _Described:
+    async def _ask(self, node_id: str) -> _PeerStatus:
         try:
             described = await self._engine.ask_description(node_id, ASK_TIMEOUT_S)
-            return msgspec.json.decode(described or b"{}", type=_Described)
+            return msgspec.json.decode(described or b"{}", type=_PeerStatus)
         except (Unavailable, msgspec.MsgspecError):  # it is not essential, and the next poll asks again
-            return _Described()
+            return _PeerStatus()
 
-    def _find_failures(self, node_id: str, said: _Described) -> Iterator[Finding]:
+    def _find_failures(self, node_id: str, said: _PeerStatus) -> Iterator[Finding]:
         if too_old := self._explain_too_old(node_id, said):
             yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
         for each in said.findings:
             if each["check"] == "copy_failed":
                 yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
 
-    def _explain_too_old(self, node_id: str, said: _Described) -> str:
+    def _explain_too_old(self, node_id: str, said: _PeerStatus) -> str:
         if not said.version or said.format_max >= (form := self._store_format()):
             return ""
         return f"{node_id} runs release {said.version}, which cannot read this store's format {form}"

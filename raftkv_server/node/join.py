@@ -50,7 +50,7 @@ AUTO_JOIN_REMEDY: Final = (
 )
 
 
-class _Answer(NamedTuple):
+class _Response(NamedTuple):
     status: int
     headers: dict[str, str]
     """Keyed by lower-case header name."""
@@ -96,7 +96,7 @@ class Joiner:
         Raises IdentityMismatch if the cluster is not the one this node belongs to.
         """
         self._logger.info("asking a member to be let in", at=self._node.join_addr, **self._parameters)
-        asking = asyncio.ensure_future(self._ask_until_in())
+        asking = asyncio.ensure_future(self._request_until_joined())
         try:
             while not (asking.done() or self._is_member()):  # the member that added this node may be dead
                 if self._node.auto_join and self._data.beginning_file.exists():
@@ -112,7 +112,7 @@ class Joiner:
         self._data.end_joining()
         return True
 
-    async def _ask_until_in(self) -> None:
+    async def _request_until_joined(self) -> None:
         reasons: dict[str, str] = {}
         remedy = {"remedy": AUTO_JOIN_REMEDY} if self._node.auto_join else {}
         while True:
@@ -197,7 +197,7 @@ async def find_serving_members(node: NodeSettings) -> list[str]:
     return []
 
 
-async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:
+async def _ask_for_members(node: NodeSettings, address: str) -> _Response:
     """Request the member list, retrying while the node hangs or restarts.
 
     A proxy without backends counts as absent.
@@ -215,7 +215,7 @@ async def _ask_for_members(node: NodeSettings, address: str) -> _Answer:
     raise ConfigError(f"cannot tell whether a cluster runs at {address}: its node does not answer; retry, or stop it")
 
 
-async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Answer:
+async def _request(node: NodeSettings, address: str, path: str, *more_headers: str) -> _Response:
     host, port = Address.parse(address)
     lines = [f"GET {path} HTTP/1.1", f"Host: {address}", "Connection: close", *more_headers]
     if token := join_token(node):  # read each time, because the token file may have been replaced
@@ -230,7 +230,7 @@ async def _request(node: NodeSettings, address: str, path: str, *more_headers: s
         headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}
         length = min(int(headers.get("content-length", "0")), ANSWER_BYTES_MAX)
         body = await reader.readexactly(length)
-        return _Answer(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
+        return _Response(int(head[0].split(" ")[1]), headers, body.decode(errors="replace"))
     except IndexError as error:
         raise ValueError("the server at this address does not speak HTTP") from error
     except asyncio.LimitOverrunError as error:
@@ -239,7 +239,7 @@ async def _request(node: NodeSettings, address: str, path: str, *more_headers: s
         writer.close()
 
 
-def _refusal(answer: _Answer) -> str:
+def _refusal(answer: _Response) -> str:
     """Describe a member's refusal, which is plain text or problem+json."""
     try:
         text = str(json.loads(answer.text)["detail"])

@@ -28,7 +28,7 @@ class QuotaMonitor:
     def __init__(self, machine: StateMachine, propose: Propose) -> None:
         self._machine = machine
         self._commands = OwnCommands(propose)
-        self._turns = count()
+        self._round_robin = count()
         self.leads = False
 
     def poll(self) -> None:
@@ -40,7 +40,7 @@ class QuotaMonitor:
         quotas = self._machine.quotas
         if self.leads and quotas.uncounted and not self._commands.in_flight and self._machine.accepts_commands:
             prefixes = quotas.being_counted()
-            step = commands.quota_count(prefixes[next(self._turns) % len(prefixes)])
+            step = commands.quota_count(prefixes[next(self._round_robin) % len(prefixes)])
             self._commands.send(step, lambda _outcome: self.poll())
 
     def findings(self) -> Iterator[Finding]:

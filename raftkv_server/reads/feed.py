@@ -115,7 +115,7 @@ class Feed:
         self._end: list[KeyRange] = []
         self._progress_requests: list[asyncio.Future[int]] = []
         """Calls of `progress` that have not been sent to the node yet."""
-        self._asked: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
+        self._unconfirmed: deque[tuple[list[KeyRange], list[asyncio.Future[int]]]] = deque()
         """Calls of `subscribe` without a confirmation, in order."""
         self._connections = 0
         self._connected_at = 0.0
@@ -290,12 +290,12 @@ class Feed:
         begin, self._begin = self._begin, []
         end, self._end = self._end, []
         progress_requests, self._progress_requests = self._progress_requests, []
-        self._asked.append((begin, progress_requests))
+        self._unconfirmed.append((begin, progress_requests))
         self._subscribe(begin, end, bool(progress_requests))
 
     def connected(self) -> None:
         """Resubscribe all ranges after connecting to the node."""
-        self._asked.clear()
+        self._unconfirmed.clear()
         self._begin.clear()
         self._end.clear()
         self._connections += 1
@@ -303,15 +303,15 @@ class Feed:
         for subscription in self._subscriptions.values():
             subscription.is_confirmed = False
         if self._subscriptions:
-            self._asked.append(([*self._subscriptions], []))
+            self._unconfirmed.append(([*self._subscriptions], []))
             self._subscribe([*self._subscriptions], [], False)
 
     @property
     def awaits_confirmation(self) -> bool:
-        return bool(self._asked)
+        return bool(self._unconfirmed)
 
     def watching(self, revision: int, applied: int) -> None:
-        ranges, progress_requests = self._asked.popleft()
+        ranges, progress_requests = self._unconfirmed.popleft()
         unreported = []
         for wanted in ranges:
             subscription = self._subscriptions[wanted]
@@ -370,7 +370,7 @@ class Feed:
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
         """Fail the waiting watches and progress requests with `error`."""
         waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._progress_requests]
-        waiters += [request for _ranges, progress_requests in self._asked for request in progress_requests]
+        waiters += [request for _ranges, progress_requests in self._unconfirmed for request in progress_requests]
         waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
         for waiter in waiters:
             if waiter is not None and not waiter.done():

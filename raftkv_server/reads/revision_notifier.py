@@ -56,17 +56,17 @@ class RevisionNotifier:
             del self._waiters[waiter]
             if not waiter.done():
                 waiter.set_result(None)
-        self._note()
+        self._update_watched()
 
     def subscribe(self, callback: Callable[[int], None]) -> Callable[[], None]:
         """Call `callback(revision)` for each new revision. Returns a function that ends the subscription."""
         self._callbacks.append(callback)
-        self._note()
+        self._update_watched()
 
         def stop() -> None:
             if callback in self._callbacks:
                 self._callbacks.remove(callback)
-                self._note()
+                self._update_watched()
 
         return stop
 
@@ -85,14 +85,14 @@ class RevisionNotifier:
         is_new = revision != next(reversed(self._waiters.values()), None)
         self._waiters[waiter] = revision
         limit(waiter)
-        self._note()
+        self._update_watched()
         if is_new:
             self.on_awaited(revision)
         try:
             await waiter
         finally:
             if self._waiters.pop(waiter, None) is not None:
-                self._note()
+                self._update_watched()
 
     def fail(self, error: Exception) -> None:
         """Fail all waiters with `error`."""
@@ -100,9 +100,9 @@ class RevisionNotifier:
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
-        self._note()
+        self._update_watched()
 
-    def _note(self) -> None:
+    def _update_watched(self) -> None:
         if self._callbacks or self._waiters:
             if self._lingering is not None:
                 self._lingering.cancel()

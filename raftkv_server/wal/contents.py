@@ -121,13 +121,13 @@ class Terms:
             self._older.clear()
             self.since = base.index
         else:
-            self._older[: self._place(base.index) + 1] = [base]
+            self._older[: self._run_containing(base.index) + 1] = [base]
 
     def older(self, index: int) -> int:
         """Return the term of an index below `since`."""
-        return self._older[self._place(index)][1]
+        return self._older[self._run_containing(index)][1]
 
-    def _place(self, index: int) -> int:
+    def _run_containing(self, index: int) -> int:
         return bisect_right(self._older, index, key=_FIRST) - 1
 
 

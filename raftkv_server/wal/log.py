@@ -101,7 +101,7 @@ class DurableLog(Contents):
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
         """The sequence number (ticket) of the newest durable write request."""
-        self._moved_at = 0.0
+        self._progress_at = 0.0
         """When the disk last made progress, or when the pending write was submitted."""
         self._rechecked = False
         self._timer: Timer | None = None
@@ -134,7 +134,7 @@ class DurableLog(Contents):
     def append(self, entries: Sequence[Entry]) -> None:
         self._extend(entries)
         if entries:
-            self._expect_answer()
+            self._start_stall_timer()
             self._writer.hand_over(entries)
 
     def set_state(self, term: int, vote: str | None) -> None:
@@ -143,7 +143,7 @@ class DurableLog(Contents):
         if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
         self.term, self.vote = term, vote
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.hand_over(state=Ballot(term, vote))
 
     def truncate(self, index: int) -> None:
@@ -152,7 +152,7 @@ class DurableLog(Contents):
         if index > self.last_index:
             return
         self._cut(index)
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.cut(index, self._terms.last)
         self._cuts.append((self._writer.ticket, index))
 
@@ -174,7 +174,7 @@ class DurableLog(Contents):
         if history_id is not None:
             self.history_id = history_id
         self._resets += 1
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
@@ -223,7 +223,7 @@ class DurableLog(Contents):
 
     @property
     def waiting_s(self) -> float:
-        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._moved_at
+        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._progress_at
 
     # Disk space, metrics and closing.
 
@@ -281,10 +281,10 @@ class DurableLog(Contents):
 
     # Internals.
 
-    def _expect_answer(self) -> None:
+    def _start_stall_timer(self) -> None:
         """Start the stall timer, before something is passed to the writer."""
         if self._flushed == self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         if self._timer is None and self._ended is None:
             self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
@@ -312,7 +312,7 @@ class DurableLog(Contents):
         self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         self.on_synced(self.synced_index)
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()

@@ -119,7 +119,7 @@ class Writer:
         self._state: Ballot | None = None
         self._changed = False
         """Whether a group must be written, even one without entries."""
-        self._orders: deque[Callable[[], None]] = deque()
+        self._trims_and_resets: deque[Callable[[], None]] = deque()
         """Trims and resets, to be done before the next group."""
         self._scheduled = False
 
@@ -144,7 +144,7 @@ class Writer:
 
     def trim(self, first: Segment) -> None:
         """Queue the removal of all segments before `first`."""
-        self._orders.append(partial(self._trim, first))
+        self._trims_and_resets.append(partial(self._trim, first))
         self.wake()
 
     def reset(self, base: Position, state: Ballot, history_id: bytes | None) -> None:
@@ -154,7 +154,9 @@ class Writer:
             self.reset_count += 1
             self._first, self._prior_term = base.index + 1, base.term
             self._entries, self._state, self._changed = [], None, False
-            self._orders.append(partial(self._reset, self.reset_count, self.ticket, base, state, history_id))
+            self._trims_and_resets.append(
+                partial(self._reset, self.reset_count, self.ticket, base, state, history_id)
+            )
             self.wake()
 
     def wake(self) -> None:
@@ -170,7 +172,7 @@ class Writer:
 
     def finish(self) -> None:
         """Write everything that is left and close the files. This must be the last job."""
-        while not self._stopped and (self._orders or self._changed):
+        while not self._stopped and (self._trims_and_resets or self._changed):
             self._step()
         self._stopped = True
         self._files.close()
@@ -183,8 +185,8 @@ class Writer:
         ahead = False
         try:
             worked = self._write_group()
-            if not worked and self._orders:
-                self._orders.popleft()()
+            if not worked and self._trims_and_resets:
+                self._trims_and_resets.popleft()()
                 worked = True
             ahead = not self._files.prepared and (
                 worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
@@ -197,7 +199,7 @@ class Writer:
             self._fail(f"the log cannot be written: {error!r}")
         with self._lock:
             self._scheduled = False
-            if ahead or self._changed or self._orders:
+            if ahead or self._changed or self._trims_and_resets:
                 self.wake()
 
     def _fail(self, reason: str, *, full: bool = False) -> None:
@@ -208,7 +210,7 @@ class Writer:
         """Write the gathered entries, up to the size of one group. Returns False if there are none, or if a trim or
         reset comes first."""
         with self._lock:
-            if self._orders or not self._changed:
+            if self._trims_and_resets or not self._changed:
                 return False
             reset_count, ticket, first, prior_term = self.reset_count, self.ticket, self._first, self._prior_term
             entries, state = self._entries, self._state

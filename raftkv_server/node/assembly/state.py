@@ -74,7 +74,7 @@ class StateParts:
             machine.revision, on_watched=self._on_watched, on_awaited=self.committer.show
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
-        self.watched.on_ranges = self._tell_of_watches
+        self.watched.on_ranges = self._report_watch_state
         self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
         copies_go_to = data.storage if self.is_durable else data.streams
         self.incoming = IncomingCopy(
@@ -146,9 +146,9 @@ class StateParts:
 
     def _on_watched(self, is_watched: bool) -> None:
         self.committer.watch(is_watched)
-        self._tell_of_watches()
+        self._report_watch_state()
 
-    def _tell_of_watches(self) -> None:
+    def _report_watch_state(self) -> None:
         self.on_watches(self.notifier.watched or bool(self.watched.ranges))
 
     def announce_visible(self, *, is_other_store: bool) -> None:

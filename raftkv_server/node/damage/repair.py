@@ -163,7 +163,7 @@ class Repair:
             elif not (sources := _sources(others := await self._survey())):
                 self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
             else:
-                if await self._take_turn(others):
+                if await self._claim_repair_slot(others):
                     if await self._copy_from(self.random.choice(sources)):
                         break
                     pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
@@ -173,7 +173,7 @@ class Repair:
             await self.clock.sleep(pause_s * self.random.random())
         return self._finish
 
-    async def _take_turn(self, others: Mapping[str, Status]) -> bool:
+    async def _claim_repair_slot(self, others: Mapping[str, Status]) -> bool:
         """Return whether this member may fetch a snapshot now, as only one repairs at a time.
 
         It announces its intent before checking the others, so of two racing members at least one sees the other.

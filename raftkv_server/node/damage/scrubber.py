@@ -165,7 +165,7 @@ class Scrubber:
             self.on_damage()
         await self._take_census()
         if not self.damage and self._snapshot_file is not None:
-            await self._mend_file(self._snapshot_file)
+            await self._repair_snapshot_file(self._snapshot_file)
         now = self._ended_at = self._clock.monotonic()
         self._passes, self._ended_s, self._failure = self._passes + 1, int(self._now_s()), ""
         self._due_at, self._rested_at = began + DAY_S, now + REST_FACTOR * (now - began) * is_urgent
@@ -221,7 +221,7 @@ class Scrubber:
         factor = PAUSE_FACTOR if is_urgent or logged_bytes == self._logged_bytes else BUSY_PAUSE_FACTOR
         await self._clock.sleep(min(factor * worked_s, PAUSE_S_MAX))
 
-    async def _mend_file(self, snapshot_file: SnapshotFile) -> None:
+    async def _repair_snapshot_file(self, snapshot_file: SnapshotFile) -> None:
         """Verify a non-durable engine's snapshot file.
 
         If it is corrupt, rewrite it from the intact rows in memory.
