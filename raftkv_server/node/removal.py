@@ -21,7 +21,7 @@ INTERVAL_S: Final = 3.0
 
 
 class RemovalCheck:
-    """Asks for as long as `run` is running."""
+    """Polls the peers, while no leader is known, to detect that this node was removed from the cluster."""
 
     def __init__(self, node: NodeSettings, engine: Consensus, clock: Clock) -> None:
         self._node = node
@@ -33,7 +33,9 @@ class RemovalCheck:
         """The members at `join_addr`, while no peer answers. They may be those of a restored or a new cluster."""
 
     async def run(self, is_starved: Callable[[], bool]) -> None:
-        """A starved node hears its leader now and then, but gets no entries. Statuses would block its other links."""
+        """Check periodically, except while `is_starved`: the node hears from its leader but receives no entries,
+        and large status responses would block its other connections.
+        """
         while True:
             await self._clock.sleep(INTERVAL_S)
             if not is_starved():
@@ -53,7 +55,10 @@ class RemovalCheck:
         self._serving_members = await find_serving_members(self._node) if asks_further else []
 
     def findings(self) -> Iterator[Finding]:
-        """Call this only while no leader is known. A member stays listed until its removal is committed."""
+        """Report that this node was removed.
+
+        Call it only while no leader is known. A member stays listed until its removal is committed.
+        """
         members = self._newer_members or [member.node_id for member in self._engine.member_statuses()]
         if members and self._node.id not in members:
             yield self._finding(f"it was removed; the members are {', '.join(members)}")

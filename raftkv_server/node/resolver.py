@@ -37,7 +37,7 @@ class Resolver:
         raise error or OSError(f"DNS did not resolve {host} within {LOOKUP_TIMEOUT_S:g} s")
 
     async def _look_up(self, host: str) -> Exception | None:
-        """Return an error instead of raising it, because all callers may have stopped waiting."""
+        """Resolve and cache `host`. Errors are returned, not raised, because all callers may have stopped waiting."""
         try:
             records = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except (OSError, ValueError) as error:

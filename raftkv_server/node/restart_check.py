@@ -1,8 +1,7 @@
-"""Finds out whether this node would come back after a restart: whether it could start from its files as they are now,
-and whether the other members would let it connect with them.
+"""Checks that this node could restart: that its current files are valid, and that peers would accept its connections.
 
-A running node shows neither. It read most files at its start, and a secret or certificate is checked only when a
-connection begins. The same trial tells a new node for whom it waits.
+A running node reveals neither problem. It read most files at startup, and secrets and certificates are verified only
+when a connection opens. The same check tells a new node which members it is waiting for.
 """
 
 from __future__ import annotations
@@ -36,11 +35,11 @@ from raftkv_server.process.preflight import Origin, Verdict, fingerprint
 __all__ = ["RestartCheck"]
 
 REMEMBERED_S: Final = 10.0
-"""How long a result answers further questions, unless a file changes."""
+"""How long a result is cached, unless a file changes."""
 FAILURE_REMEMBERED_S: Final = 1.0
-"""The same after a connection failed at once: that member may only have been restarting."""
+"""The cache time after a connection failed immediately, as that member may only have been restarting."""
 INTERVAL_S: Final = 60.0
-"""Between two checks that nobody asked for, which the alert needs. After a failure it is `REMEMBERED_S`."""
+"""Interval of the background checks, on which the alert relies. After a failure it is `REMEMBERED_S`."""
 WAITING_INTERVAL_S: Final = 2.0
 FILES_TRUSTED_S: Final = 3_600.0
 """How long unchanged files that were usable are not checked again. Libraries and programs may change unseen."""
@@ -48,7 +47,7 @@ PREFLIGHT_TIMEOUT_S: Final = 120.0
 
 
 class RestartCheck:
-    """Checks in the background, and when `ask` is called. Use it on the node's event loop."""
+    """Checks periodically and on request whether this node could restart. Use it on the node's event loop."""
 
     def __init__(
         self,
@@ -60,7 +59,10 @@ class RestartCheck:
         is_new: Callable[[], bool],
         logger: Any,
     ) -> None:
-        """`context_for` makes what an engine would get with a configuration; `is_new`: whether the store is empty."""
+        """`context_for` builds the engine's context for a configuration.
+
+        `is_new` returns whether the store is empty.
+        """
         self._running = self._config = config
         """The configuration in use, and the last one that could be read."""
         self._registry = registry
@@ -80,7 +82,7 @@ class RestartCheck:
         self._filled: list[Path] = []
         """The folders of the data directory in which the engines keep files."""
         self._engine_folders: list[Path] = []
-        """Those inside the consensus engine's folder. They may become empty, but must keep their names."""
+        """Subdirectories of the consensus engine's directory. They may become empty, but must not disappear."""
         self._was_waiting = False
         self._valid_until = -inf
         self._is_due = asyncio.Event()
@@ -88,18 +90,24 @@ class RestartCheck:
 
     @property
     def state(self) -> Literal["running", "done"]:
-        """Whether the findings are about to be replaced."""
+        """`running` while a check is pending or in progress, otherwise `done`."""
         return "running" if self._is_due.is_set() else "done"
 
     def ask(self) -> None:
-        """Begin a check, unless the last one still holds. Does nothing without `run`, as in a simulation."""
+        """Trigger a check, unless the cached result is still valid.
+
+        Does nothing without `run`, as in a simulation.
+        """
         if self._runs and (
             time.monotonic() >= self._valid_until or self._was_waiting != self._is_waiting() or self._have_changed()
         ):
             self._is_due.set()
 
     def note_data(self) -> None:
-        """Call this once the engines have started. They go on with open files that somebody deletes."""
+        """Record which data directories contain files, once the engines have started.
+
+        Engines keep running on open files that were deleted, so a deletion would otherwise go unnoticed.
+        """
         layout = Layout(self._running.node.data_dir)
         self._filled = [*filter(_has_files, (layout.log, layout.storage, layout.consensus))]
         self._engine_folders = [*filter(_has_files, layout.consensus.glob("*"))]
@@ -185,7 +193,7 @@ class RestartCheck:
         self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
 
     async def _check_files(self) -> None:
-        """Run `preflight`. A file that changes meanwhile counts as changed afterwards."""
+        """Validate the configuration files with `preflight`. A file modified meanwhile is checked again next time."""
         file = self.origin.file
         for _ in range(2):  # the first run may learn of other files
             before = fingerprint(self._config, file)
@@ -268,7 +276,9 @@ def _has_files(folder: Path) -> bool:
 
 
 def _check_directory(config: Config, running: Config, filled: list[Path], engine_folders: list[Path]) -> None:
-    """Raise what a start would for the data directory and the audit log, or if it would leave the data behind."""
+    """Raise the errors that a restart would hit for the data directory or audit log, or if it would abandon the
+    data.
+    """
     layout = Layout(config.node.data_dir)
     if config.node.data_dir != running.node.data_dir and not layout.holds_data():
         raise ConfigError(

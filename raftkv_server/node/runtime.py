@@ -56,7 +56,7 @@ STEP_S: Final = 3.0
 CANCEL_INTERVAL_S: Final = 0.5
 
 ANNOUNCE_S: Final = 5.0
-"""Time for the listeners of a node that is to begin a cluster to start, so that two such nodes find each other."""
+"""Time for a bootstrapping node's listeners to start, so that two nodes bootstrapping at once detect each other."""
 
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which a leader's ticker checks its clock."""
@@ -87,8 +87,10 @@ FINAL: Final = (ConfigError, IdentityMismatch, LogDamaged, MachineFault)
 
 
 class NodeFailed(RaftkvError):
-    """The node cannot go on; the message says why. A restart replays the log, unless `exit_code` belongs to an error
-    that a restart cannot fix."""
+    """A fatal node error; the message says why.
+
+    A restart replays the log, unless `exit_code` belongs to an error that a restart cannot fix.
+    """
 
     def __init__(self, message: str, cause: BaseException | None = None) -> None:
         super().__init__(message)
@@ -136,9 +138,11 @@ class NodeRuntime:
     # ---------------------------------------------------------------- start
 
     async def start(self, on_waiting: Callable[[], None] = lambda: None) -> None:
-        """Start the node. Returns when it is ready or is waiting for a leader; the node socket answers much earlier.
-        A bootstrap waits for all other members, which may take hours: it calls `on_waiting`, so that transports can
-        start and say for whom.
+        """Start the node.
+
+        Returns when it is ready or is waiting for a leader; the node socket responds much earlier. A bootstrap waits
+        for all other members, which may take hours: it calls `on_waiting`, so that transports can start and report
+        which members are missing.
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
@@ -154,7 +158,7 @@ class NodeRuntime:
                     raise
 
     def _retries_after(self, error: Exception) -> bool:
-        """Return whether to start again, because a damaged store caused the error."""
+        """Return whether to restart the node's components, because store corruption caused the error."""
         if not self._triage.after_failure(error if self._failure is None else self._cause):
             return False
         self._forget_failure()
@@ -245,7 +249,10 @@ class NodeRuntime:
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 
     async def _start_for_repair(self, parts: Assembly) -> None:
-        """Let the engine vote and keep its log, without a store. Raises StorageDamaged if no repair is possible."""
+        """Start the engine without a store, so that it votes and keeps its log.
+
+        Raises StorageDamaged if no repair is possible.
+        """
         with parts.consensus.blame.refusing("start"):
             await parts.engine.start(parts.damage.repair.machine_for(await parts.surviving_log()))
             parts.reads.digest_check.begin()
@@ -261,14 +268,19 @@ class NodeRuntime:
             self._restart.set_result(between)
 
     def _join_if_configured(self, parts: Assembly) -> None:
-        """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
-        new leader does not know about it."""
+        """Start sending join requests, if configured.
+
+        A learner that already has the data requests again, because a new leader does not know about it.
+        """
         config, data = self._env.config, self._env.data
         named_by: float = inf
 
         def is_member() -> bool:
-            """Return whether this node is a member for good. An entry that adds it can still be lost with its leader
-            until it is applied. With `auto_join`, its predecessor must have left too."""
+            """Return whether this node is a committed member.
+
+            An entry that adds it can still be lost with its leader until it is applied. With `auto_join`, its
+            predecessor must have left too.
+            """
             nonlocal named_by
             addresses = {
                 member.node_id: member.address for member in (*parts.engine.members(), *parts.engine.observers())
@@ -340,8 +352,10 @@ class NodeRuntime:
     # ---------------------------------------------------------------- run
 
     async def serve_until_stopped(self, stop: asyncio.Event) -> None:
-        """Serve until `stop` is set, then shut down in order. Raises NodeFailed after a fault, with nothing left
-        open."""
+        """Serve until `stop` is set, then shut down gracefully.
+
+        Raises NodeFailed after a fault, with nothing left open.
+        """
         while True:
             try:
                 await self._serve(stop)
@@ -414,7 +428,7 @@ class NodeRuntime:
             self._logger.warning("the consensus engine did not stop in order", error=repr(error))
 
     async def _end_requests(self) -> None:
-        """Answer all waiting clients truthfully, and close the connections."""
+        """Fail all pending requests with their true outcome (not applied or unknown), and close the connections."""
         parts = self.parts
         await parts.proposer.stop()
         await parts.writes.removals.close()
@@ -517,6 +531,8 @@ class NodeRuntime:
             await self._env.clock.sleep(HOUSEKEEPING_S)
 
     def _has_room(self, parts: Assembly) -> bool:
-        """Return whether a restart may succeed now. It may need a new log segment, whatever the space threshold
-        is."""
+        """Return whether there is enough free space for a restart.
+
+        It may need a new log segment, whatever the space threshold is.
+        """
         return not parts.writes.space.low and parts.writes.space.free_bytes >= self._env.config.log.segment_bytes

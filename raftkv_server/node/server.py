@@ -2,7 +2,7 @@
 
 It is a UNIX socket that only its owner may open, with one connection per worker. Commands go to admission in the
 batches they arrive in, and outcomes return in groups as entries are applied, so no work is done per command. While a
-worker does not read its answers, the node does not read its requests.
+worker does not read its responses, the node does not read its requests.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ POLL_INTERVAL_S: Final = 1.0
 """Interval at which the node checks that the socket file still exists."""
 
 CLOSE_S: Final = 1.0
-"""How long a worker has to read its last answers when the node stops."""
+"""How long a worker has to read its last responses when the node stops."""
 
 CALLS_MAX: Final = 1_024
 """Limit on calls and barriers in flight per worker."""
@@ -120,7 +120,7 @@ class Services:
 
 
 class NodeServer:
-    """Listens on the node socket. `close` ends it."""
+    """The IPC server on the node's Unix socket, to which workers and the CLI connect."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
@@ -132,7 +132,7 @@ class NodeServer:
         self.leader_state = LeaderState.PRESENT
         self.impairment = ""
         self.shown = (0, 0, 0)
-        """Index and term that storage shows, and its generation. Every frame carries them."""
+        """Index and term visible in storage, and its generation. Every frame carries them."""
 
     async def start(self, path: Path, prepare: Callable[[], Path] | None = None) -> None:
         """Start listening. The folder belongs to the owner alone, so others can never open the socket.
@@ -197,7 +197,7 @@ class NodeServer:
             self._acknowledged = None
 
     def acknowledged(self, index: int) -> None:
-        """Notify workers that a read at `index` is fresh enough without asking; 0 means that they must ask."""
+        """Publish the index at which workers may serve linearizable reads without a barrier; 0 requires a barrier."""
         if self._acknowledged is not None:
             self._acknowledged.publish(index)
 
@@ -210,8 +210,10 @@ class NodeServer:
             self._acknowledged.mark(after, changes)
 
     def show(self, index: int, term: int, generation: int) -> bool:
-        """Publish what storage shows now. Returns whether it is another store; then all workers are notified at once,
-        because they must open it."""
+        """Publish the log position visible in storage, and return whether the store was replaced.
+
+        In that case all workers are notified at once, because they must reopen it.
+        """
         before, self.shown = self.shown, (index, term, generation)
         if generation == before[2]:
             return False
@@ -220,7 +222,10 @@ class NodeServer:
         return True
 
     def publish_standing(self, standing: Standing) -> None:
-        """Publish the standing: at once if term or epoch changed, otherwise with each worker's next frame."""
+        """Publish term, epoch and compacted revision to workers.
+
+        A new term or epoch is sent at once, other changes with the next frame.
+        """
         before = self.standing
         if standing != before:
             self.standing = standing
@@ -229,7 +234,7 @@ class NodeServer:
                     connection.push_news()
 
     def publish_leader_state(self, state: LeaderState) -> None:
-        """Notify all workers at once if the state has changed."""
+        """Notify all workers at once if the leader state has changed."""
         if state is not self.leader_state:
             self.leader_state = state
             for connection in self.connections:
@@ -246,7 +251,7 @@ class NodeServer:
 
 
 class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
-    """One worker's connection, and the sink of its commands."""
+    """One worker's IPC connection. It also receives the results of that worker's commands."""
 
     def __init__(self, server: NodeServer, services: Services, acknowledged: IndexPublisher) -> None:
         super().__init__(_decoder)
@@ -269,7 +274,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._hello_timer: asyncio.TimerHandle | None = None
         self._unsubscribe: Callable[[], None] | None = None
         self._standing: Standing | None = None
-        """The last one sent."""
+        """The term, epoch and compacted revision last sent to the worker."""
         self._news_due = False
         self._reported = 0
         """The worker was sent all watched changes up to this revision."""
@@ -423,7 +428,10 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self._services.watched.subscribe(self, message.begin, message.end, message.wants_progress)
 
     def watching(self, revision: int, applied: int) -> None:
-        """Implement `Watcher`. The worker concludes that it knows all changes up to `revision`, so these go first."""
+        """Confirm a subscription.
+
+        Buffered changes are sent first, as the worker assumes it has all up to `revision`.
+        """
         self._send_held_changes()
         self._reported = revision
         self.send(Watching(revision, applied))
@@ -434,14 +442,14 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._send_changes(revision, self._held_spans.take(revision))
 
     def _send_changes(self, revision: int, spans: list[RevisionSpan]) -> None:
-        """Send a report in messages that fit into a frame. Only the last one names the new revision."""
+        """Send a change notification, split to fit into frames. Only the last message carries the new revision."""
         for first in range(0, len(spans) or 1, SPANS_PER_MESSAGE):
             if first + SPANS_PER_MESSAGE >= len(spans):
                 self._reported = revision
             self.send(Changed(self._reported, spans[first : first + SPANS_PER_MESSAGE]))
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Implement `Watcher`. A worker that does not read gets all its changes later, in one report."""
+        """Notify the worker of watched changes. Under backpressure, they are merged into one later notification."""
         if self.writable:
             self._send_changes(revision, [*spans])
             return
@@ -450,7 +458,10 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._held_spans.add(span)
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
-        """Implement `Watcher`. A worker that does not read gets no early pages, and waits for the next commit."""
+        """Send a fast-path page of changes.
+
+        Under backpressure it is dropped, and the worker waits for the next commit.
+        """
         if self.writable:
             self.send(Applied(wanted, after, page))
 

@@ -1,4 +1,6 @@
-"""What members must agree on, in a form that the doctor can compare without learning a value."""
+"""Checksums of the options that all members must share, so that `raftkv doctor` can compare them without the
+values.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,7 @@ from raftkv_server.fsm.state import StateMachine
 __all__ = ["shared_options", "unenforced_rules", "write_checks"]
 
 _DIGITS: Final = 4
-"""Enough to notice a difference, and too few to confirm a guess at a password within a URL."""
+"""Hex digits per checksum: enough to notice a difference, too few to confirm a guessed password in a URL."""
 
 
 def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, str]]:
@@ -53,8 +55,10 @@ def _without_paths(registry: Registry, kind: str, selected: Selected) -> dict[st
 
 
 def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Addresses are left out, and so is the capacity of a worker, which depends on the machine. Of a secret or a
-    path, it only counts whether there is one."""
+    """Yield each option's checksum, except for addresses and worker capacities, which depend on the machine.
+
+    For secrets and paths, only their presence counts.
+    """
     for key, value in table.items():
         if not key.endswith(("bind", "advertise", "connections_max", "streams_max")):
             is_hidden = is_secret(key) or key.endswith(("_file", "_dir"))
@@ -62,7 +66,7 @@ def _checksums(table: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def _version(config: Config, registry: Registry, kind: str, name: str) -> str | bytes:
-    """A plugin of RaftKV has none of its own, and that of a one-file plugin is its text."""
+    """Return a plugin's version: "" for a built-in plugin, and the source text for a single-file plugin."""
     if (row := registry.find(kind, name)) is None or row.distribution == CORE:
         return ""
     for path in map(Path, config.plugin_files):

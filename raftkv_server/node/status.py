@@ -71,7 +71,9 @@ def exposed_listeners(config: Config, registry: Registry) -> list[dict[str, Any]
 
 
 def needs_named_admin(config: Config, registry: Registry) -> bool:
-    """Whether only names get in at a management listener. A token in a file is an admin's, and never expires."""
+    """Return whether a management listener admits only stored users, as it has no (never expiring) admin token
+    file.
+    """
     managing = {transport for transport, listener in listeners(config, registry) if listener.name == "management"}
     return any(
         each.settings.get("access") == "names"
@@ -89,7 +91,7 @@ def _has_token(file: str | None) -> bool:
 
 @dataclass
 class NodeStatus:
-    """Collects the status on each call."""
+    """Assembles the node's status and readiness from its components, on each call."""
 
     config: Config
     machine: StateMachine
@@ -195,7 +197,7 @@ class NodeStatus:
         return status.reason
 
     def _older_members(self, form: int = TIMES_FORM) -> list[str]:
-        """Members that have reported that they cannot read a format."""
+        """Return the members that have reported that they cannot read store format `form`."""
         reports = self.machine.members
         return [
             member for member in member_ids(self.engine) if member in reports and form not in reports[member].formats
@@ -209,7 +211,7 @@ class NodeStatus:
         return {"index": index, "term": term, "next_history_id": machine.next_history_id.hex()}
 
     def _held_sizes(self) -> list[dict[str, Any]]:
-        """Return the longest key and the largest value that each member has reported to hold."""
+        """Return the longest key and the largest value that each member reports that its storage supports."""
         reports, members = self.machine.members, member_ids(self.engine)
         return [{"node_id": each, **largest(reported(reports[each].formats))} for each in members if each in reports]
 
@@ -246,13 +248,13 @@ class NodeStatus:
             )
 
     def examined(self) -> dict[str, Any]:
-        """Return the status for a look at the whole cluster, and begin a check for a restart if one is due."""
+        """Return the extended status for a cluster-wide query, and trigger the restart check if it is due."""
         self.restart_check.ask()
         # A member of 0.1.3 would pass the prefixes on to users who may only monitor.
         return self.extended(self(), with_prefixes=not self._older_members(LABELS_FORMAT))
 
     def extended(self, status: NodeFacts, *, with_prefixes: bool = True) -> dict[str, Any]:
-        """Add what only a look at the whole cluster needs."""
+        """Add the fields that only a cluster-wide status query needs, such as usage and option checksums."""
         if status["ready"]:
             status["findings"] += [each._asdict() for each in self.unenforced_rules()]
         more = ClusterStatus(usage=self.ledger.usage(with_prefixes=with_prefixes), shared_options=self.shared_options)

@@ -65,7 +65,9 @@ class StorageViews:
 
 
 class LocalStore(ReadingStore):
-    """Reads storage itself, passes commands to admission, and calls the engine for membership changes."""
+    """The in-process `Store`: reads storage itself, passes commands to admission, and calls the engine for
+    membership changes.
+    """
 
     def __init__(
         self,
@@ -129,17 +131,20 @@ class LocalStore(ReadingStore):
         self.propose = self.checks.propose
 
     def acknowledged(self, index: int) -> None:
-        """Like `NodeServer.acknowledged`, for a node without workers."""
+        """Set the index at which linearizable reads need no barrier, in a node without workers."""
         self._acknowledged = index
 
     def _shows_data(self) -> bool:
-        """Storage that is not durable begins empty at each start."""
+        """Return whether storage holds the cluster's data.
+
+        False during replay, as non-durable storage starts empty.
+        """
         return not self._status.replaying() and super()._shows_data()
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
     ) -> tuple[ReadInfo, list[bytes | None]]:
-        """Implement `calls.RowStore`."""
+        """Return the newest encoded records of `keys`, for a worker. Implements `calls.RowStore`."""
         for key in keys:
             check_key(key)
         rows, info = await self._reading.run(
@@ -232,7 +237,7 @@ class LocalStore(ReadingStore):
         await self._status.catch_up.add_member(member, self._resolve_timeout(timeout_s))
 
     def _check_observers(self) -> None:
-        """Raise a RequestError unless the engine and all members know observers."""
+        """Raise a RequestError unless the engine and all members support observers."""
         if "observers" not in self._status.capabilities:
             raise InvalidRequest(
                 f"consensus {self._status.config.consensus.name!r} has no observers, so nothing was changed; use an "

@@ -32,7 +32,7 @@ def member_ids(engine: Consensus) -> list[str]:
 
 
 def describe(status: Callable[[], Status], logger: Any) -> bytes:
-    """Implement `ConsensusContext.describe`."""
+    """Return this node's status as JSON for a peer, or b"" on an error. Implements `ConsensusContext.describe`."""
     try:
         return msgspec.json.encode(status())
     except Exception:  # an engine would stop the node for it, so one look at the cluster could stop all members
@@ -41,7 +41,7 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
 
 
 def report_health(report: Callable[[], HealthReport], logger: Any) -> HealthReport:
-    """Return this member's report, or an empty one if that fails."""
+    """Return this member's health report, or an empty one if that fails."""
     try:
         return report()
     except Exception:  # as in `describe`
@@ -52,9 +52,11 @@ def report_health(report: Callable[[], HealthReport], logger: Any) -> HealthRepo
 async def ask_members(
     engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]], ask_health: AskHealth
 ) -> dict[str, Status]:
-    """Implement `Store.statuses`. A member that is checking its files or connections is asked again, until
-    `TIMEOUT_S` has passed. If a member's health report arrives but its status does not, this node gets a finding
-    about that member."""
+    """Collect the statuses of all members, for `Store.statuses`.
+
+    A member that is checking its files or connections is asked again, until `TIMEOUT_S` has passed. If a member's
+    health report arrives but its status does not, this node gets a finding about that member.
+    """
     now = asyncio.get_running_loop().time
     deadline = now() + TIMEOUT_S
     members = list(dict.fromkeys([node_id, *member_ids(engine)]))
@@ -98,7 +100,7 @@ async def ask_members(
 
 
 async def _ask_relays(ask_health: AskHealth, member: str, relays: Sequence[str]) -> HealthReport | None:
-    """Request a report through other members, as a large entry may block the leader's own connection."""
+    """Request a health report through other members, as a large entry may block the leader's own connection."""
     reports = await asyncio.gather(*(ask_health(member, via) for via in relays))
     return next((report for report in reports if report is not None and report.is_known), None)
 
@@ -109,7 +111,7 @@ def _large_packets(member: str) -> Finding:
 
 
 async def ask_others(engine: Consensus, members: Sequence[str]) -> dict[str, Status]:
-    """Ask other members once. Returns the statuses of those that answer."""
+    """Query each member's status once, and return the statuses of those that respond."""
     found: dict[str, Status] = {}
 
     async def ask(member: str) -> None:

@@ -27,12 +27,15 @@ __all__ = ["report_start"]
 _PATIENCE_S: Final = 90
 """How long a start may make no progress."""
 _PEERS_S: Final = 5.0
-"""A node that answers, but has not got on for this long, waits for its peers."""
+"""A node that responds but makes no progress for this long is assumed to be waiting for its peers."""
 _POLL_INTERVAL_S: Final = 0.2
 
 
 def report_start(config: Config, registry: Registry) -> None:
-    """Call this before the transports listen. It uses a thread, as opening a large store blocks the node's loop."""
+    """Report startup progress and readiness to systemd.
+
+    Call it before the transports listen. It uses a thread, as opening a large store blocks the event loop.
+    """
     if os.environ.get(NOTIFY_SOCKET):
         listeners = [each.address for each in bound(config, registry) if each.transport and each.address.port > 0]
         if not any(map(bind_error, listeners)):  # else another program would answer, or only this process is new

@@ -1,8 +1,8 @@
-"""Sends the users to workers, and finds out when all members enforce a change of them.
+"""Distributes the user database to workers, and tracks when all members enforce a change to it.
 
-A worker asks for users again and again; each request confirms that it enforces the last answer. Once all its workers
-have, a member reports that through the log. Each answer says how long it may be trusted, so a worker that is cut off
-from the leader, or from its node, stops admitting users by itself.
+Workers long-poll for the users; each request confirms that the worker enforces the previous response. Once all its
+workers have confirmed, a member reports that through the log. Each response has an expiry, so a worker that is cut
+off from the leader or from its node stops admitting users by itself.
 """
 
 from __future__ import annotations
@@ -20,20 +20,23 @@ from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 __all__ = ["UserPublisher"]
 
 LONG_POLL_S: Final = 1.0
-"""How long a worker's request waits for a change. Its answer also extends the worker's trust."""
+"""How long a worker's request waits for a change. The response also extends the validity of the worker's copy."""
 POLL_INTERVAL_S: Final = 0.05
 """The same wait while the node cannot confirm its users, so that workers admit them soon after it can."""
 CONFIRM_S: Final = 0.005
 """Interval at which a change checks for confirmations."""
 FORGET_S: Final = 30.0
-"""A worker that has not asked for this long is taken for dead."""
+"""A worker that has not polled for this long is considered dead."""
 RECONNECT_S: Final = 1.5
 """Time that the workers of an earlier node process need to find this one."""
 TIMEOUT_S: Final = 5.0
 
 
 class UserPublisher:
-    """Call `poll` after entries that changed more than keys, and about once a second."""
+    """Serves the user database to workers, and reports which version they enforce.
+
+    Call `poll` after entries that changed more than keys, and about once a second.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class UserPublisher:
         self._asking: set[asyncio.Future[None]] = set()
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Implement `Store.names`."""
+        """Long-poll for a user database newer than version `known`. Implements `Store.names`."""
         if follower:
             self._workers[follower] = known, self._now()
             self.poll()
@@ -85,7 +88,7 @@ class UserPublisher:
         return self._machine.users.number
 
     def answer_now(self) -> None:
-        """Answer the workers that wait for a change."""
+        """Complete all pending long polls of workers."""
         while self._asking:
             self._asking.pop().set_result(None)
 
@@ -96,7 +99,9 @@ class UserPublisher:
         return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
 
     async def unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Implement `Store.names_unconfirmed`."""
+        """Wait until all members enforce user change `number`, and return those that still do not after
+        `timeout_s`.
+        """
         deadline = self._now() + timeout_s
         while True:
             seen = {**self._machine.users_seen, self._node_id: self._enforced()}

@@ -1,8 +1,9 @@
-"""Builds the pages that watchers get straight from apply, a storage commit earlier than they can read them.
+"""Builds watch events directly from apply, so that watchers get them before the storage commit.
 
-This is only a shortcut: `WatchRegistry` reports every change again once storage shows it. Each early page names the
-last change of its range before it, so a watch takes the page only if it lacks nothing, and any page may be left out.
-Large or numerous changes are left out, because workers read those more cheaply than the node can send them.
+This is only a fast path: `WatchRegistry` reports every change again once it is visible in storage. Each such early
+page carries the revision of its range's previous change, so a watch accepts the page only if there is no gap, and any
+page may be omitted. Large or numerous changes are omitted, because workers read them more cheaply than the node can
+send them.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from raftkv_server.reads.ranges import KeyRange
 __all__ = ["ReadChange", "fast_path_pages"]
 
 CHANGES_MAX: Final = 16
-"""Nothing is sent for entries that were applied together and made more watched changes."""
+"""Maximum watched changes per batch of applied entries. Larger batches skip the fast path."""
 BYTES_MAX: Final = 128 << 10
-"""Limit on the size of one watcher's pages for such entries."""
+"""Maximum size of one watcher's fast-path pages per batch of applied entries."""
 
 ReadChange = Callable[[int, int], Change]
 """Returns a change that was just applied, given its revision and its number within the revision."""

@@ -30,7 +30,7 @@ QUIET_S: Final = 1.0
 LOOKUPS_MAX: Final = 1_000
 """With more changes at once, sorting them and searching for each range is cheaper than looking each one up."""
 MATCHES_MAX: Final = 10_000
-"""The same holds when overlapping ranges match more often than this, in addition to once each."""
+"""Sorting is also cheaper once overlapping ranges produce this many matches beyond one per range."""
 EXACT_CHANGES_MAX: Final = 64
 """A range that the search finds with more changes counts as changed from the first revision to the last."""
 REMOVALS_PER_STEP: Final = 500
@@ -43,13 +43,16 @@ class Watcher(Protocol):
 
     def watching(self, revision: int, applied: int) -> None:
         """Confirm a call of `WatchRegistry.subscribe`: from now on `changed` reports all changes above `revision`,
-        which storage shows. `applied` is the newest revision."""
+        which is visible in storage.
+
+        `applied` is the newest revision.
+        """
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Report that storage shows `revision`. The spans contain all watched changes since the last call."""
+        """Report that `revision` is visible in storage. The spans contain all watched changes since the last call."""
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
-        """Take all changes of a range above the revision `after`. Storage may not show them yet."""
+        """Receive all changes to a range above revision `after`, possibly before storage has committed them."""
 
 
 class _Subscriber:
@@ -62,7 +65,7 @@ class _Subscriber:
         self.reported = reported
         """The revision of the last report."""
         self.awaited = 0
-        """It wants every commit reported until storage shows this revision."""
+        """The watcher is notified of every commit until this revision is visible in storage."""
 
 
 class _WatchedRange:
@@ -97,7 +100,7 @@ class WatchRegistry:
         """Called with the changes above a revision, before `floor` covers them. Some calls are left out."""
 
     def raise_floor(self, revision: int) -> int:
-        """Implement `Store.raise_floor`."""
+        """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""
         if (revision := min(revision, self._applied())) > self.floor:
             self.floor = revision
             self.on_floor(revision)
@@ -158,8 +161,11 @@ class WatchRegistry:
     def changed(
         self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
     ) -> None:
-        """Note the changes above `after`, which were just applied. `changed_since(after)` returns them, as revision
-        and key in order. A new epoch skips revisions; storage then tells watchers that theirs are compacted."""
+        """Record the changes above `after`, which were just applied.
+
+        `changed_since(after)` returns them, as revision and key in order. A new epoch skips revisions; storage then
+        tells watchers that theirs are compacted.
+        """
         try:
             changes = changed_since(after)
             if not changes or changes[0][0] > after + 1:
@@ -196,7 +202,9 @@ class WatchRegistry:
         return places
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
-        """Return the spans of each range that has changes."""
+        """Return the revision intervals in which each watched range changed, using a binary search of the sorted
+        keys.
+        """
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
         found = {}
@@ -211,7 +219,7 @@ class WatchRegistry:
         return found
 
     def _note(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
-        """Keep the spans for the next report, and send the early pages."""
+        """Record the changed revision intervals for the next notification, and send the fast-path pages."""
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
             after, watched.last = watched.last, max(watched.last, some[-1].last)
@@ -224,13 +232,16 @@ class WatchRegistry:
             self._commit_soon()
 
     def _note_unknown(self, after: int, last: int) -> None:
-        """Note revisions in which any key may have changed."""
+        """Mark all watched ranges as possibly changed in the revisions (`after`, `last`]."""
         self._note({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 
     def shown(self, revision: int, compacted: int = 0, *, is_other_store: bool = False) -> None:
-        """Notify the watchers that storage shows `revision`. In another store, any key may have changed."""
+        """Notify watchers that `revision` is visible in storage.
+
+        If the store was replaced, any key may have changed.
+        """
         before, self._shown = self._shown, revision
         if is_other_store:
             self._note_unknown(before, revision)

@@ -41,7 +41,7 @@ _BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"
 
 
 class Backup(NamedTuple):
-    """The header and the label of a backup file."""
+    """The snapshot header and the timestamps (`label`) of a backup file."""
 
     header: SnapshotHeader
     label: Label | None
@@ -55,8 +55,8 @@ async def backup(
 
     The backup contains every write acknowledged before the call. If the node cannot confirm that with a majority, it
     fails, or with `stale` backs up the data it has. The node keeps serving meanwhile. Raises Unavailable if no node
-    is running, if it goes away during the backup, and, without `stale`, if it may lack acknowledged writes.
-    Without `replace`, raises FileExistsError if `to` exists when the backup is complete.
+    is running, if it stops during the backup, and, without `stale`, if it may lack acknowledged writes. Without
+    `replace`, raises FileExistsError if `to` exists when the backup is complete.
     """
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(CONNECT_WITHIN_S)
@@ -114,7 +114,7 @@ def _size_from_etcdctl(length_bytes: int) -> int:
 
 
 def snapshot_in(source: Path) -> Iterator[bytes]:
-    """Yield the file without the end that etcdctl needs. The snapshot has a checksum of its own."""
+    """Yield the backup's chunks without etcdctl's padding and hash trailer. The snapshot has its own checksum."""
     left = read_backup(source).header.length_bytes
     for chunk in chunks_of(source):
         if left > 0:

@@ -43,7 +43,7 @@ READ_BYTES: Final = 1 << 20
 
 
 class StoreLost(DataDirectoryError):
-    """The store is empty, and the log cannot fill it. A member can repair that (`damage/triage.py`)."""
+    """The store is empty, and the log cannot rebuild it. A member can repair that (`damage/triage.py`)."""
 
 
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
@@ -53,7 +53,7 @@ def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
 
 
 def describe_log(log: Log) -> SurvivingLog:
-    """Describe the core's log as an engine describes its own."""
+    """Describe the built-in write-ahead log as a `SurvivingLog`, as engines with their own log do."""
 
     async def read(index: int) -> AsyncIterator[Sequence[Entry]]:
         while index <= log.last_index:

@@ -50,7 +50,7 @@ class _Difference(NamedTuple):
 
 
 class DigestCheck:
-    """Call `poll` after entries that changed more than keys."""
+    """Detects diverged replicas by comparing data digests. Call `poll` after entries that changed more than keys."""
 
     def __init__(
         self,
@@ -94,16 +94,16 @@ class DigestCheck:
             self._on_faulty(self.faulty)
 
     def set_damaged(self, reason: str) -> None:
-        """Make the node faulty because of damage, until it is called with ""."""
+        """Mark the node as faulty because of corruption; "" clears the mark."""
         self.faulty = reason or self._differs
 
     def refuse(self) -> None:
-        """Raise Unavailable if this node is faulty, because its answers may be wrong."""
+        """Raise Unavailable if this node is faulty, because its responses may be wrong."""
         if self.faulty:
             raise self.refusal()
 
     def refusal(self) -> Unavailable:
-        """Make the error that a faulty node answers with."""
+        """Return the error with which a faulty node rejects requests."""
         return Unavailable(f"{self.faulty}; ask another node", code="faulty")
 
     def findings(self) -> Iterator[Finding]:
@@ -122,7 +122,7 @@ class DigestCheck:
 
     @property
     def _differing(self) -> list[str]:
-        """Members that differ, until they or all have agreed again."""
+        """The members whose digests differ and have not matched again since."""
         return self._found.differing if self._found.index > self.agreed_index else []
 
     def metrics(self) -> dict[str, int]:
@@ -150,8 +150,11 @@ class DigestCheck:
         ask: Callable[[str, bytes, Position], Awaitable[Digests | None]],
         clock: Clock,
     ) -> None:
-        """Keep comparing with those of `others` that stand at the same entry. One that agrees is not asked again
-        before the next entry. `ask` returns a member's `StateMachine.digests_at`, or raises Unavailable."""
+        """Periodically compare digests with the members at the same applied entry.
+
+        A member that matches is not queried again before the next entry. `ask` returns a member's
+        `StateMachine.digests_at`, or raises Unavailable.
+        """
         machine, position = self._machine, Position(0, 0)
         reported: dict[str, Digests] = {}
 
@@ -236,7 +239,7 @@ class DigestCheck:
             self._become_faulty(index)
 
     def _note_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
-        """End the alarm about members of a majority that agrees, even while another is away."""
+        """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)
         if (left := [each for each in self._differing if each not in reported]) != self._differing:

@@ -20,7 +20,7 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 class HangMonitor:
-    """Watches for as long as `run` is running. It counts its polls, so that a suspended machine shows no hang."""
+    """Detects a hung storage write while `run` is running. It counts polls, so a suspended machine is not a hang."""
 
     def __init__(self, config: Config, current_job: Callable[[], object], clock: Clock, logger: Any) -> None:
         """`current_job` identifies the work of the writer thread; it returns None while that is idle."""
@@ -56,7 +56,7 @@ class HangMonitor:
         return f"its storage {self._storage_name!r} has not finished a write for over {self._timeout_s:g} s"
 
     def refuse(self) -> None:
-        """Raise Unavailable if a read would wait in vain."""
+        """Raise Unavailable if storage hangs, since a read would block."""
         if reason := self.reason():
             raise Unavailable(f"this node cannot read, as {reason}; use another member")
 

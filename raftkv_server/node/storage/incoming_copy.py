@@ -1,7 +1,8 @@
-"""Follows a copy of the store that this member receives: how far it is, and whether the disk has room for it.
+"""Tracks a snapshot that this member receives: its progress, and whether it fits on the disk.
 
-The old store stays until the copy is complete. A member that filled its disk with the copy would report low space,
-and then every member would refuse writes. So it refuses a copy that does not fit, by its header if possible.
+The old store is kept until the snapshot is complete. A member that filled its disk with a snapshot would report low
+space, and then every member would reject writes. So it rejects a snapshot that does not fit, based on the header if
+possible.
 """
 
 from __future__ import annotations
@@ -17,31 +18,31 @@ from raftkv_server.fsm.snapshots.snapshot import BATCH_BYTES, HEAD, read_header
 __all__ = ["CopyStatus", "IncomingCopy"]
 
 STORED_FACTOR: Final = 1.125
-"""Usual size of a store, against that of its copy. One that takes more is noticed on the way."""
+"""Typical ratio of store size to snapshot size. A higher ratio is detected during the transfer."""
 RATE_SAMPLES: Final = 10
-"""The rate is that of about so many seconds."""
+"""The transfer rate is averaged over about this many seconds."""
 REFUSAL_S: Final = 60.0
-"""How long a refusal or a failure is shown. Leaders try again sooner, as long as the member needs a copy."""
+"""How long a refusal or a failure is shown. Leaders try again sooner, as long as the member needs a snapshot."""
 FAILURES_MIN: Final = 2
-"""Failures in a row that are a finding. A single one is usual when the leader changes."""
+"""Consecutive failures before a warning. A single failure is normal when the leader changes."""
 _MIB: Final = 1 << 20
 
 
 class CopyStatus(TypedDict):
-    """An item of `copies` in a node's status."""
+    """The progress of one snapshot transfer, as listed under `copies` in a node's status."""
 
     node_id: str
     done_bytes: int
     total_bytes: int
     rate_bytes: int
     left_s: int | None
-    """None while nothing arrives."""
+    """Estimated seconds remaining; None while no data arrives."""
     lacking_bytes: int
-    """If not 0, the member has refused the copy, because its disk needs this much more room."""
+    """If not 0, the member rejected the snapshot because it needs this much more disk space."""
 
 
 class IncomingCopy:
-    """One node's incoming copies, one at a time. Use it on the event loop."""
+    """Tracks the progress and disk space of incoming snapshots, one at a time. Use it on the event loop."""
 
     def __init__(
         self,
@@ -53,7 +54,9 @@ class IncomingCopy:
         now: Callable[[], float],
         logger: Any,
     ) -> None:
-        """`free` measures the disk that a copy goes to, and `used` the store's files there, with those of a copy."""
+        """`free` returns the free bytes on the target disk; `used` the store's bytes there, including a partial
+        snapshot.
+        """
         self._node_id = node_id
         self._low_bytes = low_bytes
         self._free = free
@@ -62,18 +65,18 @@ class IncomingCopy:
         self._logger = logger
         self._done_bytes = self._total_bytes = 0
         self._samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES)
-        """Times and `_done_bytes`; empty unless a copy is arriving or being installed."""
+        """Times and `_done_bytes`; empty unless a snapshot is arriving or being installed."""
         self._extra_bytes = 0
-        """How much more than usual a refused copy had taken on the way. The next one will too."""
+        """How far a rejected snapshot exceeded its estimated size. The next snapshot will too."""
         self._lacking_bytes = 0
         self._refused_at = 0.0
         self._failures = 0
-        """Copies in a row that have failed, other than for room."""
+        """Consecutive failed snapshots, not counting those rejected for lack of space."""
         self._failure = ""
         self._failed_at = 0.0
 
     async def follow(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
-        """Yield the chunks. Raises StorageFull in place of one that would not fit. Call `end` afterwards."""
+        """Pass a snapshot's chunks through, raising StorageFull if the rest would not fit. Call `end` afterwards."""
         if not self._is_failing:
             self._failures = 0
         head = b""
@@ -100,7 +103,7 @@ class IncomingCopy:
         self._extra_bytes = 0
 
     def end(self, error: BaseException | None = None) -> None:
-        """Note that the copy was installed, or why it has failed."""
+        """Record that the snapshot was installed, or the error with which it failed."""
         self._samples.clear()
         if error is None or self._is_refusing:
             self._failures = 0
@@ -111,16 +114,18 @@ class IncomingCopy:
 
     @property
     def _is_failing(self) -> bool:
-        """Whether the last failure still counts: it does for as long as the next copy takes."""
+        """Whether the last failure still counts: it is recent, or the next transfer is still running."""
         return bool(self._samples) or self._now() < self._failed_at + REFUSAL_S
 
     def lacking_bytes(self, length_bytes: int) -> int:
-        """Return how much more room a copy of this length needs; 0 or less if it fits."""
+        """Return how much more disk space a snapshot of this length needs; 0 or less if it fits."""
         return self._floor_bytes() + _needed_bytes(length_bytes) + self._extra_bytes - self._free()
 
     def _floor_bytes(self) -> int:
-        """Return the space that a copy must leave. A member that is low already may take one that fits well: the
-        others may have deleted much."""
+        """Return the free space that must remain after a snapshot.
+
+        A member already low on space may accept one that fits easily, since the cluster may have deleted much data.
+        """
         free = self._free()
         return self._low_bytes if free >= self._low_bytes else free // 2
 
@@ -144,7 +149,7 @@ class IncomingCopy:
         )
 
     def status(self) -> CopyStatus | None:
-        """Describe the copy that is arriving, or was refused; None if there is none."""
+        """Describe the snapshot that is arriving, or was refused; None if there is none."""
         if not self._samples and not self._is_refusing:
             return None
         rate = 0
@@ -160,7 +165,7 @@ class IncomingCopy:
         )
 
     def reason(self) -> str:
-        """Return what a copy has to do with the node's not being ready, or ""."""
+        """Describe the running or rejected snapshot transfer that keeps the node unready, or return ""."""
         if (copy := self.status()) is None:
             return ""
         if copy["lacking_bytes"]:
@@ -173,8 +178,10 @@ class IncomingCopy:
         return f"{text}, {copy['rate_bytes'] / _MIB:,.1f} MiB/s, {copy['left_s']:,} s left"
 
     def findings(self, store_bytes: int) -> Iterator[Finding]:
-        """Report copies that fail or are refused, or that one would be refused. `store_bytes` is 0 without other
-        members."""
+        """Report failed or rejected snapshots, or too little space for a future snapshot.
+
+        `store_bytes` is 0 without other members.
+        """
         if self._failures >= FAILURES_MIN and self._is_failing:
             yield Finding(
                 "copy_failed",
@@ -196,5 +203,5 @@ class IncomingCopy:
 
 
 def _needed_bytes(length_bytes: int) -> int:
-    """Return the room for a whole copy. One batch counts twice: it has arrived before it takes its space."""
+    """Return the disk space for a whole snapshot. One batch counts twice, as it arrives before it is stored."""
     return int(STORED_FACTOR * (length_bytes + min(length_bytes, BATCH_BYTES)))

@@ -1,7 +1,8 @@
-"""Decides how much of the log stays for other members.
+"""Decides how much of the log is retained for other members.
 
-While all members keep up, a short tail is enough, and a restart reads little. For a member that is away, behind, or
-receiving a copy, the log may grow with the store: the larger that is, the more a copy costs and the longer it takes.
+While all members keep up, a short tail is enough, and a restart reads little. For a member that is down, lagging or
+receiving a snapshot, the log may grow in proportion to the store, because a larger store makes a snapshot costlier
+and slower.
 """
 
 from __future__ import annotations
@@ -27,11 +28,13 @@ def tail(settings: LogSettings) -> tuple[int, int]:
 
 
 def log_budget(settings: LogSettings, *, store_bytes: int, spare_bytes: int) -> LogBudget:
-    """`spare_bytes` is what the log takes now, plus the free space that writes do not need. The log may have half of
-    it, which leaves the rest for a copy's pinned pages and spool file.
+    """Return how much log may be retained for members that are down or receiving a snapshot.
 
-    Beyond half of the store, a copy is cheaper than the log. During a copy that is quicker than the writes, less is
-    written than the store's size.
+    `spare_bytes` is the log's current size plus the free space that writes do not need. The log may use half of it,
+    leaving the rest for a snapshot's pinned pages and spool file.
+
+    Beyond half the store's size, a snapshot is cheaper than the log. During a snapshot transfer that outpaces the
+    writes, less than the store's size is written.
     """
     room_bytes = max(0, spare_bytes) // 2
     away_bytes = min(store_bytes // 2, room_bytes)

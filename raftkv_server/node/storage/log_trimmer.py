@@ -15,7 +15,10 @@ TRIM_EVERY_ENTRIES: Final = 1_000
 
 
 class LogTrimmer:
-    """Trimming may be expensive for the engine, so it waits for `TRIM_EVERY_ENTRIES` entries or a full segment."""
+    """Decides when to trim the log.
+
+    Trimming can be costly, so it waits for `TRIM_EVERY_ENTRIES` or a full segment.
+    """
 
     def __init__(self, settings: LogSettings, *, is_replicated: bool) -> None:
         self.segment_bytes = settings.segment_bytes
@@ -30,7 +33,9 @@ class LogTrimmer:
         self._entries_max = self.segment_bytes // FRAME_ALIGN
 
     def needs_commit(self, index: int, *, is_storage_durable: bool) -> bool:
-        """Return True every few segments of a fitted log. The caller then makes `index` durable in storage."""
+        """Return whether the caller should make `index` durable so that the log can be trimmed; true every few
+        segments.
+        """
         segments = 2 if is_storage_durable else 8  # a snapshot file costs more
         if index - self._committed_index < segments * self._entries_max:
             return False
@@ -47,7 +52,7 @@ class LogTrimmer:
         return index
 
     def _droppable(self, durable_index: int, log: DurableLog | None) -> int:
-        """All that is durable in storage may go, except a tail for slow followers, limited in entries and bytes."""
+        """Return the highest index that may be trimmed: the durable index, less a bounded tail for slow followers."""
         if not self._is_replicated:
             return durable_index
         keep_entries, keep_bytes = tail(self._settings)

@@ -1,4 +1,6 @@
-"""Keeps the notes of a consensus engine (`ConsensusContext.notes`) in a file, with a checksum."""
+"""Stores the small persistent metadata of a consensus engine (`ConsensusContext.notes`) in a file, with a
+checksum.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,10 @@ _CHECKSUM_BYTES: Final = 4
 
 
 class NotesFile:
-    """Implements `Notes`. It has its own thread, so that neither the log nor the store waits for it."""
+    """Stores an engine's metadata in a file.
+
+    It uses its own thread, so that it blocks neither the log nor the store.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "notes"

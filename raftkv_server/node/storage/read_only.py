@@ -28,7 +28,7 @@ _REMEDY: Final = "this node has no space left to replay its log and serves only 
 
 
 class DiskFullEngine(Consensus):
-    """An engine that is stopped from the start."""
+    """A placeholder consensus engine for a full disk, which rejects all writes and read barriers."""
 
     entry_bytes_max = ENTRY_BYTES_MAX
 

@@ -1,4 +1,4 @@
-"""Estimates the space that removing keys needs, and encodes how much of it a member has.
+"""Estimates the disk space needed to delete keys, and encodes each member's budget for deletes.
 
 A removal copies its records into the history, and a copy-on-write storage reuses their old pages only after the
 commit. The estimates assume a B+tree with pages of 4 KiB.
@@ -52,7 +52,7 @@ def budget_of(free_bytes: int) -> int | None:
 
 
 def encode_budget(budget: int | None) -> tuple[int, ...]:
-    """Return the numbers that a member adds to its report."""
+    """Encode a delete budget as an extra number for the format list in a member's report."""
     return () if budget is None else (_BUDGET_OFFSET + budget,)
 
 

@@ -104,8 +104,9 @@ class SnapshotFile:
         return await asyncio.get_running_loop().run_in_executor(None, self.write)
 
     def write(self) -> Position:
-        """Write the state that storage shows now, durably. Returns its position. Blocks, so do not call it on the
-        event loop.
+        """Write the state now visible in storage to the file, durably.
+
+        Returns its position. Blocks, so do not call it on the event loop.
 
         Raises StorageFull, leaving the old file intact, or OSError.
         """

@@ -47,7 +47,7 @@ _ALLOCATING: Final = threading.Lock()
 
 @dataclass(frozen=True)
 class SenderLimits:
-    """What the snapshots of one kind may use."""
+    """The disk, time and concurrency limits shared by one kind of snapshots (backups, or transfers to members)."""
 
     spool_directory: Path
     store_directory: Path
@@ -58,7 +58,7 @@ class SenderLimits:
     revision: Callable[[], int] = int
     """Returns the store's current revision, in any thread."""
     senders: set[SnapshotSender] = field(default_factory=set)
-    """Those that are running."""
+    """The senders that are running."""
 
 
 class _ClosedError(Exception):
@@ -66,7 +66,7 @@ class _ClosedError(Exception):
 
 
 class SnapshotSender:
-    """A `Snapshot`. Iterate `chunks` once, and always call `close`."""
+    """Streams a snapshot from a pinned read transaction. Iterate `chunks` once, and always call `close`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, limits: SenderLimits) -> None:
         self._loop = loop
@@ -85,7 +85,7 @@ class SnapshotSender:
         self.label = Position(0, 0)
         self.length_bytes = 0
         self.spooled = False
-        """The rest went to the spool file."""
+        """Whether the rest of the snapshot is written to the spool file."""
 
     @classmethod
     async def begin(cls, read: Callable[[], ReadTransaction], limits: SenderLimits) -> SnapshotSender:
@@ -112,7 +112,7 @@ class SnapshotSender:
             raise StorageError(f"the snapshot could not be read completely: {self._error}") from self._error
 
     async def close(self) -> None:
-        """End the snapshot and release the pin, whether or not all was read."""
+        """Stop sending and release the read transaction, whether or not all chunks were read."""
         self._closing.set()
         self._slots.release()
         await self._ended.wait()
@@ -150,8 +150,10 @@ class SnapshotSender:
             self._check()
 
     def _allocate(self, spool: IO[bytes]) -> bool:
-        """Take room for the rest of the snapshot at once; False if too little would be left. Each byte keeps its
-        offset, so the file begins with a hole."""
+        """Preallocate the spool file for the rest of the snapshot at once; False if too little would be left.
+
+        Each byte keeps its offset, so the file begins with a hole.
+        """
         left = self.length_bytes - self._sent_bytes
         with _ALLOCATING:
             if free_bytes(self._limits.spool_directory) < left + self._limits.keep_free_bytes:
@@ -169,7 +171,7 @@ class SnapshotSender:
         return size > 0
 
     def _check(self) -> None:
-        """Raise if the snapshot must end."""
+        """Abort the snapshot if the receiver is too slow, or if it takes disk space that writes need."""
         if (now := time.monotonic()) < self._check_at:
             return
         self._check_at, limits = now + CHECK_INTERVAL_S, self._limits
@@ -220,7 +222,7 @@ class SnapshotSender:
 
 
 class _Pin:
-    """Measures what a pinned transaction costs."""
+    """Measures how much a long-lived read transaction makes the store's files grow."""
 
     def __init__(self, limits: SenderLimits, source: SnapshotSource) -> None:
         self._limits = limits
@@ -231,7 +233,7 @@ class _Pin:
 
     @property
     def is_costly(self) -> bool:
-        """Whether a spool file is the lesser evil, as of the last measurement."""
+        """Whether spooling to a file is cheaper than keeping the transaction open, as of the last measurement."""
         has_grown = self._store_bytes - self._began_bytes > self._growth_bytes_max
         return has_grown or self._is_near_limit or time.monotonic() >= self._due_at
 
@@ -240,8 +242,11 @@ class _Pin:
         return 0 < self._limits.store_bytes_max < self._store_bytes
 
     def endangers_writes(self, *, is_spooled: bool) -> bool:
-        """Measure, and return whether room is short and the pin takes some. So a full store can still be copied while
-        little is written. Writes first use up the free pages of the file, which cannot be measured."""
+        """Return whether space is low and the open transaction is consuming it.
+
+        So a full store can still be copied while little is written. Writes first use up the free pages of the file,
+        which cannot be measured.
+        """
         limits = self._limits
         self._store_bytes = used_bytes(limits.store_directory)
         if not self._is_near_limit and free_bytes(limits.store_directory) >= limits.keep_free_bytes:

@@ -6,7 +6,7 @@ that grow the store. `compact` is still accepted, and so are deletes within the 
 (`removal_space.py`). The leader then compacts all history but that of the last seconds, because deleted records are
 kept as history, and free their space only then.
 
-A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
+A member that is down cannot withdraw its report of low space, so the leader does that after a while. The same report
 lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
 returns reports its current state. The leader deletes the reports of former members, so a backup tells who its
 cluster's members were.
@@ -58,7 +58,7 @@ MEASUREMENTS_MIN: Final = 8
 """Least number of measurements of free space while as many bytes as the threshold are written."""
 BUFFER_BYTES_MIN: Final = 64 << 10
 QUEUE_BYTES_MIN: Final = COMMAND_BYTES_MAX + (64 << 10)
-"""Room for the largest command, and small ones besides."""
+"""Queue capacity for the largest command, and small ones besides."""
 SHRINK_BYTES_MIN: Final = 256 << 20
 """Free pages that are worth a restart: more than a compaction of the default history leaves."""
 LOW_BYTES_MIN: Final = 8 << 20
@@ -134,7 +134,10 @@ class Reserves:
 
 
 class SpaceMonitor:
-    """Call `poll` about once a second, and `check` after entries, as `NodeMachine.on_applied` describes."""
+    """Measures free space, reports it to the cluster, and decides when writes that grow the store are rejected.
+
+    Call `poll` about once a second, and `check` from `NodeMachine.on_applied`.
+    """
 
     def __init__(
         self,
@@ -223,7 +226,9 @@ class SpaceMonitor:
         return self._is_history_in_reserve() or (self._machine.is_trimming and self.is_exhausted())
 
     def is_exhausted(self) -> bool:
-        """Return whether a voter is far below its threshold, as when another program has filled its disk."""
+        """Return whether a voter is far below its free-space threshold, as when another program has filled its
+        disk.
+        """
         return self._is_critical(self.removal_budget) and bool(self._low_members())
 
     def _is_critical(self, budget: int | None) -> bool:
@@ -235,8 +240,10 @@ class SpaceMonitor:
         return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self.is_exhausted()
 
     def history_alarm(self) -> str | None:
-        """Return an alarm once the history has taken half of its room, if its limit was raised beyond that room. Who
-        leaves compaction to a client thus learns in time that the client has stopped."""
+        """Return an alarm once the history uses half of its available space, if its limit exceeds that space.
+
+        This warns in time that an external compactor has stopped.
+        """
         if self.low:
             return None
         kept_bytes, limit_bytes = self._machine.history_bytes, self._machine.settings.get("history_bytes", 0)
@@ -250,7 +257,7 @@ class SpaceMonitor:
         )
 
     def file_findings(self) -> Iterator[Finding]:
-        """Say when `raftkv shrink` would give back much."""
+        """Report when `raftkv shrink` would reclaim a lot of disk space."""
         if self.file_bytes - self.used_bytes >= max(SHRINK_BYTES_MIN, self.used_bytes):
             yield Finding(
                 "file_size",
@@ -307,8 +314,10 @@ class SpaceMonitor:
         self._update_limits()
 
     def _update_limits(self) -> None:
-        """Update `may_refuse`, which is read for each command, and when to `check` again: after the next entry,
-        unless all is well."""
+        """Recompute `may_refuse` and the delete budget, and schedule the next `check`.
+
+        It follows the next entry unless space is ample and no report is pending.
+        """
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
             self._leases_max = machine.state.leases + EXTRA_LEASES_MAX
@@ -327,8 +336,11 @@ class SpaceMonitor:
                 yield budget
 
     def check(self) -> None:
-        """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
-        space, and deletes may need more than that. In a new epoch, requests wait for the first report."""
+        """Measure and report free space after applied entries.
+
+        Between two polls, a fast writer could use up all remaining space, and deletes may need more than that. In a
+        new epoch, requests wait for the first report.
+        """
         logged_bytes = self._committer.logged_bytes - self._measured_at_bytes
         history_bytes = self._machine.state.history_total - self._measured_history_total
         if max(logged_bytes, history_bytes) >= self._check_every_bytes:
@@ -349,8 +361,7 @@ class SpaceMonitor:
         self.check()
 
     def report(self) -> None:
-        """Propose a report unless the members table already has this node's current state. Called again until it
-        has."""
+        """Propose this member's formats and space status, unless already stored. Called repeatedly until they are."""
         if not self._machine.accepts_commands:
             return
         reported = self._machine.members.get(self._node_id)
@@ -363,8 +374,10 @@ class SpaceMonitor:
         self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
 
     def _report_away(self, away: Sequence[str]) -> None:
-        """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
-        block growth until they return or are removed."""
+        """As the leader, clear the low-space flag of members that stay unreachable.
+
+        Otherwise they would block growth until they return or are removed.
+        """
         self._missed = {each: self._missed.get(each, 0) + 1 for each in self._low_members() if each in away}
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
@@ -373,7 +386,10 @@ class SpaceMonitor:
                 self._withdrawals.send(commands.report(node_id, formats, low_space=False))
 
     def _report_gone(self, present: Collection[str]) -> None:
-        """As the leader, delete the reports of former members. A node that is deleted wrongly reports again."""
+        """As the leader, delete the format and space reports of former members.
+
+        A node that is deleted wrongly reports again.
+        """
         if self._node_id in present and not self._withdrawals.in_flight:
             for node_id in [each for each in self._machine.members if each not in present]:
                 self._withdrawals.send(commands.report(node_id, FORMATS_REPORTED, low_space=False, gone=True))

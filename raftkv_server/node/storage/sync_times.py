@@ -45,17 +45,19 @@ class Durations:
         self._seen = total_count, total_s
 
     def status(self) -> dict[str, Any]:
-        """Return each upper bound, as Prometheus writes it, with the count up to there."""
+        """Return the histogram with cumulative buckets, in Prometheus style."""
         buckets = [*zip([*map(str, _BOUNDS_S), "+Inf"], accumulate(self._counts), strict=True)]
         return {"of": self._of, "buckets": buckets, "sum_s": self._sum_s}
 
 
 class RecentSyncs:
-    """Call `poll` about once a second; the metrics then cover five minutes."""
+    """Tracks the log's fsync count and duration over the last five minutes. Call `poll` about once a second."""
 
     def __init__(self, figures: Callable[[], Mapping[str, float]]) -> None:
-        """`figures` returns those of the engine. An engine with its own log may count `log_syncs` and
-        `log_sync_seconds`."""
+        """`figures` returns the engine's metrics.
+
+        An engine with its own log may count `log_syncs` and `log_sync_seconds`.
+        """
         self._figures = figures
         self._totals: deque[tuple[float, float]] = deque([(0, 0.0)], POLLS_KEPT)
         self.durations = Durations("log_syncs")

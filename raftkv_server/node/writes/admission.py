@@ -78,13 +78,15 @@ class Admission:
         check_format: Callable[..., None],
         logger: Any,
     ) -> None:
-        """`value_bytes` is this node's limit for values. `check_format` is that of `formats.py`, for this
-        node's machine and members."""
+        """`value_bytes` is this node's limit for values.
+
+        `check_format` is `formats.check_format`, bound to this node's state machine and members.
+        """
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None
         """Called with each command whose label or person was taken off, because the store's format has none."""
         self.write_gate: WriteGate | None = None
-        """Set while the store is damaged."""
+        """Set while the store is corrupt."""
         self._proposer = proposer
         self._machine = machine
         self._pricing = Pricing(machine, logger)
@@ -133,7 +135,7 @@ class Admission:
             raise Refused(SEALED, code="sealed")
 
     def _without_label(self, data: bytes) -> bytes:
-        """Take off what older members would refuse."""
+        """Strip the sender metadata (person, audit label) that the store's format does not support yet."""
         if person := person_of(data):
             self.on_unlabelled(data := without_person(data), person)
         if self._machine.state.form >= LABELS_FORMAT:
@@ -145,7 +147,7 @@ class Admission:
         return command
 
     def _are_within_limits(self, puts: Sequence[bytes]) -> bool:
-        """Return whether the store certainly takes the keys and values of these puts."""
+        """Return True if a cheap check proves that all keys and values of these puts are within the size limits."""
         longest = max(map(len, puts))
         return longest <= self._plain_bytes_max and (
             longest <= limits.KEY_BYTES_MAX
@@ -154,7 +156,10 @@ class Admission:
         )
 
     def _supports_sequences(self) -> bool:
-        """Return whether every member knows IN_TURN. Without it, the inner commands are proposed as they are."""
+        """Return whether every member supports sequenced commands (IN_TURN).
+
+        Without it, the inner commands are proposed as they are.
+        """
         try:
             self._check_format(_SEQUENCES_FORMAT)
         except RequestError:
@@ -215,7 +220,9 @@ class Admission:
         end_run(token + len(commands))
 
     def _was_applied(self, data: bytes) -> bool:
-        """Return whether a valid command is a retry that apply only answers, and that therefore needs no space."""
+        """Return whether a valid command is a retry of an applied one, which returns a stored result and needs no
+        space.
+        """
         principal_id, command = split_user(data)
         decoded = decode_command(command)
         if (key := decoded.idempotency_key) is None:
@@ -239,7 +246,7 @@ class Admission:
             self._proposer.add(batch)
 
     def _defer(self, check: Callable[[], None]) -> None:
-        """Let the event loop run before more commands are checked. Batches that wait then take turns."""
+        """Yield to the event loop before validating more commands. Deferred batches are served round-robin."""
         if not self._unchecked:
             asyncio.get_running_loop().call_soon(self._check_more)
         self._unchecked.append(check)
@@ -257,8 +264,10 @@ class Admission:
                 asyncio.get_running_loop().call_soon(self._check_more)
 
     def _check(self, data: bytes) -> tuple[bytes, TypedOperation, int]:
-        """Return the principal and the operation of a command that may be proposed, and the sizes that the store
-        must take first; raise the client's error otherwise."""
+        """Validate a command, and return its principal, its operation, and the size limits that must be raised first.
+
+        Raises the error for the client if the command is rejected.
+        """
         principal_id, command = split_user(data)
         if len(command) > limits.COMMAND_BYTES_MAX:
             raise InvalidRequest(

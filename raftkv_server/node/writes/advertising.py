@@ -17,7 +17,7 @@ __all__ = ["Advertiser"]
 
 
 class Advertiser:
-    """Call `poll` about once a second."""
+    """Publishes this node's client URLs through the log. Call `poll` about once a second."""
 
     def __init__(
         self,
@@ -39,13 +39,13 @@ class Advertiser:
         self._wanted: dict[str, tuple[str, ...]] = {}
 
     def advertise(self, transport: str, urls: Sequence[str]) -> None:
-        """Implement `Store.advertise`."""
+        """Set the client URLs to publish for a transport. Implements `Store.advertise`."""
         commands.advertise(self._node_id, transport, urls)  # raises InvalidRequest now, while the caller can see it
         self._wanted[transport] = tuple(urls)
         self.poll()
 
     def client_urls(self, transport: str) -> dict[str, list[str]]:
-        """Implement `Store.client_urls`."""
+        """Return each member's published client URLs for a transport. Implements `Store.client_urls`."""
         reports = self._machine.members
         found = {member: reports[member].urls.get(transport, ()) for member in self._members() if member in reports}
         if transport in self._wanted:

@@ -57,7 +57,10 @@ class FutureSink:
 
 
 class Batch:
-    """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
+    """Commands that one caller proposes together; results go to `sink`.
+
+    `weights` is None if every command weighs 1.
+    """
 
     __slots__ = (
         "bytes",
@@ -86,7 +89,7 @@ class Batch:
         self.cost = 0
         """Above 0 for a batch of one command that may take long: see `costly.py`."""
         self.growth: Callable[[], int] | None = None
-        """Says by how much `cost` may have grown since it was set."""
+        """Returns by how much `cost` may have grown since it was set."""
         self.queued_at = inf
         """When the proposer queued a client's batch, in `Clock.boottime` seconds."""
         self.renews = False
@@ -95,7 +98,7 @@ class Batch:
         """Whether the batch has failed and its sink was informed."""
 
     def fitting(self, room_commands: int, room_bytes: int, room_weight: int) -> int:
-        """Return how many of the commands fit."""
+        """Return how many leading commands fit within the given count, size and weight."""
         for place, command in enumerate(self.commands[: max(0, room_commands)]):
             room_bytes -= len(command) + COMMAND_OVERHEAD_BYTES
             room_weight -= 1 if self.weights is None else self.weights[place]
@@ -146,7 +149,7 @@ class Proposal:
         self.began = 0.0
         """Loop time at which the engine got it."""
         self.totals: WaitTotals | None = None
-        """The node's totals at about that time."""
+        """The node's cumulative fsync and storage wait times when the entry was submitted."""
         self.position: Position | None = None
         """Position that `Consensus.submit` returned."""
         self.restored_index = 0

@@ -1,6 +1,6 @@
-"""Limits the bytes in flight to what the members take in a short time.
+"""Limits the bytes in flight to what the members can replicate in a short time.
 
-Nothing overtakes an entry that the engine has. On a thin link, a few large entries would hold back the renewal of a
+Nothing overtakes an entry that the engine has. On a slow link, a few large entries would hold back the renewal of a
 lease for longer than the lease lives. So large commands wait in the proposer's queue, where others can pass them.
 """
 
@@ -17,22 +17,22 @@ __all__ = ["BYTES_MIN", "ByteWindow"]
 TARGET_S: Final = 0.5
 """How long the entries in flight should take together."""
 BYTES_MIN: Final = 256 << 10
-"""So much may always be in flight. While less is waiting, the proposer does not use this window."""
+"""The minimum window size. While less is waiting, the proposer does not use this window."""
 GROWTH_MAX: Final = 2.0
 RECENT_ENTRIES: Final = 4
 LATENCY_AGE_S_MAX: Final = 5.0
-"""Their latencies are forgotten once the window has been empty for this long."""
+"""Recent entries' latencies are forgotten once the window has been empty for this long."""
 LATENCY_MARGIN: Final = 2.0
 """A command is sent only if it has this many times the latency of recent entries left."""
 SMALL_BYTES: Final = 4 << 10
-"""Batches up to this size pass larger ones that wait."""
+"""Batches up to this size overtake larger ones that wait."""
 PASSING_BYTES: Final = 32 << 10
 PASSING_ENTRIES: Final = 4
-"""The size and number of the entries in which they do."""
+"""Limits on the size and number of overtaking entries."""
 
 
 class ByteWindow:
-    """Takes entries from a long queue. Make a new one for each leader, whose links may be thinner."""
+    """A congestion window for proposed bytes. Create a new one for each leader, whose links may be slower."""
 
     def __init__(self, header_bytes: int) -> None:
         self._header_bytes = header_bytes
@@ -56,7 +56,9 @@ class ByteWindow:
         return hopeless
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
-        """Take an entry from the head of the queue, if any room is left. It has one command at least."""
+        """Build an entry of at least one command from the head of the queue; None if the window is full or nothing
+        waits.
+        """
         if not queue or self._used_bytes >= self._size_bytes:
             return None
         proposal = take_entry(queue, now, self._header_bytes, self._size_bytes - self._used_bytes)
@@ -65,7 +67,7 @@ class ByteWindow:
         return proposal
 
     def take_passing(self, queue: deque[Batch], now: float) -> Proposal | None:
-        """Take an entry of renewals, and then of other small commands, from anywhere in the queue."""
+        """Build an entry that overtakes large batches, from lease renewals first and then other small commands."""
         if len(self.passing) >= PASSING_ENTRIES:
             return None
         small = deque(sorted(filter(_may_pass, queue), key=lambda batch: not batch.renews))
@@ -79,7 +81,7 @@ class ByteWindow:
         return proposal
 
     def end(self, proposal: Proposal, applied_after_s: float | None, now: float) -> None:
-        """Learn from an entry how much the members take."""
+        """Remove a completed entry, and adapt the window size to its latency."""
         self.passing.discard(proposal)
         if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
             return

@@ -1,11 +1,11 @@
-"""Holds back transactions that may take long to apply, so that other commands get their turn.
+"""Throttles transactions that may take long to apply, so that they do not starve other commands.
 
 Entries are applied one after another, and a transaction of two kilobytes may examine 400,000 records. Once thirty of
 them are in the log, every write on every member waits for them all. So each is weighed by what it may examine, and a
 node has only as many in flight as weigh one transaction of the largest kind. Other commands pass those that wait.
 
-A range counts as the whole store, unless a short look finds few keys in it, as in that of a lock. It may grow while
-its transaction waits, so all that the store has taken since the look then counts as part of it.
+A range counts as the whole store, unless a short scan finds few keys in it, as for a lock. The range may grow while
+its transaction waits, so everything written since the scan counts as part of it.
 """
 
 from __future__ import annotations
@@ -32,11 +32,14 @@ COST_MIN: Final = COST_MAX // 40
 """Cheaper commands are not held back. A range costs at least this, as the store may grow before it is examined."""
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
 LOOKS_MAX: Final = 4
-"""A transaction with more different ranges gets no look."""
+"""Maximum number of distinct ranges that are scanned to estimate a transaction's cost."""
 LOOKED_ROWS_MAX: Final = 512
-"""A look cannot pause, so it gives up after this many rows. Long keys and large values count as several."""
+"""An estimating scan cannot yield, so it gives up after this many rows.
+
+Long keys and large values count as several.
+"""
 _LOOK_ROWS_MIN: Final = 32
-"""Each look counts as this many rows more: to find the range's end, an engine may copy the next key's large value."""
+"""Each scan counts as this many rows more: to find the range's end, an engine may copy the next key's large value."""
 _KEY_ROW_BYTES: Final = 256
 """This many bytes of a key take about as long to read as one more row."""
 _CHANGE_BYTES_MIN: Final = 32
@@ -46,8 +49,9 @@ _CHANGE_BYTES_MIN: Final = 32
 def cost_of(
     operation: TypedOperation, state: State, count_few: Callable[[Bounds], int | None] = lambda _bounds: None
 ) -> int:
-    """Return how many rows a checked operation may examine; 0 if they are too few to hold it back. It may
-    exceed `COST_MAX`, so that in a large store, one range and a hundred still get different lines.
+    """Return how many rows a checked operation may examine; 0 if they are too few to throttle it.
+
+    It may exceed `COST_MAX`, so that in a large store, one range and a hundred still get different queues.
 
     `count_few` returns the number of keys in a range, or None if they are many.
     """
@@ -80,7 +84,7 @@ def _cost_of_single_keys(operation: TypedOperation, ranges: int) -> int:
 
 
 class Pricing:
-    """Weighs operations by the store as it is now."""
+    """Estimates how many rows an operation will examine, from the store's current contents."""
 
     def __init__(self, machine: StateMachine, logger: Any) -> None:
         self._machine = machine
@@ -92,13 +96,15 @@ class Pricing:
         return cost_of(operation, self._machine.state, self._count_few)
 
     def take_looked_rows(self) -> int:
-        """Return how many rows the looks have read since the last call."""
+        """Return how many rows the estimating scans have read since the last call."""
         rows, self._looked_rows = self._looked_rows, 0
         return rows
 
     def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
-        """Return a function that says by how much the operation's cost may have grown. Looks do not see uncommitted
-        writes, and no range grows beyond the whole store."""
+        """Return a function that computes by how much the operation's cost may have grown.
+
+        The estimating scans do not see uncommitted writes, and no range grows beyond the whole store.
+        """
         machine, ranges = self._machine, len(_ranges_of(operation))
         ranges_cost = cost - _cost_of_single_keys(operation, ranges)
         seen_history_bytes = machine.state.history_total - machine.pending_bytes
@@ -130,17 +136,19 @@ class Pricing:
 
 
 def cost_of_bytes(size_bytes: int) -> int:
-    """Weigh a costly command by its size too, as `byte_window.py` does not hold it back."""
+    """Convert an expensive command's size to a cost, since `byte_window.py` does not throttle such commands."""
     return size_bytes * COST_MAX // COMMAND_BYTES_MAX
 
 
 class CostlyQueue:
-    """Batches of one costly command each. There is a line for each user and order of cost, and the lines take turns,
-    so a lock's transaction does not wait for all the large ones of another client."""
+    """A fair queue of expensive commands, served round-robin by user and order of magnitude of cost.
+
+    So a lock's transaction does not wait behind all large transactions of another client.
+    """
 
     def __init__(self) -> None:
         self.lines: dict[tuple[str, int], deque[Batch]] = {}
-        """The lines that are not empty, in the order of their turns."""
+        """The non-empty queues, in round-robin order."""
 
     def __iter__(self) -> Iterator[Batch]:
         return (batch for line in self.lines.values() for batch in line)
@@ -151,8 +159,10 @@ class CostlyQueue:
         batch.cost = min(batch.cost, COST_MAX)
 
     def take(self, in_flight_cost: int) -> deque[Batch]:
-        """Remove and return the batches that may join those in flight. A line whose first batch does not fit keeps
-        its turn."""
+        """Dequeue the batches that fit within the remaining cost budget.
+
+        A queue whose head does not fit stays first.
+        """
         taken: deque[Batch] = deque()
         room = COST_MAX - in_flight_cost
         while self.lines:

@@ -46,7 +46,7 @@ def check_format(
 
 
 def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
-    """Like `check_format`, but ask for every member's report even if the store has that format already."""
+    """Like `check_format`, but verify every member's supported formats even if the store has that format already."""
     known, reports = members(), machine.members
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")

@@ -1,4 +1,4 @@
-"""Commands that the leader proposes by itself: `genesis`, ticks, and the expiry of leases."""
+"""Commands that the leader proposes by itself: the initial `genesis` entry, clock ticks, and lease expiries."""
 
 from __future__ import annotations
 
@@ -37,8 +37,10 @@ NO_TERM: Final = 0
 
 
 class Genesis:
-    """Begins an epoch on an empty store, before anything else is proposed. Call `poll` whenever leadership or the
-    machine may have changed."""
+    """Proposes the first entry of a new cluster, which sets its ids and settings.
+
+    Call `poll` whenever leadership or the state machine may have changed.
+    """
 
     def __init__(
         self,
@@ -86,7 +88,7 @@ class Genesis:
         self._begin_epoch(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
 
     def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
-        """A failed proposal is repeated at the next poll. If both are applied, the second is refused."""
+        """Log a failed `genesis` proposal; the next poll retries it. If both are applied, the second is rejected."""
         self._in_flight = False
         if not outcome.cancelled() and (error := outcome.exception()) is not None:
             self._logger.warning("the first entry was not applied, trying again", error=str(error))
@@ -188,7 +190,7 @@ class Ticker:
 
 
 class LeaseExpirer:
-    """Ends expired leases. Call `poll` after entries that changed more than keys.
+    """Revokes expired leases on the leader. Call `poll` after entries that changed more than keys.
 
     Each lease is ended by its own command, which names the expiry time that was seen: a lease renewed in between
     survives. More commands follow once half of those in flight have ended, so none waits for the slowest.
@@ -212,9 +214,9 @@ class LeaseExpirer:
         """Id and expiry time of leases found expired but not yet proposed."""
         self._in_flight: set[int] = set()
         self._large: set[int] = set()
-        """Those of them that may have many keys."""
+        """The leases in `_in_flight` that may have many keys."""
         self.is_store_damaged = False
-        """While it is set, a lease with a bad row stays: its end would stop this node."""
+        """While set, leases with a corrupt row are not expired, since that would stop this node."""
 
     def on_leadership(self, leads: bool) -> None:
         self._leads = leads

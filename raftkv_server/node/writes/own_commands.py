@@ -17,7 +17,7 @@ Propose = Callable[[bytes, float], asyncio.Future[Outcome]]
 
 
 class OwnCommands:
-    """The commands of one task."""
+    """Proposes the internal commands of one background task, and counts those in flight."""
 
     def __init__(self, propose: Propose, timeout_s: float = TIMEOUT_S) -> None:
         self._propose = propose
@@ -25,7 +25,10 @@ class OwnCommands:
         self.in_flight = 0
 
     def send(self, command: bytes, on_applied: Callable[[Outcome], None] = lambda _outcome: None) -> None:
-        """When `on_applied` is called, the command is no longer in flight. Its outcome may be a refusal."""
+        """Propose a command, ignoring failures.
+
+        `on_applied` gets the outcome, which may be a rejection, once the command no longer counts as in flight.
+        """
 
         def ended(outcome: asyncio.Future[Outcome]) -> None:
             self.in_flight -= 1

@@ -1,6 +1,8 @@
-"""Answers the retry of an applied command from the table of idempotency keys, without proposing it. A write check
-needs that for a retry that it refuses: if it were proposed, its key might expire first, and it would be applied
-unchecked."""
+"""Looks up the result of a retried command in the table of idempotency keys, without proposing it.
+
+A write check needs that for a retry that it refuses: if it were proposed, its key might expire first, and it would be
+applied unchecked.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ __all__ = ["recall"]
 
 
 def recall(machine: StateMachine, command: bytes) -> Outcome | None:
-    """Return what apply would answer; None unless the command's idempotency key is remembered."""
+    """Return the stored result for a retried command; None if its idempotency key is unknown."""
     principal_id, command = split_user(command)
     decoded = decode_command(command)
     principal = machine.users.principals.get(principal_id)

@@ -1,4 +1,4 @@
-"""Keeps removals of keys within the free space of the fullest voter. With ample space, commands skip this gate.
+"""Admits deletes only within the free disk space of the fullest voter. With ample space, commands skip this gate.
 
 Apply must give the same result on all members, so it cannot consider space. Instead, a removal is measured before it
 is proposed, and weighed so that the removals of one entry fit together. If it cannot fit, a client's removal is
@@ -44,7 +44,7 @@ Forward = Callable[[Batch], None]
 
 
 class _Fit(NamedTuple):
-    """The first keys of a removal that are within a limit, and the space that they need."""
+    """How many leading keys of a delete fit within a limit, and the disk space that they need."""
 
     keys: int
     size_bytes: int
@@ -102,7 +102,7 @@ class RemovalGate:
         """Rows that all measurements have read since they last paused."""
 
     def concerns(self, operation: TypedOperation) -> bool:
-        """Return whether the operation must pass this gate."""
+        """Return whether the operation deletes keys while space is limited, and so must be checked."""
         if self._space.removal_budget is None:
             return False
         return isinstance(operation, LeaseEnd) or bool(deletes_of(operation))
@@ -114,8 +114,10 @@ class RemovalGate:
         forward: Forward,
         was_applied: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Forward a batch of one removal, or fail it. `was_applied` returns whether it is a retry that apply only
-        answers."""
+        """Forward a single delete once it fits the free space, or fail it.
+
+        `was_applied` returns whether it is a retry of an applied command.
+        """
         deletes = deletes_of(operation)
         bytes_max = len(deletes) * ONE_KEY_BYTES_MAX
         if deletes and bytes_max <= self._budget and not any(each.is_range() for each in deletes):
@@ -196,7 +198,10 @@ class RemovalGate:
             batch.sink = group.last = _SignallingSink(batch.sink)
 
     async def _fit_large(self, batch: Batch, operation: TypedOperation, was_applied: Callable[[], bool]) -> Batch:
-        """Return the batch to propose, going by the space that earlier commands have left. Raises RequestError."""
+        """Return the batch to propose for a large delete, splitting a lease expiry that does not fit.
+
+        Raises RequestError.
+        """
         await self._wait_for_space(batch.deadline)
         budget = self._budget
         can_split = isinstance(operation, Expire) and self._machine.state.form >= ExpirePart.form
@@ -252,7 +257,10 @@ def _too_late() -> Unavailable:
 
 
 def _too_large(operation: TypedOperation, fit: _Fit, budget: int) -> InvalidRequest:
-    """Clients split their transactions after this code, also those of older releases."""
+    """Return the error for a delete that does not fit.
+
+    On its code, clients (older ones too) split the transaction.
+    """
     remedy = "Let the lease expire, or first delete its keys" if isinstance(operation, LeaseEnd) else "Delete them"
     return InvalidRequest(
         f"not enough free space to remove these keys at once: their values move into the history, and the fullest "

@@ -1,7 +1,7 @@
-"""Raises the store's format before the first revoke whose result depends on it (`formats.py`).
+"""Upgrades the store's format before the first lease revoke whose result depends on it (`formats.py`).
 
-Raising it ends the way back to an older release, so the node first checks the lease. It must see every key that was
-attached before the request, also through other members, and therefore waits as for a linearizable read. Once the
+The upgrade prevents a downgrade to an older release, so the node first checks the lease. It must see every key that
+was attached before the request, also through other members, and therefore waits as for a linearizable read. Once the
 store has format 5, revokes no longer wait.
 """
 
@@ -56,14 +56,14 @@ class RevokeGate:
         task.add_done_callback(lambda _task: self._proposer.add(batch))  # it refuses a late batch, or at a stop
 
     async def close(self) -> None:
-        """End all waits. Stop the proposer first, so that it refuses the revokes."""
+        """Cancel the pending lease checks. Stop the proposer first, so that it refuses the revokes."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._barrier.close()
 
     async def _raise_format_if_needed(self, lease: int, principal_id: bytes, deadline: float) -> None:
-        """Raise the format if the revoke needs it, in the name of its sender."""
+        """Upgrade the store's format on behalf of the revoke's sender, if the revoke requires it."""
         machine = self._machine
 
         def needs_format() -> bool:
@@ -85,8 +85,10 @@ class RevokeGate:
 
 
 async def catch_up(barrier: ReadBarrier, deadline: float, now: Callable[[], float]) -> bool:
-    """Return whether all acknowledged writes were applied here before the deadline. Like the proposer, it tries again
-    after a failure, as during an election."""
+    """Wait until all acknowledged writes are applied locally; return False at the deadline.
+
+    Failures, as during an election, are retried.
+    """
     while (timeout_s := deadline - now()) > 0:
         with suppress(RequestError, asyncio.TimeoutError):
             await asyncio.wait_for(barrier.reach("linearizable", timeout_s), timeout_s)

@@ -1,4 +1,4 @@
-"""Seals a store, which ends its epoch so that `raftkv migrate` can continue it with another engine.
+"""Seals a store: ends its epoch and stops writes, so that `raftkv migrate` can move it to another consensus engine.
 
     sealed = await seal(config)          # asks the running node of `config`; the cluster seals once
 
@@ -36,7 +36,10 @@ RETRY_INTERVAL_S: Final = 0.1
 
 
 class Sealed(Struct, frozen=True):
-    """The position at which an epoch ended. Ids have 32 hex digits, the digest 16."""
+    """The final position of a store that was sealed for an engine migration.
+
+    Ids have 32 hex digits, the digest 16.
+    """
 
     index: int
     term: int
@@ -47,7 +50,7 @@ class Sealed(Struct, frozen=True):
 
 
 class Sealing:
-    """The node's side: proposes the seal, and reports where the epoch ended."""
+    """Proposes the command that seals the store against writes, and reports the final log position."""
 
     def __init__(
         self,

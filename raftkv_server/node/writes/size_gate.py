@@ -64,7 +64,9 @@ class SizeGate:
                 )
 
     def add(self, batch: Batch, sizes: int, principal_id: bytes) -> None:
-        """Raise the limits in the sender's name, and then pass on a batch of one command that `check` has allowed."""
+        """Raise the store's size limits on behalf of the sender, then propose the single command that `check`
+        allowed.
+        """
         raising = self._proposer.propose(
             as_principal(principal_id, commands.raise_limits(sizes)), batch.deadline - self._now()
         )
@@ -72,7 +74,7 @@ class SizeGate:
 
     def _pass_on(self, batch: Batch, sizes: int, raising: asyncio.Future[Outcome]) -> None:
         failure = raising.exception()
-        # Apply refuses the command for the same reason, and its worker tries again with the new rights.
+        # Apply refuses the command for the same reason, and its worker tries again with the new permissions.
         is_outdated = not failure and raising.result().status == Status.RIGHTS_CHANGED
         if is_outdated or not sizes & ~self._machine.state.sizes:
             self._proposer.add(batch)

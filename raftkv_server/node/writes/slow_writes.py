@@ -21,7 +21,7 @@ _EXPLANATIONS: Final = {
 
 
 class WaitTotals(NamedTuple):
-    """Seconds since the node started."""
+    """Cumulative seconds spent waiting for the log and for storage since the node started."""
 
     log_sync_s: float = 0.0
     """Spent in completed syncs of this node's log."""
@@ -38,7 +38,7 @@ class SlowWrites:
         self._sample_until = -inf
 
     def sample(self, now: float) -> WaitTotals:
-        """Return recent totals, to keep with an entry that is handed to the engine."""
+        """Return recently sampled cumulative wait times, to store with an entry when it is submitted."""
         if now >= self._sample_until:
             self._sample, self._sample_until = self._read_totals(), now + self.threshold_s / SAMPLES_PER_THRESHOLD
         return self._sample

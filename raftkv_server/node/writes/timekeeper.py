@@ -1,7 +1,7 @@
-"""Gives changes their time of day (`fsm/times.py`), and gives a new cluster the newest format that its members read.
+"""Timestamps revisions (`fsm/times.py`), and upgrades a new cluster to the newest format that its members support.
 
-The time follows the change instead of preceding it. So an idle cluster writes nothing, and the first change after a
-quiet night does not get the time of the evening. Writes never wait for it.
+A timestamp is logged after the change, not before. So an idle cluster writes nothing, and the first change after a
+long pause does not get an old timestamp. Writes never wait for a timestamp.
 """
 
 from __future__ import annotations
@@ -34,8 +34,11 @@ _RAISING: Final = {
 
 
 class Timekeeper:
-    """Call `poll` several times a second, and on followers after each `wait_for_lead`: a new leader states when it
-    saw the last changes of the old one."""
+    """Proposes wall-clock timestamps for recent revisions.
+
+    Call `poll` several times a second, and on followers after each `wait_for_lead`, because a new leader timestamps
+    the previous leader's last changes.
+    """
 
     def __init__(
         self,
@@ -80,7 +83,7 @@ class Timekeeper:
         await self._clock.sleep(0)  # a simulated pause stops the node's clock, but not the loop's timers
 
     def poll(self, *, is_stopping: bool = False) -> None:
-        """Propose a time if changes lack one and it is due. A node that stops does not wait until then."""
+        """Propose a timestamp for new revisions when it is due, or at once if `is_stopping`."""
         machine = self._machine
         has_times = machine.state.form >= TIMES_FORM
         if self._is_replaying or not (has_times or machine.new_cluster_format in _RAISING):

@@ -19,7 +19,10 @@ __all__ = ["TokenExpirer"]
 
 
 class TokenExpirer:
-    """Call `poll` about once a second. It removes one token at a time, since each removal encodes all users again."""
+    """Removes expired tokens on the leader; call `poll` about once a second.
+
+    It removes one token at a time, since each removal re-encodes all users.
+    """
 
     def __init__(
         self,
