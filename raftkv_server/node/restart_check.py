@@ -166,7 +166,7 @@ class RestartCheck:
                 yield _other_node(member, other[1], self._engine)
             if member in voters:  # no restart needs an observer
                 summary = f"a new connection to {member} fails ({reason})"
-                remedy = f"Restart no node until this is mended. {_mend_link(reason)}"
+                remedy = f"Restart no node until this is mended. {_connection_remedy(reason)}"
                 yield Finding("links", "warning", summary, remedy, member=member)
 
     def _is_waiting(self) -> bool:
@@ -239,7 +239,7 @@ def _other_node(member: str, other: str, engine: Consensus) -> Finding:
     return Finding("other_node", "warning", summary, remedy, member=member)
 
 
-def _mend_link(reason: str) -> str:
+def _connection_remedy(reason: str) -> str:
     """Return the remedy for a connection that failed."""
     if "secret" in reason:
         return (

@@ -523,14 +523,14 @@ class NodeRuntime:
             parts.damage.scrubber.poll()
             parts.damage.repair.poll()
             await parts.damage.member_service.drop_if_abandoned()
-            if self._read_only and self._has_room(parts):
+            if self._read_only and self._has_space_to_restart(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
                 await parts.state.maintain()
             await self._env.clock.sleep(HOUSEKEEPING_S)
 
-    def _has_room(self, parts: Assembly) -> bool:
+    def _has_space_to_restart(self, parts: Assembly) -> bool:
         """Return whether there is enough free space for a restart.
 
         It may need a new log segment, whatever the space threshold is.

@@ -62,7 +62,7 @@ class UserPublisher:
         self._workers: dict[int, tuple[int, float]] = {}
         """The number of the change that each worker enforces, and when it said so."""
         self._number = machine.users.number
-        self._asking: set[asyncio.Future[None]] = set()
+        self._long_polls: set[asyncio.Future[None]] = set()
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
         """Long-poll for a user database newer than version `known`. Implements `Store.names`."""
@@ -72,14 +72,14 @@ class UserPublisher:
         if known == self._machine.users.number:
             is_trusted = self._trusted_until() > self._now()
             asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._asking.add(asking)
+            self._long_polls.add(asking)
             try:
                 await asyncio.wait([asking], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
             except asyncio.CancelledError:  # the worker has ended
                 self._workers.pop(follower, None)
                 raise
             finally:
-                self._asking.discard(asking)
+                self._long_polls.discard(asking)
         users = self._machine.users
         return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
 
@@ -89,8 +89,8 @@ class UserPublisher:
 
     def answer_now(self) -> None:
         """Complete all pending long polls of workers."""
-        while self._asking:
-            self._asking.pop().set_result(None)
+        while self._long_polls:
+            self._long_polls.pop().set_result(None)
 
     def _trusted_until(self) -> float:
         if not self._cut_off_s:

@@ -83,7 +83,7 @@ class WatchRegistry:
     def __init__(self, revision: int, applied: Callable[[], int], commit_soon: Callable[[], None]) -> None:
         """`revision` is the one that storage shows, and `applied()` returns the newest one. `commit_soon` makes
         storage commit soon."""
-        self._shown = revision
+        self._visible_revision = revision
         self._applied = applied
         self._commit_soon = commit_soon
         self.ranges: dict[KeyRange, _WatchedRange] = {}
@@ -113,8 +113,10 @@ class WatchRegistry:
     ) -> None:
         """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With
         `wants_progress`, the newest revision is reported to it soon."""
-        subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
-        if subscriber.due and subscriber.reported < self._shown:  # the confirmation must not overtake a failed report
+        subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._visible_revision))
+        if (
+            subscriber.due and subscriber.reported < self._visible_revision
+        ):  # the confirmation must not overtake a failed report
             self._notify(watcher, subscriber)
         for wanted in end:
             if wanted in subscriber.ranges:
@@ -129,13 +131,15 @@ class WatchRegistry:
             watched = self.ranges[wanted]
             watched.watchers[watcher] = subscriber
             subscriber.ranges[wanted] = None
-            subscriber.due.add(RevisionSpan(wanted, self._shown, watched.last))  # these changes were not noted for it
+            subscriber.due.add(
+                RevisionSpan(wanted, self._visible_revision, watched.last)
+            )  # these changes were not noted for it
         self.on_ranges()
         if wants_progress:
             subscriber.awaited = applied
-        if applied > self._shown and (begin or wants_progress):
+        if applied > self._visible_revision and (begin or wants_progress):
             self._commit_soon()
-        watcher.watching(self._shown, applied)
+        watcher.watching(self._visible_revision, applied)
 
     def leave(self, watcher: Watcher) -> None:
         """Remove all ranges of a watcher that is gone."""
@@ -169,11 +173,11 @@ class WatchRegistry:
         try:
             changes = changed_since(after)
             if not changes or changes[0][0] > after + 1:
-                self._note_unknown(after, self._applied())
+                self._mark_all_changed(after, self._applied())
                 return
-            places = self._find_places(changes)
+            places = self._match_changes(changes)
             if places is None:
-                self._note(self._search(changes), {})
+                self._record_changes(self._search(changes), {})
                 return
             self.on_changes(after, changes)
             if places:
@@ -182,12 +186,12 @@ class WatchRegistry:
                 }
                 if pages := fast_path_pages(changes, places, read):
                     self.raise_floor(changes[-1][0])
-                self._note(spans, pages)
+                self._record_changes(spans, pages)
         except Exception:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
-            self._note_unknown(after, self._applied())
+            self._mark_all_changed(after, self._applied())
 
-    def _find_places(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
+    def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
         """Return the positions of the changes of each range that has some; None if that would take long."""
         if len(changes) > LOOKUPS_MAX:
             return None
@@ -218,7 +222,7 @@ class WatchRegistry:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
         return found
 
-    def _note(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
+    def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
         """Record the changed revision intervals for the next notification, and send the fast-path pages."""
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
@@ -231,9 +235,9 @@ class WatchRegistry:
         if len(pages) < len(spans):
             self._commit_soon()
 
-    def _note_unknown(self, after: int, last: int) -> None:
+    def _mark_all_changed(self, after: int, last: int) -> None:
         """Mark all watched ranges as possibly changed in the revisions (`after`, `last`]."""
-        self._note({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
+        self._record_changes({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 
@@ -242,9 +246,9 @@ class WatchRegistry:
 
         If the store was replaced, any key may have changed.
         """
-        before, self._shown = self._shown, revision
+        before, self._visible_revision = self._visible_revision, revision
         if is_other_store:
-            self._note_unknown(before, revision)
+            self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):
             if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):
                 self._notify(watcher, subscriber)
@@ -252,16 +256,16 @@ class WatchRegistry:
             self._notify_all_later()
 
     def _notify(self, watcher: Watcher, subscriber: _Subscriber) -> None:
-        spans = subscriber.due.take(self._shown)
+        spans = subscriber.due.take(self._visible_revision)
         try:
-            watcher.changed(self._shown, spans)
+            watcher.changed(self._visible_revision, spans)
         except Exception:
             _logger.exception("changes were not reported to watches; trying again")
             for span in spans:
                 subscriber.due.add(span)
             self._notify_all_later()
         else:
-            subscriber.reported = self._shown
+            subscriber.reported = self._visible_revision
 
     def _notify_all_later(self) -> None:
         if self._subscribers and self._report_timer is None:

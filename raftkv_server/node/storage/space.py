@@ -354,8 +354,8 @@ class SpaceMonitor:
         self.measure()
         if self._leads and self._machine.accepts_commands:
             statuses = self._statuses()
-            self._report_away([each.node_id for each in statuses if each.reachable is False])
-            self._report_gone({*self._members(), *(each.node_id for each in statuses)})
+            self._clear_unreachable_reports([each.node_id for each in statuses if each.reachable is False])
+            self._delete_former_reports({*self._members(), *(each.node_id for each in statuses)})
         self._polled.append(self._machine.revision)
         self._sizes_before = None
         self.check()
@@ -373,7 +373,7 @@ class SpaceMonitor:
             return
         self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
 
-    def _report_away(self, away: Sequence[str]) -> None:
+    def _clear_unreachable_reports(self, away: Sequence[str]) -> None:
         """As the leader, clear the low-space flag of members that stay unreachable.
 
         Otherwise they would block growth until they return or are removed.
@@ -385,7 +385,7 @@ class SpaceMonitor:
                 formats = without_budget(self._machine.members[node_id].formats)
                 self._withdrawals.send(commands.report(node_id, formats, low_space=False))
 
-    def _report_gone(self, present: Collection[str]) -> None:
+    def _delete_former_reports(self, present: Collection[str]) -> None:
         """As the leader, delete the format and space reports of former members.
 
         A node that is deleted wrongly reports again.

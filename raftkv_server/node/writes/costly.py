@@ -38,7 +38,7 @@ LOOKED_ROWS_MAX: Final = 512
 
 Long keys and large values count as several.
 """
-_LOOK_ROWS_MIN: Final = 32
+_SCAN_ROWS_MIN: Final = 32
 """Each scan counts as this many rows more: to find the range's end, an engine may copy the next key's large value."""
 _KEY_ROW_BYTES: Final = 256
 """This many bytes of a key take about as long to read as one more row."""
@@ -89,7 +89,7 @@ class Pricing:
     def __init__(self, machine: StateMachine, logger: Any) -> None:
         self._machine = machine
         self._logger = logger
-        self._looked_rows = 0
+        self._scanned_rows = 0
         self._logged_faults: set[type[Exception]] = set()
 
     def cost_of(self, operation: TypedOperation) -> int:
@@ -97,7 +97,7 @@ class Pricing:
 
     def take_looked_rows(self) -> int:
         """Return how many rows the estimating scans have read since the last call."""
-        rows, self._looked_rows = self._looked_rows, 0
+        rows, self._scanned_rows = self._scanned_rows, 0
         return rows
 
     def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
@@ -119,13 +119,13 @@ class Pricing:
         return measure_growth
 
     def _count_few(self, bounds: Bounds) -> int | None:
-        self._looked_rows += _LOOK_ROWS_MIN
-        keys, rows_max = 0, self._looked_rows + LOOKED_ROWS_MAX
+        self._scanned_rows += _SCAN_ROWS_MIN
+        keys, rows_max = 0, self._scanned_rows + LOOKED_ROWS_MAX
         try:
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1
-                self._looked_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
-                if self._looked_rows > rows_max:
+                self._scanned_rows += 1 + len(key) // _KEY_ROW_BYTES + size // ROW_BYTES
+                if self._scanned_rows > rows_max:
                     return None
         except Exception as error:
             if type(error) not in self._logged_faults:  # every later transaction may repeat it
