@@ -149,7 +149,7 @@ def test_store_recovers_from_a_logged_delete_that_does_not_fit(run, full_node, s
 
 def test_fullest_member_limits_removals(run, start_node, monkeypatch):
     """This node has plenty of space. The retry of an applied delete is answered, however large its range is now."""
-    monkeypatch.setattr("raftkv_server.node.storage.space.SpaceMonitor._report_gone", lambda *_: None)
+    monkeypatch.setattr("raftkv_server.node.storage.space.SpaceMonitor._delete_former_reports", lambda *_: None)
 
     async def work():
         async with start_node() as node:
