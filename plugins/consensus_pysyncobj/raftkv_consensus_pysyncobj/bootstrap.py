@@ -1,9 +1,9 @@
-"""Ask every other member whether it belongs to a cluster, before beginning a new one.
+"""Check that no other member already belongs to a cluster, before bootstrapping a new one.
 
-Without this check, a node that lost its disk but still has `bootstrap` set would begin a second cluster beside its
-old one. A cluster of one has no peer to ask, so the node listens for a moment instead: members that know it keep
-calling it. When several members bootstrap at once, they ask each other. Then each writes the same first entry, which
-is as safe as if only one did, or finds that another was quicker and waits for it.
+Without this check, a node that lost its disk but still has `bootstrap` set would start a second cluster beside its
+old one. A single-node cluster has no peer to query, so the node listens briefly instead: members that know it keep
+dialling it. When several members bootstrap at once, they query each other. Each then writes the same first entry,
+which is as safe as if only one did, or finds that another was quicker and waits for it.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _REMEDY: Final = (
     "start them; if one was replaced or removed, correct cluster.members in every node's file and restart"
 )
 LISTEN_S: Final = 2 * BACKOFF_S[1]
-"""Long enough for every member that knows this node to call it."""
+"""How long a single node listens before bootstrapping: enough for any member that knows it to connect."""
 
 
 class Standing(msgspec.Struct, array_like=True, frozen=True):
-    """A node's answer to a peer that is about to begin a cluster."""
+    """A node's cluster membership, as reported to a peer that is about to bootstrap."""
 
     begun: bool
     """Whether the node belongs to a cluster."""
@@ -49,19 +49,19 @@ _decoder: Final = msgspec.msgpack.Decoder(Standing)
 
 
 class BootstrapCheck:
-    """Asks the other members before a bootstrap, and answers their questions."""
+    """Queries the other members for an existing cluster before a bootstrap, and responds to their queries."""
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
         self._wanted: dict[str, str] = {}
         identity = engine.context.identity
         self.directories = {identity.node_id: identity.directory_id} if identity.directory_id else {}
-        """Data directory ids of the founding members, as far as they have answered."""
+        """Data directory ids of the founding members, as far as they have responded."""
 
     # ---------------------------------------------------------------- answering
 
     def standing(self) -> bytes:
-        """Encode this node's answer."""
+        """Encode this node's response to a peer's pre-bootstrap query."""
         engine = self._engine
         begun = engine.log.last_index > 0 or bool(engine.membership.now)
         if begun:
@@ -72,7 +72,7 @@ class BootstrapCheck:
     # ---------------------------------------------------------------- asking
 
     async def ask(self, members: Sequence[Member]) -> bool:
-        """See `Consensus.ask_before_bootstrap`."""
+        """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""
         engine = self._engine
         log, clock, me = engine.context.logger, engine.context.clock, engine.me
         self._wanted = {member.node_id: member.address for member in members}
@@ -120,7 +120,10 @@ class BootstrapCheck:
             connection.close()
 
     def _is_free(self, node_id: str, standing: Standing) -> bool:
-        """Return False if the peer has begun the cluster that this node belongs to. Raises IdentityMismatch."""
+        """Return False if the peer has already bootstrapped the cluster that this node belongs to.
+
+        Raises IdentityMismatch.
+        """
         engine = self._engine
         me, mine = engine.me, engine.context.identity.directory_id
         if not standing.begun:

@@ -31,7 +31,7 @@ CATCH_UP_ROUND_S: Final = 1.0
 REACH_TIMEOUT_S: Final = 10.0
 """Limit for connecting to a new member, whose address may be wrong. Other changes may proceed meanwhile."""
 ANSWER_MARGIN_S: Final = 0.2
-"""Part of a change's timeout that is reserved for the leader's answer to travel back."""
+"""Part of a change's timeout that is reserved for the leader's response to travel back."""
 
 
 class Changes:
@@ -44,7 +44,10 @@ class Changes:
     # ---------------------------------------------------------------- requests from this node
 
     async def ask(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
-        """Execute `what` for a member. For a transfer, `node_id` may be "" to let any member take over."""
+        """Add or remove a member, or transfer leadership, through the leader.
+
+        For a transfer, `node_id` "" means any member.
+        """
         engine = self._engine
         deadline = engine.deadline(timeout_s)
         while True:
@@ -84,7 +87,7 @@ class Changes:
         return True
 
     async def asked(self, peer: str, change: Change) -> None:
-        """Handle a request from a peer that believes this node is the leader."""
+        """Handle a membership or transfer request from a peer that believes this node is the leader."""
         refused, code = "", ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
@@ -172,7 +175,7 @@ class Changes:
                 engine.wire.drop(node_id)
 
     async def _check_override(self, link: Link) -> None:
-        """Refuse a new member that is not at its address in the configuration, where it would be called."""
+        """Reject a new member if `cluster.members` overrides its address with one at which it cannot be reached."""
         configured = self._engine.places.configured.get(link.node_id, link.address)
         if configured == link.address:
             return
@@ -235,7 +238,7 @@ class Changes:
             raise OutcomeUnknown("the change was not confirmed in time; list the members to see if it was made")
 
     async def hand_over(self, node_id: str | None, timeout_s: float) -> None:
-        """Let another member lead: wait until it has the whole log, then ask it to stand for election."""
+        """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
         engine = self._engine
         others, term = engine.others(), engine.raft.term
         if node_id == engine.me:
@@ -330,7 +333,7 @@ def _address_error(node_id: str, address: str) -> InvalidRequest:
 
 
 def _raise(answer: Answer) -> None:
-    """Raise the leader's error here."""
+    """Raise the error contained in the leader's response, if any."""
     if not answer.refused:
         return
     if answer.code == OutcomeUnknown.code:

@@ -1,7 +1,7 @@
 """Choose between two processes that run on copies of one data directory: the one at the member's address wins.
 
-Messages to a member go only to its address, so a clone gets no entries and no votes. This module also refuses its
-calls, and reports it.
+Messages to a member go only to its address, so a clone gets no entries and no votes. This module also rejects its
+connections, and reports it.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from raftkv_core.interfaces.consensus import Finding
 __all__ = ["Clones"]
 
 SHOWN_S: Final = 15.0
-"""How long a clone stays a finding after its last call."""
+"""How long a clone is still reported after its last connection attempt."""
 CALL_BACK_S: Final = 1.5
-"""The part of a handshake's time that is spent on a caller that names an unlisted address."""
+"""The part of the handshake timeout spent dialling back a peer that advertises an unlisted address."""
 
 
 class _Refusal(NamedTuple):
@@ -35,7 +35,7 @@ class _Refusal(NamedTuple):
 
 
 class Clones:
-    """Checks callers against the process that this node's link leads to."""
+    """Detects and rejects connections from a second process that runs on a copy of a member's data directory."""
 
     def __init__(self, wire: Wire, marks: Marks, places: Places) -> None:
         self._places = places
@@ -62,7 +62,10 @@ class Clones:
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
     async def _check_address(self, hello: Hello) -> str:
-        """Tell a caller at an unlisted address why it is not heard. The wire would read nothing from it anyway."""
+        """Return the reason to reject a peer that cannot be dialled back at its listed address, or "".
+
+        Its messages would be ignored anyway.
+        """
         addresses = self._places.of(hello.node_id, hello.address)
         if not self._wire.is_member(hello.node_id) or hello.address in addresses or not is_dialable(hello.address):
             return ""
@@ -79,7 +82,7 @@ class Clones:
         )
 
     async def is_own_address(self, address: str) -> bool:
-        """Return whether this very process answers there."""
+        """Return whether connecting to `address` reaches this very process."""
         me = self._wire.context.identity
         _address, process = await self._locate(me.node_id, me.directory_id, [address])
         return bool(process) and process == self._wire.greeting.process
@@ -91,7 +94,7 @@ class Clones:
         self._refusals[hello.process] = _Refusal(hello.node_id, address, self._now(), is_repeated)
 
     async def _locate(self, node_id: str, directory_id: str, addresses: Sequence[str]) -> tuple[str, bytes | None]:
-        """Return the likeliest address at which the member answers, and its process; None if there is none."""
+        """Return the first address at which the member responds, and its process id (None if it responds nowhere)."""
         for address in addresses:
             try:
                 connection = await self._wire.connect(node_id, address, "ask")

@@ -40,11 +40,11 @@ class Election(Protocol):
     state: tuple[object, ...]
     """Changes whenever the role, the term or the leader does."""
     voter: bool
-    """Whether this node is a member; otherwise it never stands for election."""
+    """Whether this node is a member; otherwise it never campaigns."""
     heard_at: float
     """Monotonic time of the leader's last message. The caller keeps it up to date."""
     send: Callable[[str, VoteRequest | Vote], None]
-    """Must hold the message back until the log is synced."""
+    """Sends an election message, which must be held back until the log is synced."""
     on_change: Callable[[], None]
     """Called as soon as `term` or `leads` may have changed."""
     on_timeout: Callable[[], None]
@@ -66,13 +66,13 @@ class Election(Protocol):
         """Act on an election timeout that has passed. Not for a leader."""
 
     def reset_timer(self) -> None:
-        """Wait for another election timeout."""
+        """Restart the election timer."""
 
     def hurry(self, part: float) -> None:
-        """Replace the random timeout by one that lies this part of the way from the shortest to the longest."""
+        """Set the election timeout to the fraction `part` of the range between its minimum and maximum."""
 
     def campaign(self, term: int) -> None:
-        """Stand for election in `term`, unless a newer term has begun."""
+        """Start an election in `term`, unless a newer term has begun."""
 
     def on_vote_request(self, node_id: str, request: VoteRequest) -> None:
         """Vote for the peer if Raft's rules allow it."""
@@ -87,7 +87,7 @@ class Election(Protocol):
         """Become a follower without a leader, in the same term. The election timer runs on."""
 
     def step_down(self, term: int) -> None:
-        """Resign, and reset the timer. `term` is the newest that is known."""
+        """Become a follower, and reset the election timer. `term` is the highest known term."""
 
     def set_connected(self, node_id: str, connected: bool) -> None:
         """Record whether messages can be sent to a peer."""
@@ -217,7 +217,7 @@ def _library(*names: str) -> Any:
 
 
 class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped
-    """Implements `Election`."""
+    """Implements `Election` with PySyncObj, whose replication, log and snapshots are disabled."""
 
     term: int = _library("raftCurrentTerm")
     state: tuple[object, ...] = _library("raftState", "raftCurrentTerm", "raftLeader")

@@ -8,7 +8,7 @@ __all__ = ["Follower"]
 
 
 class Follower:
-    """A member or a learner, during one term."""
+    """The leader's replication progress for one voter or learner, during one term."""
 
     def __init__(self, node_id: str, next_index: int, heard_at: float, *, connected: bool) -> None:
         self.node_id = node_id
@@ -17,10 +17,12 @@ class Follower:
         self.next = next_index
         """Index of the next entry to send."""
         self.acknowledged = 0
-        """Up to here its log durably matches the leader's; this may be ahead of the leader's own disk."""
+        """The match index: up to here the peer's log durably matches the leader's; this may be ahead of the
+        leader's own disk.
+        """
         self.acknowledged_at = 0.0
         self.answered = 0
-        """The newest round that it has answered."""
+        """The newest heartbeat round that the peer has acknowledged."""
         self.heard_at = heard_at
         self.inflight_bytes = 0
         """Size of the entries sent but not acknowledged: the peer holds them in memory until they are on its disk."""

@@ -34,7 +34,9 @@ SECRETS_DIFFER: Final = "the secrets differ"
 OTHER_DIRECTORY: Final = "a member with another data directory"
 
 Kind = Literal["messages", "stream", "ask"]
-"""Purpose of a connection. "ask" asks whether the node belongs to a cluster; nodes answer that before they start."""
+"""Purpose of a connection. "ask" queries whether the node belongs to a cluster; nodes respond to that before they
+start.
+"""
 
 
 class OtherDirectory(WireError):
@@ -43,7 +45,7 @@ class OtherDirectory(WireError):
 
 
 class OtherSecret(WireError):
-    """The other end does not know the secret that this node proved."""
+    """The peer rejected the cluster secret with which this node authenticated."""
 
 
 def lost_disk_message(node_id: str) -> str:
@@ -86,7 +88,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True):
     directory_id: str
     proof: bytes
     introduction: Introduction | None = None
-    """A refusal has one, and a proof, only if one of the two ends lacks its mark."""
+    """A rejection includes this, and a proof, only if one side has lost committed entries (see marks.py)."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -97,7 +99,7 @@ _NONCE: Final = msgspec.msgpack.Decoder(bytes)
 
 @dataclass
 class Greeting:
-    """Identifies members to each other. With an empty `secret`, anybody can make a valid proof."""
+    """Runs the mutual authentication handshake between members. With an empty `secret`, any peer can authenticate."""
 
     context: ConsensusContext
     secret: bytes
@@ -107,19 +109,19 @@ class Greeting:
     is_alone: Callable[[], bool] = lambda: False
     """Whether this node is the only member."""
     previous_secret: bytes = b""
-    """If set, callers may prove this secret instead, and are answered with it."""
+    """If set, peers may authenticate with this secret instead, and the response then uses it too."""
     closed: str = ""
     """If set, the reason for refusing every connection except those of kind "ask"."""
     missed_by: str = ""
-    """A member with an epoch that called while this node was closed. It evidently counts this node as a member."""
+    """A member with cluster data that connected while `closed` was set, and so considers this node a member."""
     refusal: str = ""
     """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
     marks: Marks | None = None
-    """None where connections are only tried."""
+    """The log rollback detector; None for trial connections."""
     check_clone: Callable[[Hello, float], Awaitable[str]] | None = None
-    """See `Clones.check`."""
+    """Returns the reason to reject a peer as a clone; see `Clones.check`."""
     process: bytes = b""
-    """This process is known by the first nonce that it introduces itself with."""
+    """This process's id among peers: the nonce of its first handshake."""
 
     def _known_marks(self) -> dict[str, Mark]:
         return self.marks.collect() if self.marks else {}
@@ -143,7 +145,10 @@ class Greeting:
         previous: bool = False,
         address: str | None = None,
     ) -> str:
-        """Run the handshake as caller of `address`; return the other end's data directory id. Raises WireError."""
+        """Run the handshake as the side that dialled `address`; return the other end's data directory id.
+
+        Raises WireError.
+        """
         me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         nonce = self.context.random.randbytes(NONCE_BYTES)

@@ -1,11 +1,11 @@
-"""Find members whose log went back, as after the machine was put back to a disk snapshot.
+"""Detect members whose log was rolled back, for example by restoring a disk snapshot.
 
-A member's *mark* is the newest committed entry that it is known to have synced. Raft never takes such an entry out of
-a log, so a member that lacks its mark has lost data. Each member keeps the marks of all, and shows a peer its mark in
-every handshake.
+A member's *mark* is its high-water mark: the newest committed entry that it is known to have synced. Raft never
+removes such an entry from a log, so a member that lacks its mark has lost data. Each member keeps the marks of all
+members, and sends a peer its mark in every handshake.
 
-A copy of a member has its ids and its secret, but another history. So marks are learned only from the process that
-answers at a member's address, and only that process can be the *witness* whose word stops this node.
+A clone of a member has the same ids and secret, but a different history. So marks are learned only from the process
+that responds at a member's address, and only that process can be the *witness* whose report stops this node.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ from raftkv_core.interfaces.log import Log
 __all__ = ["Introduction", "Marks"]
 
 LOSS_SHOWN_S: Final = 3_600.0
-"""How long a loss that `sync = false` allows stays a finding."""
+"""How long a loss of entries that `sync = false` permits is still reported."""
 _RECOVER: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
 _FORGET: Final = "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
 
 
 class Introduction(msgspec.Struct, array_like=True, frozen=True):
-    """What both ends of a handshake add since release 0.1.5."""
+    """Handshake fields for detecting clones and log rollbacks, sent by both sides since release 0.1.5."""
 
     process: bytes
-    """Differs between any two processes; see clones.py."""
+    """A unique id of the sending process; see clones.py."""
     syncs: bool
     last: Position
     """The end of the sender's log."""
     mark: Mark | None
-    """The receiver's mark. The sender knew it before the receiver read its own `last`."""
+    """The newest committed entry that the receiver must have, known before the receiver read its own `last`."""
 
 
 class _Saved(msgspec.Struct):
@@ -51,11 +51,11 @@ class _Saved(msgspec.Struct):
     address: str = ""
     forgotten: list[str] = msgspec.field(default_factory=list)
     meetings: dict[str, Meeting] = msgspec.field(default_factory=dict)
-    """Release 0.1.6 ignores and drops them."""
+    """The address at which each member was last reached. Release 0.1.6 ignores and drops this field."""
 
 
 class Peers(Protocol):
-    """What the marks need of `RaftNode`."""
+    """The subset of `RaftNode` that `Marks` uses."""
 
     membership: Membership
     places: Places
@@ -64,7 +64,7 @@ class Peers(Protocol):
 
 
 class Marks:
-    """The marks that this node knows, its own included."""
+    """Tracks the newest committed entry that each member has synced (its mark), to detect log rollbacks."""
 
     def __init__(self, context: ConsensusContext, log: Log, peers: Peers) -> None:
         self._peers = peers
@@ -79,22 +79,24 @@ class Marks:
         self._processes: dict[str, bytes] = {}
         """The process of each peer that was admitted last."""
         self._addresses: dict[str, str] = {}
-        """Where that process has answered. What a caller says about its address proves nothing."""
+        """The address at which each peer's process was dialled. The address that a peer advertises proves nothing."""
         self.copies: set[tuple[str, bytes]] = set()
         """Processes, with their node ids, that contradicted this log and have not answered at a member's address."""
         self._refusal = Refusal("", "", "")
-        """Why this node takes part no more."""
+        """Why this node no longer participates in the cluster."""
         self._forgotten: list[str] = []
-        """Witnesses whose real members must be met before this node votes; "" stands for all members."""
+        """Members whose rollback reports were dismissed, and that must be reached before this node votes; "" means
+        all.
+        """
         self._cleared_by = {self._me}
-        """Members that were met at their addresses since the start."""
+        """Members reached at their listed addresses since startup."""
         self._saved = b""
         self._save_failed = False
         self._refused: dict[str, Finding] = {}
         self._lost_at = -inf
 
     def start(self, raft: Raft, stop_node: Callable[[str], None]) -> None:
-        """Load the marks. Raises DataDirectoryError if this node must not take part."""
+        """Load the saved high-water marks. Raises DataDirectoryError if they show that this node has lost entries."""
         self._load()
         if self._refusal.reason:
             raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET}")
@@ -115,7 +117,7 @@ class Marks:
             raise DataDirectoryError(f"{loss}. The node's own records show this, and they cannot be forgotten")
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
-        """See `Consensus.forget_witness`."""
+        """Dismiss a peer's stored report that this node lost entries; see `Consensus.forget_witness`."""
         self._load()
         if not self._refusal.reason:
             return None
@@ -130,7 +132,7 @@ class Marks:
         return self._refusal
 
     def awaited(self) -> list[str]:
-        """Return the members that this node must meet before it votes."""
+        """Return the members that this node must reach before it votes, after `raftkv forget-witness`."""
         if not self._forgotten:
             return []
         if not (members := self._peers.membership.now):  # they were lost with the store
@@ -141,7 +143,10 @@ class Marks:
     # ---------------------------------------------------------------- learning
 
     def note_link(self, node_id: str, address: str, process: bytes) -> None:
-        """Record where a peer has answered. From now on, all of its messages come from that process."""
+        """Record the address and process at which a peer was reached.
+
+        From now on, all of its messages come from that process.
+        """
         assert self._raft is not None
         self._raft.synced.pop(node_id, None)
         self._processes[node_id], self._addresses[node_id] = process, address
@@ -152,7 +157,7 @@ class Marks:
         return node_id == self._me or self._addresses.get(node_id) == self._peers.places.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
-        """Bring the marks up to date, and return a copy."""
+        """Update each member's high-water mark from the replication state, and return a copy."""
         if (raft := self._raft) is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
@@ -166,7 +171,7 @@ class Marks:
         return dict(self._marks)
 
     def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
-        """Adopt the leader's marks. Unsynced ones stay with it: here they could outlive the entries."""
+        """Adopt the high-water marks sent by the leader, except unsynced ones, which could outlive their entries."""
         if not self._is_witness(leader):
             return
         for node_id, mark in marks.items():
@@ -179,7 +184,7 @@ class Marks:
             self._marks[node_id] = mark
 
     async def save(self) -> None:
-        """Make the marks durable. A failure only weakens the check, so the node goes on."""
+        """Persist the high-water marks. A failure only weakens rollback detection, so the node continues."""
         if self._raft is None:
             return
         if not self.awaited():
@@ -206,9 +211,10 @@ class Marks:
     def meet(
         self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None, address: str | None
     ) -> str:
-        """Check both ends of a handshake in which this node shows `mark`. Return the reason for a refusal, or "".
+        """Check both sides of a handshake for a log rollback. Return the reason to reject the connection, or "".
 
-        `address` is where this node has called; None if the peer has."""
+        `mark` is the entry that the peer must have. `address` is the one dialled; None for an inbound connection.
+        """
         assert self._raft is not None
         self.collect()
         self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
@@ -248,7 +254,7 @@ class Marks:
         return ""
 
     def _check_own(self, mark: Mark | None) -> str:
-        """Return the reason to stop, if this node lacks its mark."""
+        """Return the reason to stop if this node's log lacks the committed entry `mark`, or ""."""
         log = self._log
         if mark is None or mark.directory_id != self._context.identity.directory_id:
             return ""
@@ -267,14 +273,19 @@ class Marks:
         return ""
 
     def dismiss_copy(self, leader: str) -> bool:
-        """Hang up on a leader that contradicts this node, unless it can be a witness. Return whether it did."""
+        """Disconnect a conflicting leader that was not reached at its listed address, and return whether it was
+        dropped.
+        """
         if self._is_witness(leader):
             return False
         self._doubt(leader, self._processes[leader])
         return True
 
     def _doubt(self, node_id: str, process: bytes) -> None:
-        """Refuse a process, and call the member's address at once: if it answers there, its word counts."""
+        """Reject a process as a possible clone, and redial the member's address.
+
+        If it responds there, it is trusted.
+        """
         if (node_id, process) not in self.copies:
             self.copies.add((node_id, process))
             self._context.logger.warning("a peer contradicts this log; only the member's word counts", peer=node_id)
@@ -292,7 +303,7 @@ class Marks:
         )
 
     def _refuse(self, witness: str, reason: str) -> None:
-        """Stop the node; for good, unless its settings allow the loss of writes."""
+        """Stop the node; permanently, unless its settings allow the loss of writes."""
         address = self._peers.places.listed(witness)
         reason = f"{reason}. The witness is {witness} at {address}"
         if self._context.syncs and not self._refusal.reason:

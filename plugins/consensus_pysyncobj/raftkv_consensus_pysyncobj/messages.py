@@ -1,4 +1,4 @@
-"""Messages between members, as msgpack arrays: `[kind, fields...]`. The wire accepts nothing else."""
+"""Messages between members, as msgpack arrays: `[kind, fields...]`. No other message is accepted."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Mark(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Append(_Message, tag="append"):
-    """Entries to append after a position, or none as a heartbeat. The answer repeats `round`."""
+    """Entries to append after a position, or none as a heartbeat. The response echoes `round`."""
 
     term: int
     round: int
@@ -66,7 +66,7 @@ class Beat(_Message, tag="beat"):
 
 
 class Commit(_Message, tag="commit"):
-    """The leader's commit index, for peers that have the entries. It needs no answer and may be lost."""
+    """The leader's commit index, for peers that have the entries. It needs no response and may be lost."""
 
     term: int
     index: int
@@ -83,7 +83,7 @@ class Ack(_Message, tag="ack"):
 
 
 class Newer(_Message, tag="newer"):
-    """Reports a newer term to a peer in an older one."""
+    """Notifies a peer that its term is stale."""
 
     term: int
 
@@ -101,7 +101,10 @@ class PreVoted(_Message, tag="prevoted"):
 
 
 class VoteRequest(_Message, tag="vote"):
-    """With `takeover`, the leader asked for this election, so hearing that leader is no reason to refuse."""
+    """Raft's RequestVote.
+
+    With `takeover`, it is part of a leadership transfer, so a live leader is no reason to reject.
+    """
 
     term: int
     last_index: int
@@ -114,7 +117,7 @@ class Vote(_Message, tag="voted"):
 
 
 class Takeover(_Message, tag="takeover"):
-    """Asks a member to stand for election at once, as this leader hands over."""
+    """Raft's TimeoutNow: tells a member to campaign at once, during a leadership transfer."""
 
     term: int
 
@@ -164,7 +167,7 @@ class Question(_Message, tag="question"):
 
 
 class Answer(_Message, tag="answer"):
-    """Answers the request with that id. `refused` says why nothing was done; `code` is the error code."""
+    """The response to the request with the same id. `refused` says why nothing was done; `code` is the error code."""
 
     id: int
     index: int

@@ -88,11 +88,11 @@ class RaftNode(ABC):
 
     @abstractmethod
     def wake(self) -> None:
-        """Schedule a turn of the engine, which checks everything that may have changed."""
+        """Schedule one step of the engine on the event loop, to process any state changes."""
 
     @abstractmethod
     def tick_often(self) -> None:
-        """Have a turn in each heartbeat's time, for as long as this node leads or anybody waits."""
+        """Step the engine every heartbeat interval, while this node is the leader or any task is waiting."""
 
     @abstractmethod
     def resume_trim(self) -> None:
@@ -168,7 +168,10 @@ class RaftNode(ABC):
         *,
         give_up: Callable[[], bool] = lambda: False,
     ) -> Answer | None:
-        """Return the peer's answer; None if the outcome is unknown. Raises Unavailable if nothing was sent."""
+        """Send a request to a peer, and return the response; None if the outcome is unknown.
+
+        Raises Unavailable if nothing was sent.
+        """
         number = next(self._ids)
         if not self.send(peer, request(number)):
             raise Unavailable(f"{peer} is not connected; retry")
@@ -204,7 +207,7 @@ class RaftNode(ABC):
                 self.note_meeting(link)
 
     def note_meeting(self, link: Link) -> None:
-        """From now on, a member is not called at other addresses that callers name."""
+        """Record the address at which a member was reached, and stop dialling other addresses advertised for it."""
         if link.node_id in self.membership.now:
             self.places.note_meeting(link.node_id, link.address)
             link.addresses = self.addresses(link.node_id)
@@ -219,14 +222,14 @@ class RaftNode(ABC):
             self.machine.on_alone(alone)
 
     def link(self, node_id: str) -> Link:
-        """Return the link to a member, or to another node that has called."""
+        """Return the outbound connection to a member, or to another node that has connected to this one."""
         return self.wire.link(node_id, *self.addresses(node_id))
 
     def hang_up(self, node_id: str) -> None:
         self.wire.hang_up(node_id)
 
     def addresses(self, node_id: str) -> list[str]:
-        """Return where to call a node, the likeliest address first."""
+        """Return the addresses at which to dial a node, the likeliest first."""
         return self.places.of(node_id, self._advertised.get(node_id))
 
     def _address(self, node_id: str) -> str:

@@ -83,12 +83,13 @@ class PeerConnection:
         self.directory_id = ""
         """Data directory id of the other end, if this node opened the connection."""
         self.process = b""
-        """Its process, likewise; b"" before release 0.1.5."""
+        """Process id of the other end, if this node opened the connection; b"" before release 0.1.5."""
 
     def end_when_silent(self, seconds: float) -> None:
-        """Have the kernel close the connection when the other machine stops answering for `seconds`. A cut cable
-        closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle for as long
-        again as the outage lasted.
+        """Have the kernel close the connection when the other machine stops responding for `seconds`.
+
+        A cut cable closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle
+        for as long again as the outage lasted.
         """
         connection = self._writer.get_extra_info("socket")
         if connection is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
@@ -123,7 +124,7 @@ class PeerConnection:
                 self._writer.write(unsent)
 
     async def _skip_challenge(self) -> None:
-        """A listener that accepts clear text sends a challenge before it knows that the caller speaks TLS."""
+        """Discard the cleartext challenge that a listener may send before it sees that this side uses TLS."""
         await self._read_more(READ_BYTES)
         if not self._unread[0]:
             await self.receive_bytes(CHALLENGE_BYTES_MAX)

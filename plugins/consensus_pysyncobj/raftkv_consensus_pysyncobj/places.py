@@ -1,7 +1,7 @@
-"""Decide where members are called, and whether this node is where it should be.
+"""Decide at which addresses members are dialled, and whether this node runs at its expected address.
 
-A member's *listed* address is the one in `cluster.members`, else the stored one. A copy of its data directory would
-name another, so a caller's own word counts only until the member has been met once.
+A member's *listed* address is the one in `cluster.members`, or else the stored one. A clone of its data directory
+would advertise a different address, so an advertised address is trusted only until the member has been reached once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ["Meeting", "Places", "is_dialable"]
 
 
 class Meeting(NamedTuple):
-    """Where a member has last answered. It counts only while the member's listed address stays the same."""
+    """The address at which a member was last reached. Valid only while its listed address is unchanged."""
 
     listed: str
     address: str
@@ -35,10 +35,13 @@ class Places:
         self.meetings: dict[str, Meeting] = {}
         """By node id. They are saved with the marks."""
         self.displaced_from = ""
-        """This node's listed address while nothing shows that it runs there. It calls nobody meanwhile."""
+        """This node's listed address, while it is unconfirmed that the node runs there.
+
+        It dials no peer meanwhile.
+        """
 
     def listed(self, node_id: str) -> str:
-        """Return a member's listed address; "" for another node."""
+        """Return a member's configured or stored address; "" for a non-member."""
         members = self._membership.now
         if members and node_id not in members:
             return ""
@@ -47,8 +50,10 @@ class Places:
         return self.configured.get(node_id) or members.get(node_id, "")
 
     def of(self, node_id: str, named: str | None) -> list[str]:
-        """Return where to call a node that names this address: at its listed one, then where it was met. An
-        overridden address is never among them: if this node is a copy, the original runs there."""
+        """Return the addresses to dial: the listed one, then the last reached or the advertised (`named`) one.
+
+        An overridden address is never among them: if this node is a copy, the original runs there.
+        """
         stored = self._membership.now.get(node_id)
         listed, unlisted = self.configured.get(node_id, stored), named
         if stored is not None and (meeting := self.meetings.get(node_id)):
@@ -62,14 +67,16 @@ class Places:
             self.meetings[node_id] = Meeting(self.listed(node_id), address)
 
     def check_own_address(self) -> None:
-        """Silence this node if it names a new address that is not its listed one. Peers of release 0.1.6, and those
-        that have not met the member, would take its word."""
+        """Stop this node from dialling peers if it advertises a new address that differs from its listed one.
+
+        Peers of release 0.1.6, and those that never reached the member, would trust that address.
+        """
         listed, named = self.listed(self._me), self._context.advertise
         if named != listed and self.meetings.get(self._me) != (listed, named) and is_dialable(named):
             self.displaced_from = listed
 
     def confirm_own_address(self) -> None:
-        """Record that a call for this member has arrived here."""
+        """Record that a connection to this member has reached this process, which confirms its address."""
         self.displaced_from = ""
         self.note_meeting(self._me, self._context.advertise)
 

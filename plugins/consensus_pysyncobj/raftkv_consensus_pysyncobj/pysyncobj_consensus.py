@@ -1,4 +1,4 @@
-"""The engine that the core calls: its start and stop, its event loop turns, and how it applies entries."""
+"""The engine that the core calls: its start and stop, its steps on the event loop, and how it applies entries."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ DISK_STALL_TIMEOUTS: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
 and then, and the next leader may well share it."""
 MARKS_INTERVAL_S: Final = 1.0
-"""How often the marks are saved, and sent by the leader."""
+"""How often the high-water marks are saved, and sent by the leader."""
 OWN_CALL_INTERVAL_S: Final = 1.0
 HAND_OVER_TIMEOUT_S: Final = 2.0
 """Limit for handing over leadership at a stop; after it the others elect a leader themselves."""
@@ -210,7 +210,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.context.logger.warning("the members' marks cannot be saved", reason="the disk does not answer")
 
     def _withdraw(self, reason: str) -> None:
-        """Stop the node, and neither vote nor change the log until it has ended."""
+        """Stop the node, and neither vote nor change the log until it has exited."""
         self.replicator.stop()
         self.wire.on_message = lambda _node_id, _message: None
         self.wire.greeting.closed = f"{self.me} is stopping"
@@ -295,8 +295,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.replicator.tick()
 
     def _advance(self) -> None:
-        """Apply committed entries and wake tasks whose condition holds, without waiting for the next turn. Whatever
-        is left is done in a turn."""
+        """Apply committed entries and wake tasks whose condition holds, without waiting for the next engine step.
+
+        Whatever is left is done in that step.
+        """
         raft = self.raft
         if raft.election.state != self._reported:
             self._report_role()
@@ -430,8 +432,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.send_soon()
 
     def _hurry_election(self, leader: str) -> None:
-        """If the leader's connection has ended, members stand in the order of their ids, the first one as soon as the
-        leader's lease is over. Pre-votes still protect a leader that is heard."""
+        """Shorten the election timeout after the leader disconnects.
+
+        Members campaign in id order, the first as soon as the leader's lease expires. Pre-votes still protect a live
+        leader.
+        """
         rivals = sorted(self.membership.now.keys() - {leader})
         if self.me in rivals:
             self.raft.election.hurry((rivals.index(self.me) + 0.1) / (len(rivals) + 1))
@@ -448,7 +453,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.link(node_id)
 
     async def _seek_own_address(self) -> None:
-        """Call this node's listed address, which may be another name for the same port, until it is not displaced."""
+        """Dial this node's listed address, which may be an alias, until it is confirmed to reach this process."""
         has_warned = False
         while (listed := self.places.displaced_from) and not await self.clones.is_own_address(listed):
             if self.places.displaced_from and not has_warned:
@@ -565,7 +570,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.wake()
 
     async def _leave(self) -> None:
-        """Hand over leadership, as this node must not lead."""
+        """Transfer leadership, as this node must not lead."""
         term = self.raft.term
         with suppress(RequestError):  # without a successor, the others elect
             await self.changes.hand_over(None, HAND_OVER_TIMEOUT_S)

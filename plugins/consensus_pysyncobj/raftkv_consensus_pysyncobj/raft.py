@@ -14,12 +14,12 @@ __all__ = ["Raft"]
 
 
 class Raft:
-    """One member's state. `Replicator` changes it."""
+    """One member's Raft state: election, commit index and follower progress. `Replicator` updates it."""
 
     def __init__(self, election: Election, log: Log, monotonic: Callable[[], float], applied: int) -> None:
         self.election = election
         self.term, self.leads = election.term, election.leads
-        """Copies of the election's, which are cheaper to read: a put reads them many times."""
+        """Cached copies of the election's fields, which are cheaper to read: a put reads them many times."""
         election.on_change = self._copy_election
         self._log = log
         self._monotonic = monotonic

@@ -1,6 +1,6 @@
-"""Find the index that a read must see, by asking the leader. If it goes away before it answers, ask the next one.
+"""ReadIndex: request from the leader the index that a read must see, retrying if the leader changes.
 
-Asking changes nothing, so it is repeated until the deadline.
+The request has no side effects, so it is repeated until the deadline.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, ove
 
 
 async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
-    """Return the index as the leader. `confirmed_by` was still in this term after the read had begun."""
+    """Confirm leadership, and return the read index.
+
+    The peer `confirmed_by` was in this term after the read began.
+    """
     raft, rounds, term = engine.raft, engine.rounds, engine.raft.term
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)

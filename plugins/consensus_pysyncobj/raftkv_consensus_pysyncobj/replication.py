@@ -86,7 +86,7 @@ class Replicator(Votes):
         """Whether a round is due because there are unsent entries."""
         self.sent_commit = 0
         self._led_by: tuple[Any, ...] = ()
-        """The leader, its term, and the election's `state` after it learned of them."""
+        """The leader and term being followed, and the election's `state` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
         """In that term, this log matches the leader's up to that index."""
         self._newest_ack = Ack(0, 0, True, 0)
@@ -126,7 +126,7 @@ class Replicator(Votes):
         return self.raft.sent_at + self._heartbeat_s if self.raft.leads else self._election.deadline
 
     def tick(self) -> None:
-        """Act on deadlines that have passed. A leader begins a round, or resigns if no majority answers."""
+        """Act on deadlines that have passed. A leader sends heartbeats, or steps down if no quorum responds."""
         if not self.raft.leads:
             self._election.tick()
         elif (now := self._context.clock.monotonic()) > self.next_deadline:
@@ -251,7 +251,7 @@ class Replicator(Votes):
         self.begin_round()
 
     def append(self, kind: EntryKind, data: bytes) -> Position:
-        """Append an entry. The next turn of the event loop sends it, along with all others appended until then."""
+        """Append an entry. The next event loop iteration sends it, along with all others appended until then."""
         raft, log = self.raft, self._log
         assert raft.leads
         position = Position(log.last_index + 1, raft.term)
@@ -310,8 +310,10 @@ class Replicator(Votes):
                     self._serve(follower, append, size)
 
     def _entries(self, first: int) -> tuple[Append | None, int]:
-        """Return a message with entries from `first` on, and their size; None if the log no longer has them. Limited
-        to one batch: the rest follows in the next turn, so that other peers need not wait for all of it."""
+        """Return a message with entries from `first` on, and their size; None if the log no longer has them.
+
+        Limited to one batch: the rest follows in the next step, so that other peers need not wait for all of it.
+        """
         raft, log = self.raft, self._log
         prev_term = log.term_at(first - 1)
         if prev_term is None:
@@ -339,8 +341,9 @@ class Replicator(Votes):
         self._send(peer, append)
 
     def _probe(self, follower: Follower) -> Append | None:
-        """Ask a follower with too much in flight whether its entries arrived. If they were lost, nothing else would
-        make it answer.
+        """Return an empty append to probe a follower with a full in-flight window.
+
+        If its entries were lost, nothing else would make it respond.
         """
         if not self._inflight_is_full(follower):
             return None
@@ -412,7 +415,7 @@ class Replicator(Votes):
             raft.commit = agreed
 
     def _hears_majority(self, now: float) -> bool:
-        """Whether a majority has answered within an election timeout."""
+        """Whether a majority has responded within an election timeout."""
         return quorum_value([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
 
     def send_commit(self) -> None:

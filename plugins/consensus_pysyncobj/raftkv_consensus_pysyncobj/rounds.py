@@ -1,8 +1,8 @@
-"""Count which rounds a majority has answered. This node was certainly the leader when such a round began.
+"""Track the heartbeat rounds that a quorum has acknowledged. This node was the leader when such a round began.
 
-Every message with entries carries the number of its round, which is the round's start time, and the answer repeats
-it. A read may be served once a majority has answered a round that began after the read arrived (read index), or while
-the newest round answered by a majority is younger than a lease.
+Every message with entries carries its round number, which is the round's start time, and the response echoes it. A
+read may be served once a quorum has acknowledged a round that began after the read arrived (ReadIndex), or while the
+newest such round is younger than the leader lease.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["Rounds"]
 
 
 class Rounds:
-    """Answered rounds and the lease of this node, in every term that it leads."""
+    """Tracks quorum acknowledgements of heartbeat rounds, and the leader lease derived from them."""
 
     def __init__(self, raft: Raft, clock: Clock, settings: PySyncObjSettings) -> None:
         self._raft = raft
@@ -25,7 +25,7 @@ class Rounds:
         self._given_up_in = -1
 
     def agreed(self) -> int:
-        """Return the newest round that a majority, this node included, has answered."""
+        """Return the newest heartbeat round acknowledged by a quorum, including this node."""
         return quorum_value([voter.answered for voter in self._raft.voters], self._raft.round)
 
     def is_majority_with(self, peer: str) -> bool:

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import LogBudget, Position
 __all__ = ["SnapshotTransfer"]
 
 RETRY_INTERVAL_S: Final = 0.2
-"""Pause between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
+"""Backoff between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
 RETRY_INTERVAL_MAX_S: Final = 10.0
 FRAME_BYTES: Final = 256 << 10
 """Largest part of a snapshot in one frame, which must arrive within `SILENCE_S`."""
@@ -52,7 +52,7 @@ class SnapshotTransfer:
         self._labels: dict[str, int] = {}
         """Index of the snapshot last sent to each member that has not caught up yet."""
         self._pauses_s: dict[str, float] = {}
-        """The last pause, for members that did not install their last snapshot."""
+        """The last backoff, for members that did not install their last snapshot."""
         self.budget = LogBudget()
         self._source: tuple[str, PeerConnection] | None = None
         """The sender of the snapshot that is being received, and its connection."""
@@ -94,8 +94,10 @@ class SnapshotTransfer:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
 
     async def _pause(self, peer: str) -> None:
-        """Wait before the next snapshot, and longer if this one was not installed: the member may have no room. One
-        that is restarted or that reconnects gets the next one soon."""
+        """Wait before the next snapshot, and longer if this one was not installed: the member may lack disk space.
+
+        One that is restarted or that reconnects gets the next one soon.
+        """
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
         pause_s = min(2 * self._pauses_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
@@ -152,8 +154,10 @@ class SnapshotTransfer:
         return min(self._unmissed(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
 
     def _unmissed(self, index: int) -> int:
-        """Reduce `index` within the budget, so that a member that is away or behind needs no snapshot. Followers do
-        that too, as one of them may lead when it returns."""
+        """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
+
+        Followers do that too, as one of them may lead when it returns.
+        """
         engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index

@@ -17,7 +17,7 @@ from raftkv_server.ipc.frames import UNDECODABLE
 __all__ = ["Statuses"]
 
 DESCRIBED: Final = "described"
-"""The code of an answer with a description. Release 0.1.2 answers that request with the members, or refuses it."""
+"""The response code for a node description. Release 0.1.2 returns the members for that request, or rejects it."""
 
 _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
@@ -60,8 +60,9 @@ class Statuses:
         )
 
     def _is_silent(self, node_id: str) -> bool:
-        """Whether this node leads and has not heard from a peer for a while; every peer answers the leader
-        constantly."""
+        """Whether this node leads and has not heard from a peer for a while; every peer responds to the leader
+        constantly.
+        """
         engine = self._engine
         follower = engine.raft.followers.get(node_id)
         heard_at = 0.0 if follower is None else follower.heard_at
@@ -84,7 +85,7 @@ class Statuses:
         }
 
     async def of_leader(self, timeout_s: float) -> Sequence[MemberStatus]:
-        """Return the leader's view, or this node's own if no leader answers."""
+        """Return the members' statuses as the leader sees them, or the local view if no leader responds."""
         engine = self._engine
         leader = engine.raft.election.leader if engine.started else None
         if leader is not None and leader != engine.me:
@@ -92,7 +93,7 @@ class Statuses:
         return self.here()
 
     async def _ask_peer(self, peer: str, timeout_s: float) -> list[MemberStatus]:
-        """Return a peer's view; empty if it does not lead, or gives no usable answer."""
+        """Request the members' statuses from a peer; empty if it is not the leader, or gives no usable response."""
         engine = self._engine
         with suppress(Unavailable, *UNDECODABLE):
             answer = await engine.ask(peer, MembersAsked, engine.deadline(timeout_s))
@@ -101,7 +102,7 @@ class Statuses:
         return []
 
     async def description_of(self, peer: str, timeout_s: float) -> bytes:
-        """Implement `Consensus.ask_description`."""
+        """Request a peer's encoded node status. Implements `Consensus.ask_description`."""
         engine = self._engine
         answer = await engine.ask(peer, lambda number: MembersAsked(~number), engine.deadline(timeout_s))
         if answer is None:
@@ -109,7 +110,7 @@ class Statuses:
         return answer.data if answer.code == DESCRIBED else b""
 
     def asked(self, peer: str, message: MembersAsked) -> None:
-        """Answer a peer that wants this node's description, or believes that it is the leader."""
+        """Respond to a peer's request for this node's status or, as the leader, for all members' statuses."""
         engine = self._engine
         if message.id < 0:
             engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))

@@ -19,7 +19,7 @@ class TlsError(ConnectionError):
 
 
 class TlsSession:
-    """Encrypts and decrypts; the caller moves the bytes."""
+    """A sans-I/O TLS session: it encrypts and decrypts, and the caller moves the bytes."""
 
     def __init__(self, context: ssl.SSLContext, host: str | None) -> None:
         """`host`: the name that the other end's certificate must have; None for the listening side. Raises
@@ -50,7 +50,7 @@ class TlsSession:
         return self._outgoing.read()
 
     def encrypt(self, data: bytes) -> bytes:
-        """Raises TlsError if `decrypt` has failed before."""
+        """Return `data` as TLS records. Raises TlsError if `decrypt` has failed before."""
         try:
             self._tls.write(data)
         except ssl.SSLError as error:
@@ -74,7 +74,7 @@ class TlsSession:
 
 
 class DecryptingProtocol(asyncio.Protocol):
-    """Stands between a transport and a protocol that only reads."""
+    """Decrypts incoming TLS data for a protocol that only reads."""
 
     def __init__(self, session: TlsSession, protocol: FrameProtocol[Any, Any]) -> None:
         self._session = session

@@ -1,6 +1,6 @@
 """Try new connections to the members, as this node would open them after a restart.
 
-They are of the kind "ask", which every release answers, and which replaces no link at either end.
+They are of the kind "ask", which every release supports, and which replaces no link at either end.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ __all__ = ["try_members"]
 async def try_members(
     context: ConsensusContext, tls: MemberTlsSettings, members: Mapping[str, Sequence[str]]
 ) -> dict[str, str]:
-    """Return why a member is reached at none of its addresses, by node id. Raises ConfigError for unusable files."""
+    """Dial each member, and return the errors of the unreachable ones by node id.
+
+    Raises ConfigError for unusable files.
+    """
     wire = Wire(context, context.secret, silence_s=0, queue_bytes_max=0, tls=tls)  # it gets no links
 
     async def why_not(node_id: str) -> str:

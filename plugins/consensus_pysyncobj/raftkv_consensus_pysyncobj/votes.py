@@ -2,9 +2,9 @@
 
 - No vote leaves before this node's log is synced.
 - Each vote counts once, and only from a member.
-- A node stands for election only after a majority has granted it a pre-vote.
+- A node campaigns only after a majority has granted it a pre-vote.
 - A member that hears from a leader votes for nobody else.
-- A member that has forgotten a witness neither votes nor stands until it has met the real one.
+- After `raftkv forget-witness`, a member neither votes nor campaigns until it has reached the real peer.
 """
 
 from __future__ import annotations
@@ -52,11 +52,11 @@ class Votes(ABC):
         self.installing = False
         """Whether a store is being installed; no entries are accepted meanwhile."""
         self.may_lead = True
-        """Whether this node may stand for election."""
+        """Whether this node may campaign."""
         self.abstains_until = -inf
         """Monotonic time before which this node does not campaign, because it has stepped down."""
         self.elections = 0
-        """Number of elections that this node stood for since its start."""
+        """Number of elections that this node has started."""
         self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
         self._takeover = False
         """Whether the leader asked for this election."""

@@ -64,7 +64,7 @@ class Link:
         self.directory_id = ""
         """Data directory id of the peer, once it has connected."""
         self.process = b""
-        """Its process, likewise."""
+        """Process id of the peer, once it has connected."""
         self.lost_disk = False
         """Whether the node there has another data directory than the member."""
         self._wire = wire
@@ -160,13 +160,17 @@ class Link:
 
 
 class _Inbox(FrameProtocol[list[Message], Message]):
-    """Dispatches a member's messages as soon as they arrive; a reading task would have to wait for its turn."""
+    """Dispatches a member's messages as soon as they arrive; a reading task would have to wait to be scheduled."""
 
     def __init__(self, wire: Wire, hello: Hello) -> None:
         super().__init__(DECODER, frame_bytes_max=FRAME_BYTES_MAX)
         self.hello = hello
         self.ended: asyncio.Future[Exception] = self._loop.create_future()
-        """Why it ended; a result, because nobody awaits it if the connection breaks before its first message."""
+        """Why the connection closed.
+
+        It is a result and not an exception, because nobody awaits it if the connection breaks before its first
+        message.
+        """
         self._wire = wire
 
     def data_received(self, data: bytes) -> None:
@@ -215,7 +219,7 @@ class Wire:
         self.on_known: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""
         self.standing: Callable[[], bytes] = lambda: b""
-        """Returns the answer for a node that asks whether this one belongs to a cluster."""
+        """Returns the response for a node that asks whether this one belongs to a cluster."""
         self.is_wanted: Callable[[str], bool] = lambda _node_id: True
         """Whether to keep trying to connect to a peer."""
         self.is_member: Callable[[str], bool] = lambda _node_id: False
@@ -252,7 +256,10 @@ class Wire:
                 task.cancel()
 
     def link(self, node_id: str, *addresses: str) -> Link:
-        """Return the link to a peer; replace it if its address is none of these, or if there is a new likeliest."""
+        """Return the link to a peer.
+
+        It is replaced if its address is not in `addresses`, or the preferred one changed.
+        """
         link = self.links.get(node_id)
         if link is not None and link.address in addresses and addresses[0] in (link.address, link.addresses[0]):
             link.addresses = addresses
@@ -268,7 +275,7 @@ class Wire:
             link.close()
 
     def hang_up(self, node_id: str) -> None:
-        """End the connections with a peer in both directions, and call it again at once."""
+        """Close the connections to a peer in both directions, and redial at once."""
         for inbox in self._inboxes:
             if inbox.hello.node_id == node_id:
                 inbox.end(ConnectionResetError())
@@ -357,8 +364,11 @@ class Wire:
         return connection
 
     async def _receive_greeting(self, connection: PeerConnection) -> Hello:
-        """Run the handshakes as the listening side. A caller without TLS waits for the challenge, so a node that
-        accepts both sends it first, and sees from the answer which kind of caller it has."""
+        """Run the handshakes as the listening side.
+
+        A caller without TLS waits for the challenge, so a node that accepts both sends it first, and sees from the
+        response which kind of caller it has.
+        """
         if not self._requires_tls:
             try:
                 return await self.greeting.receive(connection)
@@ -405,7 +415,11 @@ class Wire:
             connection.close()
 
     def _is_called_back(self, hello: Hello) -> bool:
-        """Whether to read a caller's messages. A node that the members lack may bring the entry that adds it."""
+        """Return whether to accept an inbound peer's messages.
+
+        A member must first be verified by dialling back; an unknown node is accepted, as it may send the entry that
+        adds it.
+        """
         link = self.links.get(hello.node_id)
         is_linked = link is not None and link.connected and link.process == hello.process
         return is_linked or not self.is_member(hello.node_id)
