@@ -1,4 +1,4 @@
-"""Serve the node's side of the boundary to its sidecar: apply entries, and send and install snapshots.
+"""The RPC service that the node offers its sidecar: applies entries, and sends and installs snapshots.
 
 No entry is ever left out: after a failed call, the sidecar continues from the position that the node reports. The
 node refuses only requests that can never succeed, as the sidecar gives up after a refusal.
@@ -44,17 +44,17 @@ class _Refused(CallFailed):
 
 
 class Boundary(StateMachineServicer):
-    """Serves one node's machine to one sidecar at a time, identified by its session."""
+    """Exposes the node's state machine to one sidecar at a time, identified by its session id."""
 
     def __init__(
         self, context: ConsensusContext, applied: Callable[[Sequence[Entry]], None], token_file: str = ""
     ) -> None:
-        """`applied` is called with the entries that the machine has just applied. `token_file` is the setting."""
+        """`applied` is called with the entries just applied. `token_file` holds the tokens that `Apply` requires."""
         self._context = context
         self._on_applied = applied
         self._tokens = Tokens(token_file) if token_file else None
         self.machine: Machine | None = None
-        """None while the node starts, and after it has stopped."""
+        """The state machine; None while the node starts, and after it has stopped."""
         self._server: grpc.aio.Server | None = None
         self._applying = asyncio.Lock()
         self.gathering = Gathering()
@@ -83,14 +83,14 @@ class Boundary(StateMachineServicer):
         self._server = server
 
     async def close(self) -> None:
-        """Stop the server. When this returns, nothing is passed to the machine any more."""
+        """Stop the server. When this returns, nothing is passed to the state machine any more."""
         self.session_id = ""
         if self._server is not None:
             await self._server.stop(GRACE_S)
         await self.settled()
 
     async def settled(self) -> None:
-        """Wait until no snapshot is being installed, so that the machine's position and storage are stable."""
+        """Wait until no snapshot is being installed, so that the state machine's position and storage are stable."""
         while self._installing is not None and not self._installing.done():
             await asyncio.wait((self._installing,))
 
@@ -108,7 +108,7 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, shake)
 
     async def answer(self, kind: int, message: bytes) -> pb.NodeState:
-        """Answer a request that arrived as a frame. Raises CallFailed."""
+        """Handle a request to apply entries, received on the frame socket. Raises CallFailed."""
         if kind != pb.FRAME_APPLY_ENTRIES:
             raise CallFailed(f"the node does not accept frames of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
         machine = self.machine
@@ -154,7 +154,7 @@ class Boundary(StateMachineServicer):
         return pb.Description(data=self._context.describe())
 
     async def Apply(self, command: pb.Command, context: Context) -> pb.ApplyResponse:
-        """Propose a command from the sidecar or a first-version program.
+        """Propose a command in the legacy gRPC format, from the sidecar or a client.
 
         Any client may do that, so the call needs no session, but it may need a token. The sidecar forwards its
         caller's token.
@@ -199,7 +199,7 @@ class Boundary(StateMachineServicer):
     # ---------------------------------------------------------------- shared by all calls
 
     async def _begin(self, context: Context) -> Machine:
-        """Return the machine for a call from the current sidecar; abort the call otherwise."""
+        """Return the state machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session_id or sent != self.session_id:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
@@ -219,7 +219,7 @@ class Boundary(StateMachineServicer):
             return await context.abort(failed.code or grpc.StatusCode.UNKNOWN, str(failed))
 
     async def _do(self, machine: Machine, work: Callable[[Machine], Awaitable[T]]) -> T:
-        """Run one call. Raises CallFailed."""
+        """Run an RPC handler, converting its errors to CallFailed. An unexpected error also stops the node."""
         try:
             return await work(machine)
         except _Refused:
@@ -236,8 +236,10 @@ class Boundary(StateMachineServicer):
 
 
 def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
-    """Return the entries above the machine's position. Raises _Refused if they leave a gap or belong to another
-    history."""
+    """Return the entries above the applied index.
+
+    Raises _Refused if they leave a gap or belong to another history.
+    """
     applied = machine.applied
     indexes = [entry.index for entry in entries]
     if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))):

@@ -18,7 +18,7 @@ _NOT_PASSED_ON: Final = {"tcp", "node_bind", "sidecar_bind", "token_file", "prog
 """Settings that only the node uses. The TLS files are passed as `tls`, all other settings under their own name."""
 _TAIL_ENTRIES: Final = 10_000
 _TAIL_BYTES: Final = 64 << 20
-"""What the log keeps by default while all members keep up."""
+"""The default log retention while all members keep up."""
 
 
 class Configuration:
@@ -56,7 +56,10 @@ class Configuration:
         }
 
     def line(self, *, session: str, cluster_id: bytes, sidecar_address: str, node_address: str) -> bytes:
-        """Return the line for one sidecar. `cluster_id` comes from the store; b"" if it has none yet."""
+        """Return the JSON configuration line for one sidecar.
+
+        `cluster_id` comes from the store; b"" if it has none yet.
+        """
         own = {
             "session": session,
             "cluster_id": cluster_id.hex() or self._cluster_id,

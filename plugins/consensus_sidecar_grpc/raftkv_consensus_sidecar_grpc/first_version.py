@@ -1,4 +1,4 @@
-"""Accept commands from programs of the first version: its `Command` message, sent with `RaftNode.Propose`.
+"""The legacy gRPC write API of RaftKV's first version: `Command` messages sent with `RaftNode.Propose`.
 
 The sidecar passes them to the node unchanged. Only the node encodes commands, and its proposer treats these like
 those of any client.
@@ -27,13 +27,13 @@ class Tokens:
     """The tokens that callers must send in their metadata, as `authorization: Bearer TOKEN`."""
 
     def __init__(self, path: str) -> None:
-        """Raises ConfigError for a file without a token."""
+        """Load the token file. Raises ConfigError if it contains no token."""
         from raftkv_server.auth import TokenFile  # noqa: PLC0415  (slow, and seldom needed)
 
         self._file = TokenFile(Path(path))
 
     def refusal(self, metadata: Iterable[tuple[str, str | bytes]]) -> str:
-        """Why a call is refused; "" if it is not."""
+        """Return why a call's bearer token is rejected, or "" if it is valid."""
         scheme, _, token = str(dict(metadata).get("authorization", "")).partition(" ")
         if scheme.lower() != "bearer":
             return "this node requires a token: send the metadata `authorization: Bearer TOKEN`"

@@ -35,8 +35,10 @@ _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class CallFailed(RaftkvError):
-    """Error for a call without an answer. `code` is gRPC's status; None if the sidecar ended. Unless `refused`, the
-    call may have had effects."""
+    """A failed RPC between node and sidecar.
+
+    `code` is gRPC's status; None if the sidecar exited. Unless `refused`, the call may have had effects.
+    """
 
     def __init__(self, message: str, code: grpc.StatusCode | None = None) -> None:
         super().__init__(message)
@@ -53,7 +55,7 @@ class CallFailed(RaftkvError):
 
 
 class FrameSocket(asyncio.Protocol):
-    """The node's end of the socket."""
+    """The node's end of the framed request/response socket to the sidecar."""
 
     def __init__(self, answer: Callable[[int, bytes], Awaitable[Message]]) -> None:
         """`answer` handles each incoming request, given its kind and message. It may raise CallFailed with a code."""
@@ -65,7 +67,7 @@ class FrameSocket(asyncio.Protocol):
         self._asked: dict[int, asyncio.Future[bytes]] = {}
         self._deadlines: dict[int, float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        """All requests share it, as a timer for each would slow a lone request down."""
+        """The deadline timer. All requests share it, as a timer for each would slow a lone request down."""
         self._timer_due = inf
         self._newest = 0
         self._answering: set[asyncio.Task[None]] = set()
@@ -73,7 +75,7 @@ class FrameSocket(asyncio.Protocol):
     # ---------------------------------------------------------------- sending
 
     async def ask(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
-        """Send a request and return the message that answers it. Raises CallFailed."""
+        """Send a request and return the response message. Raises CallFailed."""
         self._newest = number = (self._newest + 1) % _NUMBERS
         answer: asyncio.Future[bytes] = self._loop.create_future()
         self._asked[number] = answer
@@ -87,7 +89,7 @@ class FrameSocket(asyncio.Protocol):
             del self._asked[number], self._deadlines[number]
 
     def _set_timer(self, due: float) -> None:
-        """Move the timer; `inf` stops it."""
+        """Reschedule the shared deadline timer; `inf` stops it."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due

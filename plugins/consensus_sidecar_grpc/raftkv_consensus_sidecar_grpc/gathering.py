@@ -1,7 +1,7 @@
-"""Lets a follower take its entries in batches while none of its clients waits for them.
+"""Lets a follower apply entries in larger batches while no local client waits for them.
 
-The sidecar delivers one batch at a time. So the node only has to answer late, and the next batch has all that was
-committed meanwhile. Entries are synced and acknowledged to the leader as ever; they are only applied later.
+The sidecar delivers one batch at a time. So the node only has to delay its response, and the next batch contains
+everything committed meanwhile. Entries are synced and acknowledged to the leader as usual; only apply is delayed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,10 @@ PAUSE_S: Final = 0.02
 
 
 class Gathering:
-    """Use it in a `with` around each request to the sidecar: there is no pause meanwhile."""
+    """Delays apply on an idle follower to build larger batches.
+
+    Use it as a context manager around each request to the sidecar, which suspends the delay.
+    """
 
     def __init__(self) -> None:
         self._is_allowed = False
@@ -24,7 +27,7 @@ class Gathering:
         self._pausing: asyncio.Future[None] | None = None
 
     def allow(self, is_allowed: bool) -> None:
-        """Say whether this node follows a leader and has no watches."""
+        """Enable or disable the batching delay. It is allowed while this node follows a leader and has no watches."""
         self._is_allowed = is_allowed
         self._end_pause()
 
@@ -36,11 +39,11 @@ class Gathering:
         self._requests -= 1
 
     def hurry_to(self, index: int) -> None:
-        """Make no pause before `index` is applied. Call this inside the `with`."""
+        """Suspend the batching delay until `index` is applied. Call this inside the `with` block."""
         self._awaited_index = max(self._awaited_index, index)
 
     async def pause_after(self, index: int) -> None:
-        """Return when the node should get the entries after `index`, which were not committed when it got that."""
+        """Wait briefly after applying `index`, the last committed entry, unless a client needs newer entries."""
         if not self._is_allowed or self._requests or index < self._awaited_index:
             return
         self._end_pause()  # of a call that the sidecar has given up

@@ -182,7 +182,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
 
 
 def _capabilities(_settings: SidecarSettings) -> frozenset[ConsensusCapability]:
-    # No lease reads: HashiCorp Raft renews its lease when an answer arrives, not from when the question was sent.
+    # No lease reads: HashiCorp Raft renews its lease when a response arrives, not from when the request was sent.
     return frozenset({"replicated", "membership", "observers", "linearizable_reads"})
 
 

@@ -1,4 +1,4 @@
-"""One sidecar process, from its start to its end, and its log.
+"""Runs one sidecar process, and forwards its log.
 
 Start it from the node's main thread, because the kernel kills it when the thread that started it ends. Its standard
 input is a socket, which carries a line of configuration and then frames (frames.py). When the node is gone, the
@@ -41,14 +41,14 @@ _LEVELS: Final = {"DEBUG": "debug", "INFO": "info", "WARN": "warning", "ERROR": 
 
 
 class ExitStatus(NamedTuple):
-    """How a sidecar ended. `status` is negative for a signal; `reason` is text for users."""
+    """How a sidecar exited. `status` is negative for a signal; `reason` is text for users."""
 
     status: int
     reason: str
 
     @property
     def is_final(self) -> bool:
-        """Whether another sidecar would end the same way."""
+        """Whether a restarted sidecar would fail in the same way."""
         return self.status in (BAD_CONFIGURATION, STATE_MISMATCH)
 
     def __str__(self) -> str:
@@ -63,7 +63,7 @@ def _environment() -> dict[str, str]:
 
 
 class Child:
-    """One process. `ended` is done once it has exited and its log was read to the end."""
+    """A sidecar child process. `ended` is done once it has exited and its log was read to the end."""
 
     def __init__(self, process: Process, logger: Any) -> None:
         self._process = process
@@ -104,7 +104,7 @@ class Child:
         return ExitStatus(status, self._reason)
 
     def terminate(self) -> None:
-        """Ask the process to end without handing over leadership."""
+        """Send SIGTERM, so that the sidecar exits without transferring leadership."""
         with suppress(ProcessLookupError):
             self._process.terminate()
 
@@ -128,8 +128,10 @@ class Child:
                 self._pass_on(text)
 
     def _pass_on(self, text: str) -> None:
-        """Log one line of the sidecar. A line that is not JSON comes from a panic, so it is the reason unless a
-        better one follows."""
+        """Forward a sidecar log line.
+
+        A non-JSON line comes from a panic, and is the exit reason unless a better follows.
+        """
         try:
             fields = msgspec.json.decode(text, type=dict[str, Any])
         except msgspec.DecodeError:

@@ -1,4 +1,4 @@
-"""Find the sidecar's program: in the wheel, or where it was built from the sources."""
+"""Locate the sidecar's Go binary: in the wheel, or where it was built from source."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ REMEDY: Final = (
 
 
 def provide_program(program_file: str) -> None:
-    """Build the program if its sources are here and have changed. That takes a minute or two and shows progress on
-    standard error. Raises ConfigError as `find_program` does."""
+    """Build the sidecar binary if its sources are here and have changed.
+
+    That takes a minute or two and shows progress on standard error. Raises ConfigError as `find_program` does.
+    """
     if not program_file and _SOURCES is not None:
         subprocess.run(
             [sys.executable, "-m", "tools.sidecar", "--optional"],
@@ -47,8 +49,10 @@ def provide_program(program_file: str) -> None:
 
 
 def find_program(program_file: str) -> Path:
-    """Return the path of `program_file`, or of the package's own program if that is empty. Raises ConfigError with
-    the remedy."""
+    """Return the path of `program_file`, or of the bundled sidecar binary if that is empty.
+
+    Raises ConfigError with the remedy.
+    """
     path = Path(program_file) if program_file else PACKED
     if not path.is_file():
         if program_file:

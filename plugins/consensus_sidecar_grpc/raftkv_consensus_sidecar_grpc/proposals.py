@@ -1,8 +1,8 @@
 """Send entries to the leader's log.
 
-The answer gives an entry's position in the leader's log, or says that no log has it. Without an answer, the entry may
-be in a log or still get there, but only with the term in which it was sent to that leader. The core then works out
-whether it was applied.
+The response gives an entry's position in the leader's log, or says that no log has it. Without a response, the entry
+may be in a log or still get there, but only with the term in which it was sent to that leader. The core then works
+out whether it was applied.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ OPTIONS: Final = (
 )
 
 _NO_PROBES: Final = ("grpc.http2.bdp_probe", 0)
-"""gRPC would measure the link with a ping after each status."""
+"""Disables gRPC's bandwidth probe, which would send a ping after each status."""
 
 SESSION: Final = "raftkv-session"
 """Metadata of each gRPC call, in both directions: the session of the sidecar that it belongs to."""
@@ -46,7 +46,7 @@ SESSION: Final = "raftkv-session"
 DEADLINE_MARGIN_S: Final = 0.5
 """How much longer a call's deadline is than the timeout in its request, so that the sidecar's error arrives first."""
 LAST_ANSWER_S: Final = 0.5
-"""Time to read an answer that was sent before the process ended."""
+"""Time to read a response that was sent before the process exited."""
 
 PERMANENT_ERRNOS: Final = (
     errno.ENOENT,
@@ -68,7 +68,7 @@ class NotStarted(CallFailed):
 
 
 class SidecarEnded(CallFailed):
-    """Error for calls to a process that has ended."""
+    """Raised for calls to a sidecar process that has exited."""
 
     def __init__(self, ending: ExitStatus) -> None:
         super().__init__(str(ending))
@@ -124,7 +124,7 @@ class Session:
         return answer
 
     async def send(self, kind: pb.Frame, request: Message, answer: type[M], timeout_s: float) -> M:
-        """Like `ask`, but as a frame: for calls made with every batch."""
+        """Make an RPC over the frame socket, which is cheaper than gRPC (`ask`). Used for per-batch calls."""
         try:
             return answer.FromString(await self._wire.ask(kind, request, timeout_s + DEADLINE_MARGIN_S))
         except CallFailed as error:
@@ -142,8 +142,10 @@ class Session:
         *,
         wait_for_ready: bool = False,
     ) -> A:
-        """Make one gRPC call and return its answer. `timeout_s` is the timeout in the request; None if it has none.
-        Raises CallFailed."""
+        """Make one gRPC call and return its response.
+
+        `timeout_s` is the timeout in the request; None if it has none. Raises CallFailed.
+        """
         deadline_s = None if timeout_s is None else timeout_s + DEADLINE_MARGIN_S
         call = asyncio.ensure_future(
             self._call(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
@@ -173,7 +175,7 @@ class Session:
             call.cancel()
 
     async def stream(self, method: Callable[..., Any], request: object) -> AsyncIterator[Any]:
-        """Yield the answers to one call until the stream ends. Raises CallFailed."""
+        """Yield the responses of a server-streaming call. Raises CallFailed."""
         call = method(request, metadata=self._metadata)
         try:
             while (answer := await self._unless_over(asyncio.ensure_future(call.read()))) is not grpc.aio.EOF:

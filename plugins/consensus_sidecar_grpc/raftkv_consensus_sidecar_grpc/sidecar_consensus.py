@@ -194,7 +194,10 @@ class SidecarConsensus(Consensus):
         self.boundary.machine = None
 
     def _serving(self) -> Session:
-        """Return the sidecar if it can take requests now: a silent one would take them late. Raises Unavailable."""
+        """Return the sidecar's session.
+
+        Raises Unavailable if it is down, or unresponsive and would run requests late.
+        """
         session = self.supervisor.serving
         if session is None or self.boundary.machine is None or self._is_silent():
             reason = "the node is stopping" if self.supervisor.stopping else self._reason()
@@ -202,7 +205,7 @@ class SidecarConsensus(Consensus):
         return session
 
     async def _watch(self, session: Session) -> None:
-        """Follow a sidecar's statuses until it ends."""
+        """Consume the sidecar's status stream until the process exits."""
         self.context.spawn(self._notice_silence(session), "silence")
         while not session.is_over:
             try:
@@ -245,7 +248,7 @@ class SidecarConsensus(Consensus):
             self._heard.set()
 
     def _lost(self) -> None:
-        """Forget who leads: the sidecar ended or is silent. The next status will tell."""
+        """Clear the known role and leader until the next status, because the sidecar exited or is unresponsive."""
         self._known.role = pb.ROLE_STARTING
         self._known.leader = ""
         for status in self._known.members:
@@ -254,7 +257,7 @@ class SidecarConsensus(Consensus):
         self._report_role()
 
     def _report_role(self) -> None:
-        """Report changes of role, term and leader to the machine."""
+        """Report changes of role, term and leader to the state machine."""
         known = self._known
         reported = (role_of(known.role) or "starting", known.term, self._leader())
         if reported != self._reported and self.boundary.machine is not None:
@@ -329,7 +332,7 @@ class SidecarConsensus(Consensus):
         return self.supervisor.serving.child.refusal
 
     def _metrics(self, last_index: int) -> dict[str, int | float]:
-        """Numbers counted by the node. Those in `Status.figures` restart with each sidecar."""
+        """Return the metrics counted by the node. Those in `Status.figures` restart with each sidecar."""
         return {
             "last_index": last_index,
             "sidecar_restarts": self.supervisor.restarts,
@@ -345,7 +348,7 @@ class SidecarConsensus(Consensus):
         return self._with_configured_addresses(observers_of(self._known.membership))
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        """Add the members that the sidecar's list lacks: it can be a second older than the applied entries."""
+        """Return the members' statuses, adding members missing from the sidecar's list, which may be a second old."""
         reported = map(member_status, self._known.members)
         found = {each.node_id: each for each in (*super().member_statuses(), *reported)}
         ordered = sorted(found.values(), key=lambda each: (each.role in ("observer", "learner"), each.node_id))
@@ -400,7 +403,7 @@ class SidecarConsensus(Consensus):
         await self._change(pb.ChangeRequest(transfer=node_id or ""), timeout_s)
 
     async def _change(self, request: pb.ChangeRequest, timeout_s: float) -> None:
-        """Send a change to the sidecar, which forwards it to the leader."""
+        """Send a membership change or leadership transfer to the sidecar, which forwards it to the leader."""
         session = self._serving()
         request.timeout_ms = timeout_ms(timeout_s)
         try:

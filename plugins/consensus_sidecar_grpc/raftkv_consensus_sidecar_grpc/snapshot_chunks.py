@@ -19,7 +19,7 @@ QUEUED_CHUNKS_MAX: Final = 4
 
 
 async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
-    """Yield a header, then exactly as many bytes as it announces. Raises StorageError."""
+    """Yield a snapshot's header, then exactly as many bytes as it announces. Raises StorageError."""
     snapshot = await machine.snapshot()
     try:
         label, left = position_to(snapshot.label), snapshot.length_bytes

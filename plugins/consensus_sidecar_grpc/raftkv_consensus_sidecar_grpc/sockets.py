@@ -23,7 +23,7 @@ class Sockets:
     """The two addresses in gRPC's format, `unix:/path` or `host:port`."""
 
     def __init__(self, directory: Path, settings: SidecarSettings) -> None:
-        """Raises OSError if no folder for sockets can be created."""
+        """Choose the addresses, creating a socket directory if needed. Raises OSError if that fails."""
         self._record = directory / _RECORD
         self._node_socket: Path | None = None
         if settings.tcp:

@@ -1,4 +1,4 @@
-"""Keep a sidecar running: start the next one whenever it ends, each with its own session.
+"""Keep a sidecar running: restart it whenever it exits, each time with a new session.
 
 No request goes to a sidecar before it has the node's state, and calls from earlier sidecars are refused.
 """
@@ -36,7 +36,7 @@ __all__ = ["Supervisor", "refusal"]
 BACKOFF_MIN_S: Final = 0.1
 BACKOFF_MAX_S: Final = 5.0
 HEALTHY_AFTER_S: Final = 30.0
-"""A sidecar that ran this long was healthy: its successor starts after the shortest pause."""
+"""A sidecar that ran this long was healthy: its successor starts after the shortest backoff."""
 FIRST_START_ATTEMPTS: Final = 4
 """Attempts before the first start: the sidecar of the last run may still be exiting."""
 
@@ -45,7 +45,7 @@ REFUSE_TIMEOUT_S: Final = 5.0
 
 HAND_OVER_SHARE: Final = 0.5
 EXIT_SHARE: Final = 0.75
-"""Shares of the time for a stop: to hand over leadership, and to exit. After that the sidecar is killed."""
+"""Shares of the time for a stop: to transfer leadership, and to exit. After that the sidecar is killed."""
 
 
 class Supervisor:
@@ -87,8 +87,10 @@ class Supervisor:
     # ---------------------------------------------------------------- the first sidecar
 
     async def begin(self) -> tuple[Session, pb.HelloResponse]:
-        """Return a running sidecar that has not been started yet. Raises ConfigError, IdentityMismatch or
-        Unavailable."""
+        """Return a sidecar process whose Raft has not started yet.
+
+        Raises ConfigError, IdentityMismatch or Unavailable.
+        """
         tries = 0
         while self._begun is None:
             tries += 1
@@ -107,8 +109,10 @@ class Supervisor:
         return self._begun
 
     async def begin_again(self, ended: SidecarEnded) -> None:
-        """Prepare another sidecar after one ended before its start. Raises the reason if another one would fail
-        too."""
+        """Back off for a respawn after the sidecar exited before starting Raft.
+
+        Raises if the failure is permanent.
+        """
         if ended.ending.is_final:
             raise refusal(ended) from ended
         self._context.logger.error("the sidecar ended", status=ended.ending.status, reason=ended.ending.reason)
@@ -116,13 +120,16 @@ class Supervisor:
         await self._back_off()
 
     def _check_room(self, ending: ExitStatus) -> None:
-        """Raise DirectoryFull if the disk is full. The core then serves its data, and restarts once there is room."""
+        """Raise DirectoryFull if the disk is full.
+
+        The core then serves its data, and restarts once there is free space.
+        """
         directory = self._context.directory
         if ending.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
             raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {ending.reason}")
 
     async def start(self, session: Session) -> None:
-        """Let a sidecar take part in the cluster, beginning at the machine's position. Raises CallFailed."""
+        """Start Raft in the sidecar, from the state machine's applied position. Raises CallFailed."""
         machine = self._boundary.machine
         assert machine is not None
         await self._boundary.settled()
@@ -194,15 +201,14 @@ class Supervisor:
     # ---------------------------------------------------------------- restarts
 
     async def keep_running(self, heard: asyncio.Event) -> None:
-        """Start to replace sidecars that end. Returns after the first status, or when the machine was stopped because
-        no sidecar can run."""
+        """Start the task that restarts exited sidecars. Returns after the first status, or after a fatal failure."""
         self._supervising = self._context.spawn(self._supervise(), "sidecar")
         hearing = asyncio.ensure_future(heard.wait())
         await asyncio.wait((hearing, self._supervising), return_when=asyncio.FIRST_COMPLETED)
         hearing.cancel()
 
     async def _supervise(self) -> None:
-        """Replace each sidecar that ends, until the node stops or a replacement would fail too."""
+        """Replace each sidecar that exits, until the node stops or a replacement would fail too."""
         while True:
             assert self._session is not None
             ending = await asyncio.shield(self._session.child.ended)
@@ -265,7 +271,7 @@ class Supervisor:
         session.child.kill()
 
     async def _back_off(self) -> None:
-        """Pause before the next start. The pause doubles each time, unless the last sidecar ran for long."""
+        """Wait before the next restart. The backoff doubles each time, unless the last sidecar ran for long."""
         clock = self._context.clock
         if clock.monotonic() - self._began_at >= HEALTHY_AFTER_S:
             self._pause_s = BACKOFF_MIN_S

@@ -1,6 +1,6 @@
-"""Ask the sidecar's program what a new sidecar would make of the files as they are now: `raftkv-sidecar try`.
+"""Validate the current configuration and TLS files with a dry run of the sidecar: `raftkv-sidecar try`.
 
-Each question is a short process of its own, so it cannot disturb the running sidecar. See docs-boundary.md.
+Each check is a separate short-lived process, so it cannot disturb the running sidecar. See docs-boundary.md.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from raftkv_core.errors import ConfigError
 __all__ = ["check_files", "try_members"]
 
 TIMEOUT_S: Final = 60.0
-"""The program gives up on a member after `peer_timeout_ms`, and 30 seconds at most."""
+"""Timeout of a dry run. The sidecar itself gives up on a member after `peer_timeout_ms`, at most 30 seconds."""
 
 
 class _Verdict(msgspec.Struct):
@@ -45,7 +45,7 @@ def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[
 
 
 def _ask(program: Path, question: Mapping[str, Any]) -> _Verdict | None:
-    """Return None for a `program_file` of an older release, which lacks the command and prints its usage."""
+    """Run `raftkv-sidecar try`, and return its result; None if the binary is too old to have that command."""
     try:
         ended = subprocess.run(  # noqa: S603 - the configured program
             [program, "try"], input=msgspec.json.encode(question), capture_output=True, timeout=TIMEOUT_S, check=False
