@@ -225,7 +225,7 @@ class Marks:
             if loss:
                 self._refuse(node_id, loss)
         elif loss or (node_id, process) in self.copies:
-            self._doubt(node_id, process)
+            self._reject_possible_clone(node_id, process)
             return (
                 f"{node_id} contradicts the log of {self._me}, and has not answered at that member's address; stop "
                 "it if it is a copy, else set its address in cluster.members of every node"
@@ -278,10 +278,10 @@ class Marks:
         """
         if self._is_witness(leader):
             return False
-        self._doubt(leader, self._processes[leader])
+        self._reject_possible_clone(leader, self._processes[leader])
         return True
 
-    def _doubt(self, node_id: str, process: bytes) -> None:
+    def _reject_possible_clone(self, node_id: str, process: bytes) -> None:
         """Reject a process as a possible clone, and redial the member's address.
 
         If it responds there, it is trusted.

@@ -51,7 +51,7 @@ class SnapshotTransfer:
         self._sending: set[str] = set()
         self._labels: dict[str, int] = {}
         """Index of the snapshot last sent to each member that has not caught up yet."""
-        self._pauses_s: dict[str, float] = {}
+        self._backoffs_s: dict[str, float] = {}
         """The last backoff, for members that did not install their last snapshot."""
         self.budget = LogBudget()
         self._source: tuple[str, PeerConnection] | None = None
@@ -100,7 +100,7 @@ class SnapshotTransfer:
         """
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
-        pause_s = min(2 * self._pauses_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
+        pause_s = min(2 * self._backoffs_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
         label = self._labels.get(peer, 0)
 
         def is_over() -> bool:
@@ -108,7 +108,7 @@ class SnapshotTransfer:
             return follower is None or not follower.connected or follower.acknowledged >= max(1, label)
 
         if not await engine.until(is_over, engine.deadline(pause_s - RETRY_INTERVAL_S)):
-            self._pauses_s[peer] = pause_s
+            self._backoffs_s[peer] = pause_s
 
     async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
         """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
@@ -126,7 +126,7 @@ class SnapshotTransfer:
                 async for chunk in snapshot.chunks():
                     for start in range(0, len(chunk), FRAME_BYTES):
                         frame = chunk[start : start + FRAME_BYTES]
-                        await self._wait_for_turn(peer)
+                        await self._wait_for_rate_limit(peer)
                         engine.replicator.throttle.sent(peer, round(counted * len(frame)))
                         connection.send_bytes(frame)
                         await connection.drain()
@@ -138,7 +138,7 @@ class SnapshotTransfer:
             connection.close()  # otherwise both ends would wait for the rest
             raise
 
-    async def _wait_for_turn(self, peer: str) -> None:
+    async def _wait_for_rate_limit(self, peer: str) -> None:
         while (wait_s := self._engine.replicator.throttle_wait_s(peer)) > 0:
             await self._engine.context.clock.sleep(min(wait_s, CHECK_INTERVAL_S))
 
@@ -151,9 +151,9 @@ class SnapshotTransfer:
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
             else:
                 del self._labels[peer]
-        return min(self._unmissed(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
+        return min(self._retain_for_lagging(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
 
-    def _unmissed(self, index: int) -> int:
+    def _retain_for_lagging(self, index: int) -> int:
         """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
 
         Followers do that too, as one of them may lead when it returns.

@@ -73,7 +73,7 @@ class Link:
         self.write: Callable[[bytes], None]
         """Sends bytes, while the link is connected."""
         self._closed = False
-        self.task = wire.context.spawn(self._keep(), f"link to {node_id}")
+        self.task = wire.context.spawn(self._keep_connected(), f"link to {node_id}")
 
     @property
     def connected(self) -> bool:
@@ -100,7 +100,7 @@ class Link:
         lose a cancellation."""
         return self._closed
 
-    async def _keep(self) -> None:
+    async def _keep_connected(self) -> None:
         delay = BACKOFF_S[0]
         while not self._is_closed():
             try:

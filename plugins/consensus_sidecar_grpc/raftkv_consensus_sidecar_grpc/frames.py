@@ -64,13 +64,13 @@ class FrameSocket(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         """None before the connection is made and after it is closed."""
         self._received = bytearray()
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_responses: dict[int, asyncio.Future[bytes]] = {}
         self._deadlines: dict[int, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         """The deadline timer. All requests share it, as a timer for each would slow a lone request down."""
         self._timer_due = inf
         self._newest = 0
-        self._answering: set[asyncio.Task[None]] = set()
+        self._handler_tasks: set[asyncio.Task[None]] = set()
 
     # ---------------------------------------------------------------- sending
 
@@ -78,7 +78,7 @@ class FrameSocket(asyncio.Protocol):
         """Send a request and return the response message. Raises CallFailed."""
         self._newest = number = (self._newest + 1) % _NUMBERS
         answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._asked[number] = answer
+        self._pending_responses[number] = answer
         self._deadlines[number] = deadline = self._loop.time() + timeout_s
         try:
             self._send(kind, number, request)
@@ -86,7 +86,7 @@ class FrameSocket(asyncio.Protocol):
                 self._set_timer(deadline)
             return await answer
         finally:
-            del self._asked[number], self._deadlines[number]
+            del self._pending_responses[number], self._deadlines[number]
 
     def _set_timer(self, due: float) -> None:
         """Reschedule the shared deadline timer; `inf` stops it."""
@@ -99,7 +99,7 @@ class FrameSocket(asyncio.Protocol):
         next_due = inf
         for number, deadline in self._deadlines.items():
             if deadline <= self._timer_due:
-                _give_up(self._asked[number])
+                _give_up(self._pending_responses[number])
             else:
                 next_due = min(next_due, deadline)
         self._set_timer(next_due)
@@ -133,7 +133,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _take(self, kind: int, number: int, message: bytes) -> None:
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
-            answer = self._asked.get(number)
+            answer = self._pending_responses.get(number)
             if answer is None or answer.done():
                 return  # the caller has given up
             if kind == pb.FRAME_ANSWER:
@@ -143,8 +143,8 @@ class FrameSocket(asyncio.Protocol):
                 answer.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
         task = self._loop.create_task(self._serve(kind, number, message))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
+        self._handler_tasks.add(task)
+        task.add_done_callback(self._handler_tasks.discard)
 
     async def _serve(self, kind: int, number: int, message: bytes) -> None:
         try:
@@ -175,10 +175,10 @@ class FrameSocket(asyncio.Protocol):
         self._transport.abort()
         self._transport = None
         self._set_timer(inf)
-        for answer in self._asked.values():
+        for answer in self._pending_responses.values():
             if not answer.done():
                 answer.set_exception(CallFailed("the sidecar hung up"))
-        for task in self._answering:
+        for task in self._handler_tasks:
             task.cancel()
 
 

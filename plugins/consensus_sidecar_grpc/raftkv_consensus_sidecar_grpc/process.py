@@ -125,9 +125,9 @@ class Child:
             if not line:
                 return
             if text := line.decode("utf-8", "replace").strip():
-                self._pass_on(text)
+                self._forward_log_line(text)
 
-    def _pass_on(self, text: str) -> None:
+    def _forward_log_line(self, text: str) -> None:
         """Forward a sidecar log line.
 
         A non-JSON line comes from a panic, and is the exit reason unless a better follows.

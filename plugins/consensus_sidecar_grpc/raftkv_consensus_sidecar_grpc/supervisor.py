@@ -74,7 +74,7 @@ class Supervisor:
         self._begun: tuple[Session, pb.HelloResponse] | None = None
         self._session: Session | None = None
         self._began_at = 0.0
-        self._pause_s = BACKOFF_MIN_S
+        self._backoff_s = BACKOFF_MIN_S
         self._supervising: asyncio.Task[None] | None = None
         self.serving: Session | None = None
         """The sidecar that takes requests: it runs and has the node's state."""
@@ -100,7 +100,7 @@ class Supervisor:
                 # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
                 if error.ending.is_final or error.ending.status == BAD_ADDRESS or tries == FIRST_START_ATTEMPTS:
                     raise refusal(error) from error
-                self._check_room(error.ending)
+                self._check_disk_space(error.ending)
                 await self._back_off()
             except NotStarted as error:
                 if tries == FIRST_START_ATTEMPTS:
@@ -119,7 +119,7 @@ class Supervisor:
         self._begun = None
         await self._back_off()
 
-    def _check_room(self, ending: ExitStatus) -> None:
+    def _check_disk_space(self, ending: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
         The core then serves its data, and restarts once there is free space.
@@ -274,9 +274,9 @@ class Supervisor:
         """Wait before the next restart. The backoff doubles each time, unless the last sidecar ran for long."""
         clock = self._context.clock
         if clock.monotonic() - self._began_at >= HEALTHY_AFTER_S:
-            self._pause_s = BACKOFF_MIN_S
-        await clock.sleep(self._pause_s)
-        self._pause_s = min(BACKOFF_MAX_S, 2 * self._pause_s)
+            self._backoff_s = BACKOFF_MIN_S
+        await clock.sleep(self._backoff_s)
+        self._backoff_s = min(BACKOFF_MAX_S, 2 * self._backoff_s)
 
     # ---------------------------------------------------------------- stopping
 
