@@ -33,7 +33,7 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 __all__ = ["DEADLINE_S", "Answer", "Deployment", "ProcessKind", "free_ports", "wait_for"]
 
 READINESS_PROBES = 20
-"""So many requests almost certainly reach every HTTP worker, if there are only a few."""
+"""Number of readiness requests: enough to almost certainly reach each of a few HTTP workers."""
 
 REQUEST_TIMEOUT = ("RAFTKV_LIMITS__REQUEST_TIMEOUT_S", "15")
 """Default for tests that set no timeout: other tests' writes can delay a sync for longer than the product's
@@ -238,7 +238,7 @@ management_bind = "127.0.0.1:{self.management_port}"
         wait_for(ready, f"readiness of the node in {self.folder}", deadline_s)
 
     def _session_of_node(self) -> int | None:
-        """Return None if the node was never started or has ended."""
+        """Return the node process's session id; None if it was never started or has exited."""
         try:
             return os.getsid(self._node_pid())
         except (OSError, ValueError):

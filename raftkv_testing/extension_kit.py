@@ -22,7 +22,7 @@ class ExtensionKit:
     """How long a test waits for anything."""
 
     def load(self) -> tuple[Any, Any]:
-        """Return what the descriptor's `load` names, and the settings, after the descriptor's `check`."""
+        """Validate the settings, and return the loaded plugin implementation with them."""
         registry = registry_of(self.plugin)
         plugin = registry.extension(self.plugin.kind, self.plugin.name)
         settings = registry.settings(plugin, self.settings)

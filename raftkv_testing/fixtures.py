@@ -32,7 +32,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
-    """Let a store stand in for the real one, before a `conftest.py` can import the project."""
+    """With `raftkv_at_import`, point RAFTKV_URL at a test store before any `conftest.py` imports the project."""
     if early_config.getini("raftkv_at_import"):
         from raftkv_testing.local_cluster import LocalCluster  # noqa: PLC0415 - only when it is asked for
 
@@ -53,7 +53,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Guard the real store also while the test's other fixtures begin and end."""
+    """Block access to the real store for the whole test, including the setup and teardown of other fixtures."""
     with _redirection().guarding() if _uses_store(item) else nullcontext():
         yield
 
@@ -99,7 +99,10 @@ def _handed_out(store: LocalCluster) -> Iterator[LocalCluster]:
 
 
 def _uses_store(item: pytest.Item) -> bool:
-    """Look for the inner fixtures, as a project may have a `raftkv` of its own."""
+    """Return whether a test uses a store fixture.
+
+    It checks the private fixtures, as a project may define `raftkv`.
+    """
     return not {"_raftkv_node", "_raftkv_nodes"}.isdisjoint(getattr(item, "fixturenames", ()))
 
 

@@ -34,7 +34,7 @@ __all__ = ["HttpApp"]
 
 
 class HttpApp:
-    """The clients' listener of one node, whose data lasts as long as this object.
+    """An ASGI app with one node's client API, on in-memory data that lives as long as this object.
 
     Each `simulate_*` call of a `TestClient` starts and stops it like a worker. `falcon.testing.ASGIConductor` keeps
     it running for several requests.

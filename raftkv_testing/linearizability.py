@@ -46,7 +46,7 @@ class Operation:
 
 
 def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, steps_max: int = STEPS_MAX) -> bool:
-    """Return whether such an order exists. Raises Undecided after `steps_max` steps."""
+    """Return whether the register history is linearizable. Raises Undecided after `steps_max` steps."""
     operations = sorted(_relevant(history), key=lambda operation: operation.begin)
     ends = [math.inf if operation.end is None else operation.end for operation in operations]
     must = sum(1 << place for place, operation in enumerate(operations) if operation.end is not None)

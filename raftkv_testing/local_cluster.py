@@ -49,7 +49,7 @@ class Node:
         return f"<{self.name} at {self.url}>"
 
     def stop(self) -> None:
-        """Stop in order, as for an upgrade. Does nothing if the node is down."""
+        """Shut the node down gracefully, as for an upgrade. Does nothing if the node is down."""
         self._supervisor.ask(f"stop {self.name}")
 
     def kill(self) -> None:
@@ -132,7 +132,7 @@ class _SupervisorProcess:
         environ = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
         self._lock = threading.Lock()
         self._unread = 1
-        """Answers that are still expected; more than one if a test was interrupted while it waited."""
+        """Responses that are still expected; more than one if a test was interrupted while it waited."""
         self._process = subprocess.Popen(  # noqa: S603 - our own command
             [
                 sys.executable,
@@ -158,7 +158,7 @@ class _SupervisorProcess:
             self.answer()
 
     def answer(self) -> Any:
-        """Return the last answer. Raises RuntimeError if it is an error."""
+        """Read the supervisor's response to the last command. Raises RuntimeError if it is an error."""
         assert self._process.stdout is not None
         while self._unread:
             line = self._process.stdout.readline()

@@ -99,7 +99,7 @@ class MachineStore:
         self.error_once: Exception | None = None
         """The next command is applied, then raises this error."""
         self.outcome: Outcome | None = None
-        """While set, this answers every command, and none is applied."""
+        """While set, every command returns this outcome, and none is applied."""
         self.info: ReadInfo | None = None
         """While set, every read returns this."""
         self.asked: list[tuple[str, dict[str, Any]]] = []
@@ -113,7 +113,7 @@ class MachineStore:
         self.metrics: dict[str, Mapping[str, float]] = {}
         """The metrics that each transport has reported."""
         self.findings: dict[str, Sequence[Finding]] = {}
-        """The findings that each source has told."""
+        """The findings that each source has reported."""
         self.urls: dict[str, dict[str, Sequence[str]]] = {}
         """Advertised URLs by transport and node id."""
         self.on_moved: list[Callable[[], object]] = []
@@ -193,11 +193,11 @@ class MachineStore:
         return found
 
     def hold(self) -> None:
-        """Hold all requests from now on."""
+        """Block all new requests until `release`."""
         self._holding = True
 
     def release(self, *, reverse: bool = False) -> None:
-        """Answer the held requests, oldest or newest first, and stop holding."""
+        """Let the blocked requests proceed, oldest first unless `reverse`, and stop blocking."""
         self._holding = False
         held, self.held = self.held, []
         for waiter in reversed(held) if reverse else held:
@@ -449,7 +449,7 @@ class MachineStore:
         return self.revision
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:  # noqa: ARG002
-        """Claim nothing: this store's watches yield a page for every revision."""
+        """Return `after` unchanged, since this store's watches yield a page for every revision."""
         return after
 
     async def raise_floor(self, revision: int) -> int:  # noqa: ARG002 - this store shows each change at once

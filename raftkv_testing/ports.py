@@ -45,7 +45,7 @@ def free_http_port(nodes: int) -> int:
 
 
 def _from_anywhere(ports: range) -> Iterable[int]:
-    """Go round all ports from a random one. Shuffling them would take longer than most tests."""
+    """Iterate over all ports, wrapping around from a random start. Shuffling would take longer than most tests."""
     first = random.SystemRandom().randint(0, len(ports))
     return chain(ports[first:], ports[:first])
 

@@ -23,7 +23,7 @@ __all__ = ["Redirection"]
 
 
 class _Refusing:
-    """Stands for `Nodes`, and fails each call before it sends anything."""
+    """A replacement for a client's `Nodes` that fails every call before anything is sent."""
 
     def __init__(self, nodes: Nodes, remedy: str) -> None:
         self._nodes = nodes
@@ -42,7 +42,7 @@ class _Refusing:
 
 
 class Redirection:
-    """Decides where the clients of this process go during such a test."""
+    """Redirects this process's clients to the test store, or blocks them, during a test that uses a store fixture."""
 
     def __init__(self) -> None:
         self._imported: WeakSet[Nodes] = WeakSet()
@@ -51,7 +51,7 @@ class Redirection:
         self._is_guarding = False
 
     def note_imported(self) -> None:
-        """Take all clients that exist now for ones that were made at import."""
+        """Mark all existing clients as created at import time."""
         self._imported.update(each for each in gc.get_objects() if type(each) is Nodes)
 
     @contextmanager

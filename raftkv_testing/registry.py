@@ -41,7 +41,7 @@ _HOOKS = {
 
 
 def registry_of(*descriptors: Descriptor) -> Registry:
-    """Return a registry of `BUILTIN` and these."""
+    """Return a registry with the built-in plugins and `descriptors`."""
     return Registry([BUILTIN, *([entry_point(*descriptors)] if descriptors else [])])
 
 

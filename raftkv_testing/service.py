@@ -31,11 +31,11 @@ _REQUESTS_IN_A_TURN_MAX: Final = 10_000
 
 
 class _Spins(BaseException):
-    """Gets past a service's `except Exception`."""
+    """Aborts a busy-looping service. It is a BaseException, so that `except Exception` does not catch it."""
 
 
 class _ImpatientStore(MachineStore):
-    """Ends a service that repeats failed requests without ever waiting."""
+    """A store that aborts a service which retries failed requests without backoff."""
 
     _failures = 0
 
@@ -50,7 +50,7 @@ class _ImpatientStore(MachineStore):
 
 
 class ServiceContract(ExtensionKit):
-    """Set `plugin` and `settings`, and implement `has_worked`."""
+    """The contract tests for a service plugin. Set `plugin` and `settings`, and implement `has_worked`."""
 
     plugin: ClassVar[ServicePlugin]
 
@@ -58,11 +58,11 @@ class ServiceContract(ExtensionKit):
         """Give the service something to do, so that `has_worked` is false."""
 
     def has_worked(self, store: MachineStore) -> bool:
-        """Return whether the service has done its job. `store.metrics` and `store.findings` have what it told."""
+        """Return whether the service has done its job. `store.metrics` and `store.findings` hold its reports."""
         raise NotImplementedError
 
     def test_it_works_and_stops_when_cancelled(self) -> None:
-        """It goes on after its job, and leaves no task behind."""
+        """The service keeps running after its job, and leaves no task behind when cancelled."""
 
         async def scenario() -> None:
             await self._work(MachineStore())
@@ -70,7 +70,7 @@ class ServiceContract(ExtensionKit):
         self.run(scenario())
 
     def test_it_works_again_after_a_restart(self) -> None:
-        """The next run, perhaps on another node, finds what the last one left in the store."""
+        """A restarted service works with the data that its previous run left in the store."""
 
         async def scenario() -> None:
             store = MachineStore()
@@ -82,7 +82,7 @@ class ServiceContract(ExtensionKit):
         self.run(scenario())
 
     def test_it_works_beside_itself(self) -> None:
-        """Every node runs it; or with `leader_only`, the old and the new leader for a moment."""
+        """Two instances work concurrently, as on several nodes or, with `leader_only`, during a leader change."""
 
         async def scenario() -> None:
             await self._work(MachineStore(), count=2)
@@ -90,7 +90,9 @@ class ServiceContract(ExtensionKit):
         self.run(scenario())
 
     def test_it_waits_or_raises_while_the_store_is_away(self) -> None:
-        """If it handles the error, it pauses before it retries, and works once the store is back."""
+        """While the store is unavailable, the service either raises, or backs off and resumes once the store is
+        back.
+        """
 
         async def scenario() -> None:
             store = _ImpatientStore()
@@ -107,7 +109,7 @@ class ServiceContract(ExtensionKit):
         self.run(scenario())
 
     def test_it_publishes_under_its_own_name(self) -> None:
-        """RaftKV clears only that source when the service stops, and needs numbers and known severities."""
+        """Metrics and findings use the service's name, which RaftKV clears at its stop, and have valid values."""
 
         async def scenario() -> None:
             store = MachineStore()

@@ -1,4 +1,4 @@
-"""The contract of sign-ins as a test suite.
+"""The contract of sign-in (authentication) plugins as a test suite.
 
 from raftkv_testing.sign_in import SignInContract
 
@@ -35,17 +35,19 @@ _BLOCKING: Final = ((time, "sleep"), (socket, "getaddrinfo"), (socket.socket, "c
 
 
 class SignInContract(ExtensionKit):
-    """Set `plugin`, `settings` and `name`, and implement `credential`."""
+    """The contract tests for a sign-in plugin. Set `plugin`, `settings` and `name`, and implement `credential`."""
 
     plugin: ClassVar[SignInPlugin]
     name: str
 
     def credential(self, expires_s: int) -> bytes:
-        """Return a credential of `name` that ends at this time, in seconds since 1970."""
+        """Return a credential for the user `name` that expires at the Unix time `expires_s`."""
         raise NotImplementedError
 
     def test_a_credential_gives_its_name_until_it_ends(self) -> None:
-        """It does so each time: a worker asks again every few seconds, and so does every other worker."""
+        """A valid credential yields its user and expiry on every call, since workers revalidate it every few
+        seconds.
+        """
 
         async def scenario() -> None:
             end_s = int(time.time()) + 3_600
@@ -60,7 +62,7 @@ class SignInContract(ExtensionKit):
         self.run(scenario())
 
     def test_an_expired_credential_gives_nothing(self) -> None:
-        """It is refused, or gets an end in the past, which RaftKV refuses."""
+        """An expired credential is rejected, or yields an expiry in the past, which RaftKV rejects."""
 
         async def scenario() -> None:
             async with self._running() as sign_in:
@@ -70,7 +72,7 @@ class SignInContract(ExtensionKit):
         self.run(scenario())
 
     def test_foreign_and_damaged_credentials_are_refused(self) -> None:
-        """They give None or InvalidRequest, and no other exception."""
+        """Unrelated or tampered credentials yield None or InvalidRequest, and no other exception."""
         valid = self.credential(int(time.time()) + 3_600)
         places = range(0, len(valid) - 2, 1 + len(valid) // 50)  # the end of base64 may have unused bits
         changed = [valid[:at] + (b"2" if valid[at] == ord("1") else b"1") + valid[at + 1 :] for at in places]
@@ -83,7 +85,9 @@ class SignInContract(ExtensionKit):
         self.run(scenario())
 
     def test_a_question_that_was_too_slow_harms_no_other(self) -> None:
-        """Questions overlap, and a worker cancels one that takes too long."""
+        """Cancelling one `identify` call, as a worker does on a timeout, does not affect concurrent or later
+        calls.
+        """
 
         async def scenario() -> None:
             credential = self.credential(int(time.time()) + 3_600)
@@ -109,7 +113,10 @@ class SignInContract(ExtensionKit):
         await self.cancel([task])
 
     async def _identify(self, sign_in: SignIn, credential: bytes) -> SignedIn | None:
-        """Ask until the answer is not Unavailable; None for a refusal, whose text goes to the audit log."""
+        """Call `identify`, retrying on Unavailable.
+
+        Return None for a rejection, which must not quote the credential because it goes to the audit log.
+        """
         end = time.monotonic() + self.deadline_s
         while True:
             with _without_blocking(), suppress(Unavailable):

@@ -1,5 +1,7 @@
-"""Takes the place of `supervisor.py` off Linux, with the same input and output. The node runs in this process, where
-a test's frozen clock cannot reach it, so `kill` can only stop it."""
+"""Replaces `supervisor.py` on systems other than Linux, with the same input and output.
+
+The node runs in this process, where a test's frozen clock cannot reach it, so `kill` can only stop it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The consensus contract as a test suite: checks the promises of `raftkv_core/interfaces/consensus.py` on any engine.
+"""The consensus contract as a test suite: checks the guarantees of `raftkv_core/interfaces/consensus.py` on any
+engine.
 
 In the plugin's tests, with pytest:
 
@@ -25,7 +26,7 @@ If your engine needs additional objects, override one method:
         def make_member(self, context):
             return MyConsensus(context, self.checked_settings(), certificate=made_certificate())
 
-Each test ends by checking that all members agree and stop in order, so a failure may be about that. A failure names
+Each test ends by checking that all members agree and stop gracefully, so a failure may be about that. A failure names
 its seed, and the same seed reproduces it; set `first_seed` on a class for other runs.
 """
 

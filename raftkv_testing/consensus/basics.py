@@ -39,7 +39,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_position_is_where_the_entry_is_applied(self, cluster: ClusterUnderTest) -> None:
-        """`submit` returns the entry's own position, or None; the core uses it to notify waiters."""
+        """`submit` returns the entry's log position, or None; the core uses it to notify waiters."""
         for member in cluster.members.values():
             for _ in range(5):
                 await member.write()
@@ -70,7 +70,9 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_apply_waits_for_room(self, cluster: ClusterUnderTest) -> None:
-        """While `room` is 0, `apply` is not called; afterwards, all entries arrive in order."""
+        """While the state machine's buffer is full (`room` is 0), `apply` is not called; then all entries arrive
+        in order.
+        """
         leader = await cluster.leader()
         await leader.write()
         await cluster.settle()
@@ -88,7 +90,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_replay_waits_for_room(self, cluster: ClusterUnderTest) -> None:
-        """An engine that starts with a full buffer waits for room before it replays entries."""
+        """An engine that starts with a full buffer waits for free capacity before it replays entries."""
         leader = await cluster.leader()
         for _ in range(5):
             await leader.write()
@@ -178,7 +180,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_term_is_never_used_twice(self, cluster: ClusterUnderTest) -> None:
-        """Every restart leads to a newer term, which tells the node's lives apart."""
+        """After every restart, the leader has a higher term than before."""
         term = 0
         for _ in range(4):
             leader = await cluster.leader()

@@ -1,4 +1,6 @@
-"""The cluster under test of the consensus contract: members with their engines and machines, across restarts."""
+"""The cluster under test of the consensus contract: members with their engines and state machines, across
+restarts.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,7 @@ GRACE_S: Final = 1.0
 """Seconds by which a request may exceed its deadline."""
 
 REAL_GRACE_S: Final = 5.0
-"""The same outside the simulation, where a busy machine may pause a process for a while."""
+"""Seconds by which a request may exceed its deadline in real time, where a busy machine may pause a process."""
 
 POLL_S: Final = 0.002
 
@@ -67,7 +69,7 @@ async def within(work: Awaitable[T], sentence: str, limit_s: float = LIMIT_S) ->
 
 
 class ClusterMember:
-    """One member, across its restarts."""
+    """A member of the test cluster, with its engine and state machine. It persists across restarts."""
 
     engine: Consensus
     machine: RecordingMachine
@@ -149,7 +151,7 @@ class ClusterMember:
             ) from error
 
     async def refusal(self) -> Exception | None:
-        """Start it with files that do not belong together. Return the error, or None if it runs."""
+        """Try to start the member with a mismatched log and store. Return the error, or None if it starts."""
         try:
             await self._begin(None, None)
         except Exception as error:  # noqa: BLE001 - the test judges it
@@ -165,7 +167,7 @@ class ClusterMember:
         await self._call(within(self._start(), "`start` returns when the engine runs"))
 
     async def _start(self) -> None:
-        """Check the engine's own log first, if it has one, as the core does."""
+        """Start the engine, after validating its own log (if it has one) as a real node does."""
         log = await self.engine.surviving_log()
         if log is not None:
             check_log(log, "the engine's log", self._stored.position, self._stored.history_id)
@@ -182,7 +184,7 @@ class ClusterMember:
             raise
 
     async def stop(self, *, transfer: bool = False) -> None:
-        """Stop in order, as the core does."""
+        """Shut the member down gracefully, as a real node does."""
         stopping = self.engine.stop(transfer=transfer, deadline_s=3.0)
         await within(stopping, "`stop` must end within its deadline", 3.0 + self.grace_s)
         self.machine.stopped = True
@@ -349,7 +351,7 @@ class ClusterMember:
         return index
 
     async def read_index(self, level: Level, *, timeout_s: float = TIMEOUT_S) -> int:
-        """Raises Unavailable if the engine does. Any other exception violates the contract."""
+        """Call the engine's `read_index`. Unavailable passes through; any other exception fails the test."""
         try:
             return await self._call(self._in_time(self.engine.read_index(level, timeout_s), timeout_s))
         except Unavailable:
@@ -362,8 +364,9 @@ class ClusterMember:
             raise AssertionError(f"read_index raised {error!r}: it raises Unavailable, nothing else") from error
 
     async def _in_time(self, work: Coroutine[Any, Any, T], timeout_s: float) -> T:
-        """Raise asyncio.TimeoutError if `work` exceeds the timeout on the member's own clock, which stands still
-        while the member is frozen."""
+        """Raise asyncio.TimeoutError if `work` exceeds the timeout on the member's own clock, which is paused
+        while the member is frozen.
+        """
         task = asyncio.ensure_future(work)
         clock = self._node.clock if isinstance(self._node, SimulatedNode) else SystemClock()
         deadline = clock.monotonic() + timeout_s + self.grace_s
@@ -401,7 +404,7 @@ class ClusterMember:
 
 
 class ClusterUnderTest:
-    """Members by id. `count` of them are configured from the start; all begin at `base`."""
+    """A test cluster of `count` initial members, whose logs all start at position `base`."""
 
     def __init__(
         self, kit: MakesMembers, hosts: Simulation | RealNodes, count: int, base: Position = NOTHING
@@ -498,7 +501,7 @@ class ClusterUnderTest:
         return leading()[0]
 
     async def until(self, condition: Callable[[], object], sentence: Callable[[], str]) -> None:
-        """Like the function `until`, but fail at once if the referee has a complaint."""
+        """Wait for the condition, but fail at once if a contract violation was recorded."""
         await until(lambda: self.referee.complaints or condition(), sentence)
         self.referee.check()
 

@@ -1,4 +1,4 @@
-"""The consensus contract, part seven: a member catches up however long that takes, if it gains on the writes."""
+"""The consensus contract, part seven: a member catches up however long that takes, if it outpaces the writes."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ REAL_COPY_S: Final = 8.0
 
 
 class CopiesContract(ConsensusKit):
-    """Slow links, and snapshots that outlast every timeout."""
+    """Tests of catch-up over slow links, and of snapshots that take longer than every timeout."""
 
     @needs("replicated", "simulatable")
     @on_cluster()
     async def test_a_member_catches_up_over_a_thin_link(self, cluster: ClusterUnderTest) -> None:
-        """From the log and by snapshot, it takes at most three times as long as the bytes need."""
+        """Over a slow link, catch-up from the log or by snapshot takes at most three times the pure transfer time."""
         for is_trimmed in (False, True):
             away = cluster.others(await cluster.leader())[0]
             away.power_loss()
@@ -50,7 +50,9 @@ class CopiesContract(ConsensusKit):
     @needs("membership")
     @on_cluster()
     async def test_a_snapshot_may_outlast_every_timeout(self, cluster: ClusterUnderTest) -> None:
-        """Writes go on, and the log keeps what follows the snapshot, however often the core asks to trim it."""
+        """During a very slow snapshot, writes continue, and the log retains the later entries despite trim
+        requests.
+        """
         leader = await cluster.leader()
         copy_s = SIMULATED_COPY_S if leader.is_simulated else REAL_COPY_S
         for _ in range(3):  # real connections have buffers, which a few bytes a second would never fill

@@ -18,7 +18,9 @@ class DurabilityContract(ConsensusKit):
     @needs("simulatable")
     @on_cluster()
     async def test_only_synced_entries_are_handed_over(self, cluster: ClusterUnderTest) -> None:
-        """While a node's disk does not respond, its machine receives no new entries; afterwards it continues."""
+        """While a node's disk does not respond, its state machine receives no new entries; afterwards it
+        continues.
+        """
         leader = await cluster.leader()
         await leader.write()
         await cluster.settle()

@@ -19,7 +19,7 @@ SECONDS: Final = 6.0
 
 
 class FaultsContract(ConsensusKit):
-    """A small simulation. The referee checks every entry, outcome, read and term."""
+    """Tests under random faults in a simulation that checks every entry, outcome, read and term."""
 
     @needs("simulatable")
     @on_cluster(seeds=3)

@@ -116,8 +116,10 @@ class MembershipContract(ConsensusKit):
     @needs("observers")
     @on_cluster()
     async def test_an_observer_serves_and_counts_for_no_quorum(self, cluster: ClusterUnderTest) -> None:
-        """It forwards writes and reads, and is remembered. Two voters of three need no observer, and one voter with
-        two observers commits nothing."""
+        """An observer forwards writes and reads, and survives restarts.
+
+        Two of three voters commit without observers, and one voter with two observers commits nothing.
+        """
         voters = cluster.running
         observers = [await _join(cluster, await cluster.leader(), is_observer=True) for _ in range(2)]
         await cluster.settle()
@@ -145,7 +147,7 @@ class MembershipContract(ConsensusKit):
     @needs("observers")
     @on_cluster()
     async def test_roles_change(self, cluster: ClusterUnderTest) -> None:
-        """An observer gets a vote. Then a stopped voter loses its own, and the leader too."""
+        """An observer is promoted to voter; then a stopped voter and the leader are demoted to observers."""
         newcomer = await _join(cluster, await cluster.leader(), is_observer=True)
         await _set_role(await cluster.leader(), newcomer, is_observer=False)
         await _agree(cluster, set(cluster.members))
@@ -162,7 +164,7 @@ class MembershipContract(ConsensusKit):
     @needs("membership", "replicated")
     @on_cluster()
     async def test_a_voter_that_missed_a_replacement_elects_the_new_member(self, cluster: ClusterUnderTest) -> None:
-        """Two of three voters elect a leader, although the list of one lacks the other: logs decide a vote."""
+        """Two of three voters elect a leader, even though one is missing from the other's outdated member list."""
         leader = await cluster.leader()
         away, replaced = cluster.others(leader)
         await away.stop()
@@ -186,7 +188,9 @@ class MembershipContract(ConsensusKit):
     @needs("membership", "replicated")
     @on_cluster()
     async def test_a_member_moves_only_when_the_others_list_it(self, cluster: ClusterUnderTest) -> None:
-        """A process at another address may be a copy, so its own word gets no entry into the log."""
+        """A member at a new address may be a clone, so it cannot write until its peers are configured with that
+        address.
+        """
         other = await cluster.leader()
         moved, gone = cluster.others(other)
         await moved.stop()
@@ -259,8 +263,10 @@ class MembershipContract(ConsensusKit):
     @needs("replicated")
     @on_cluster()
     async def test_a_rolling_restart_loses_no_write(self, cluster: ClusterUnderTest) -> None:
-        """Each member in turn is stopped in order and restarted, while clients write to the others. Afterwards all
-        members have every acknowledged write."""
+        """Each member in turn is stopped gracefully and restarted, while clients write to the others.
+
+        Afterwards all members have every acknowledged write.
+        """
         for member in list(cluster.members.values()):
             over = asyncio.Event()
             writing = [asyncio.ensure_future(_write_on(other, over)) for other in cluster.others(member)]
@@ -311,7 +317,7 @@ async def _join(cluster: ClusterUnderTest, leader: ClusterMember, *, is_observer
 
 
 async def _elect_with(cluster: ClusterUnderTest, candidate: ClusterMember, returning: ClusterMember) -> None:
-    """Stop all members, and start only these two."""
+    """Stop all members, restart only these two, and check that they elect a leader."""
     await candidate.write_at_last()
     for member in cluster.running:
         await member.stop()

@@ -1,4 +1,4 @@
-"""A machine that records its entries, and a referee that compares the machines of all members.
+"""A state machine that records its entries, and a checker (`Referee`) that compares all members' state machines.
 
     referee = Referee()
     machine = RecordingMachine("node1", referee, Stored())
@@ -31,11 +31,11 @@ __all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
 
 @dataclass(eq=False)
 class Submission:
-    """One call of `submit` by a client, whose outcome comes from its own node's machine."""
+    """One client call of `submit`, whose outcome comes from the state machine of the same node."""
 
     data: bytes
     life: int
-    """Number of the machine that will report the outcome."""
+    """The incarnation number of the state machine that will report the outcome."""
     position: Position | None = None
     error: Exception | None = None
     returned: bool = False
@@ -45,7 +45,7 @@ class Submission:
 
 
 class Referee:
-    """Sees every entry that reaches any machine, across all restarts of all members."""
+    """Checks Raft's safety properties on every entry applied by any member, across all restarts."""
 
     def __init__(self) -> None:
         self.complaints: list[str] = []
@@ -158,7 +158,7 @@ class _Pending:
 
 
 class RecordingMachine:
-    """Implements `raftkv_core.interfaces.consensus.Machine` for one process of one node.
+    """A fake state machine for one node process, which records all calls and reports contract violations.
 
     `synced`, if given, returns the last index that the node's log has synced. `on_epoch` is called before anything
     is stored, when an epoch begins with the first command or is joined through a snapshot.

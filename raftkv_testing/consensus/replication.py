@@ -68,7 +68,9 @@ class ReplicationContract(ConsensusKit):
     @needs("replicated", "simulatable")
     @on_cluster()
     async def test_a_dropped_connection_does_not_apply_twice(self, cluster: ClusterUnderTest) -> None:
-        """A forwarded entry arrives, but its answer is lost and the connection breaks: it is applied at most once."""
+        """A forwarded entry arrives, but its response is lost and the connection breaks: it is applied at most
+        once.
+        """
         for pause_ms in (0, 1, 2, 3, 5, 10, 20, 50):
             leader = await cluster.leader()
             for follower in cluster.others(leader):
@@ -228,8 +230,7 @@ class ReplicationContract(ConsensusKit):
     @needs("replicated")
     @on_cluster()
     async def test_a_member_that_was_away_catches_up(self, cluster: ClusterUnderTest) -> None:
-        """It catches up even if the others have trimmed the entries that it lacks: from their logs, or by a
-        snapshot."""
+        """A member that was down catches up, from the log or by snapshot, even after the others were told to trim."""
         away = cluster.others(await cluster.leader())[0]
         await away.go_down()
         leader = await cluster.leader()
@@ -262,7 +263,7 @@ class ReplicationContract(ConsensusKit):
     @needs("replicated")
     @on_cluster()
     async def test_a_faulty_member_never_leads(self, cluster: ClusterUnderTest) -> None:
-        """It hands over leadership and refuses to lead again, but still votes for others."""
+        """After `refuse_to_lead`, a member transfers leadership and never leads again, but still votes."""
         faulty = await cluster.leader()
         faulty.engine.refuse_to_lead("its data differs")
         await until(

@@ -43,7 +43,7 @@ class SimulatedTimer:
 
 
 class SimulatedClock:
-    """Implements `raftkv_core.interfaces.consensus.Clock`."""
+    """A simulated node's `Clock`, which can be offset, drift and freeze."""
 
     def __init__(self, *, ahead_s: float = 0.0, rate: float = 1.0) -> None:
         """The clock is `ahead_s` ahead of the loop's and runs `rate` times as fast."""
@@ -85,12 +85,12 @@ class SimulatedClock:
             callback()
 
     def freeze(self) -> None:
-        """Stop the node."""
+        """Pause the node, like SIGSTOP."""
         if self._frozen_at is None:
             self._frozen_at = self.boottime()
 
     def thaw(self, *, suspended: bool = False) -> None:
-        """Let the node continue. `suspended`: the whole machine stood still, and so did `monotonic`."""
+        """Resume the node. With `suspended`, the whole machine was suspended, so `monotonic` did not advance."""
         if self._frozen_at is None:
             return
         if suspended:

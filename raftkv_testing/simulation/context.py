@@ -83,7 +83,7 @@ EMPTY: Final = Stored()
 
 
 class Simulation:
-    """The shared parts of all nodes. Create it inside a running loop."""
+    """A simulated cluster: its nodes, network and seeded random source. Create it inside a running event loop."""
 
     def __init__(self, seed: int = 0) -> None:
         self.random = seeded(seed)
@@ -104,7 +104,7 @@ class Simulation:
 
 
 class SimulatedNode:
-    """The machine under a node, which persists when the node's process ends."""
+    """A simulated host with a disk and a clock, which outlives the node's process."""
 
     def __init__(self, node_id: str, address: str, simulation: Simulation) -> None:
         self.node_id = node_id
@@ -150,7 +150,7 @@ class SimulatedNode:
         self.disk.power_loss(choice)
 
     def end(self) -> None:
-        """The process ends by itself."""
+        """Simulate a normal exit of the node's process."""
         self._end(silently=False)
 
     def crashed(self) -> None:

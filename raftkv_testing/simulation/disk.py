@@ -160,7 +160,7 @@ class _SimFile:
 
 
 class SimDisk:
-    """Implements `raftkv_server.wal.disk.Disk`. One thread only."""
+    """An in-memory `raftkv_server.wal.disk.Disk` that can fail, fill up and lose power. Not thread-safe."""
 
     def __init__(self, *, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
@@ -265,7 +265,7 @@ class SimDisk:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
     def point(self) -> None:
-        """A possible crash point."""
+        """Count a possible crash point, and raise SimulatedCrash if it is `crash_at`."""
         self._check_up()
         crashes = self.calls == self.crash_at
         self.calls += 1

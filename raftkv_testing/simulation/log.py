@@ -24,7 +24,7 @@ def entries(first: int, *terms: int, size: int = 10) -> list[Entry]:
 
 
 class SimulatedLog:
-    """Opens a log at once. `options` are passed to `DurableLog`, also when it is reopened."""
+    """A `DurableLog` on a simulated disk, opened at construction. `options` are passed to it on every open."""
 
     directory = Path("/data/log")
 

@@ -43,7 +43,7 @@ RESET_S: Final = 0.000_1
 HIGH_WATER_BYTES: Final = 64 << 10
 """Amount of undelivered data from which `drain` waits; asyncio's default."""
 PACKET_BYTES: Final = 16 << 10
-"""Size of the pieces on a throttled link."""
+"""Size of the packets on a throttled link."""
 
 Accept = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 Delay = tuple[float, float]
@@ -119,7 +119,7 @@ class SimulatedNetwork:
         """Reset the connections of `one` (with `other`), at both ends.
 
         `deliver`: first deliver the data written so far, except on links that are cut, and let the receiver read it
-        before the reset. Later writes are lost. A request can thus arrive while its answer does not. Otherwise, all
+        before the reset. Later writes are lost. A request can thus arrive while its response does not. Otherwise, all
         data in transit is lost.
         """
         for transport in list(self._connections):
@@ -219,7 +219,7 @@ class Endpoint:
         return _Server(self._network, address, self)
 
     async def connect(self, address: str, timeout_s: float) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Raises OSError or asyncio.TimeoutError, like the real network."""
+        """Open a simulated connection. Raises OSError or asyncio.TimeoutError, like the real network."""
         return await asyncio.wait_for(self._network.connect(self, address), timeout_s)
 
     def end(self, *, silently: bool = False) -> None:
@@ -230,7 +230,7 @@ class Endpoint:
             task.cancel()
 
     def call(self, callback: Callable[..., object], *args: Any) -> None:
-        """Run a callback as this node, because data in transit belongs to its sender."""
+        """Run a callback in this node's context, since delivery otherwise runs in the sender's."""
         with suppress(SimulatedCrash):  # the machine crashed during the call
             self._context.copy().run(callback, *args)
 

@@ -29,7 +29,7 @@ __all__ = ["VirtualLoop", "run_virtual"]
 T = TypeVar("T")
 
 TURNS_MAX: Final = 100_000
-"""Maximum number of turns without time passing; more indicate an endless loop."""
+"""Maximum number of loop iterations without time passing; more indicate an endless loop."""
 
 WHEN, NUMBER, CALLBACK, ARGUMENTS, CONTEXT = range(5)
 """Positions in a handle."""
@@ -98,7 +98,7 @@ class VirtualLoop(BaseEventLoop):
         return timer
 
     def _run_once(self) -> None:
-        """Turn until the loop is stopped. No events come from outside."""
+        """Run iterations until the loop is stopped. There are no external events to poll."""
         while True:
             self._turn()
             if self._stopping:  # type: ignore[attr-defined]
