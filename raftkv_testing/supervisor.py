@@ -85,7 +85,7 @@ class ClusterSupervisor:
             member.step(time.monotonic())
 
     def _poll_commands(self) -> bool:
-        """Read the next command, if any, and answer a finished one. Return False at the end of all commands."""
+        """Read the next command, if any, and reply to a finished one. Return False at the end of all commands."""
         with suppress(BlockingIOError):
             commands = os.read(COMMANDS, 4_096).decode().splitlines()
             if not commands or "" in commands:

@@ -11,9 +11,9 @@
 `put`, `get` and `close` are required. For each other feature of the protocol, override its method and claim it in the
 contract class. One thread at a time uses a client, and no call may take longer than ANSWER_S.
 
-To report a failure, raise the class of `raftkv_core.errors` that the protocol's answer stands for: NotApplied,
+To report a failure, raise the class of `raftkv_core.errors` that the protocol's response stands for: NotApplied,
 Overloaded, NoSpace, Unavailable, InvalidRequest, OutcomeUnknown, Compacted, or Refused if the state machine refused.
-If the connection ends without an answer, raise OSError.
+If the connection ends without a response, raise OSError.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ __all__ = [
 DEADLINE_S: Final = 100.0
 """Seconds before a test gives up waiting; no correct transport needs that long."""
 ANSWER_S: Final = 20.0
-"""The same for one answer to a client, which needs no process to start."""
+"""Seconds to wait for one response, which is shorter because no process has to start."""
 
 TransportClaim = Literal[
     "delete",
@@ -58,12 +58,12 @@ TransportClaim = Literal[
 
 
 class Got(NamedTuple):
-    """The answer to a read."""
+    """The response to a read."""
 
     value: bytes | None
     """None if the key does not exist."""
     revision: int | None
-    """The store's revision in the answer; None if `tells_revisions` is False."""
+    """The store's revision in the response; None if `tells_revisions` is False."""
     level: Level | None = None
     """None if the protocol does not report it."""
     index: int | None = None  # type: ignore[assignment]  # hides tuple.index
@@ -83,7 +83,7 @@ class Client(ABC):
 
     @abstractmethod
     def put(self, key: bytes, value: bytes) -> int | None:
-        """Set a key. Return the revision in the answer, or None if `tells_revisions` is False."""
+        """Set a key. Return the revision in the response, or None if `tells_revisions` is False."""
 
     @abstractmethod
     def get(
@@ -96,19 +96,21 @@ class Client(ABC):
         """Close the connection. May be called twice."""
 
     def delete(self, key: bytes) -> int | None:
-        """Claim `delete`: remove a key. Return a revision like `put`."""
+        """For the `delete` feature: remove a key. Return a revision like `put`."""
         raise NotImplementedError
 
     def create(self, key: bytes, value: bytes) -> int | None:
-        """Claim `compare`: set a key that does not exist yet. Raises Refused if it exists."""
+        """For the `compare` feature: set a key that does not exist yet. Raises Refused if it exists."""
         raise NotImplementedError
 
     def range(self, start: bytes, end: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
-        """Claim `range`: return keys with start <= key < end and their values; `end` None means no upper bound."""
+        """For the `range` feature: return keys with start <= key < end and their values; `end` None means no upper
+        bound.
+        """
         raise NotImplementedError
 
     def watch(self, after: int) -> Iterator[Event]:
-        """Claim `watch`: yield all changes after a revision. Each `next` waits for one.
+        """For the `watch` feature: yield all changes after a revision. Each `next` waits for one.
 
         If the server ends the watch, raise its error; the iteration must never just stop.
         """

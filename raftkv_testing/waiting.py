@@ -1,4 +1,4 @@
-"""Waits for a condition, with patience for a busy machine."""
+"""Polls for a condition, with a timeout long enough for a busy machine."""
 
 from __future__ import annotations
 

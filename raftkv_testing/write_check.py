@@ -41,19 +41,22 @@ class _CheckedStore(MachineStore):
 
 
 class WriteCheckContract(ExtensionKit):
-    """Set `plugin`, `accepted` and `refused`; if the check has them, also `settings` and `rules`."""
+    """The contract tests for a write validation plugin.
+
+    Set `plugin`, `accepted` and `refused`; if the check has them, also `settings` and `rules`.
+    """
 
     plugin: ClassVar[WriteCheckPlugin]
     accepted: Sequence[tuple[bytes, bytes]]
-    """Keys and values that the check looks at and accepts, from an admin without a name."""
+    """Keys and values that the check inspects and accepts, when written by an anonymous admin."""
     refused: Sequence[tuple[bytes, bytes]]
     rules: Mapping[bytes, bytes] = {}
-    """What the store holds after the check's `rules_prefix`."""
+    """The stored rules, keyed by the part of their key after the check's `rules_prefix`."""
     refused_deletes: Sequence[bytes] = ()
     """Keys whose delete `check_delete` refuses."""
 
     def test_each_put_gets_its_own_verdict(self) -> None:
-        """The examples are accepted and refused, also if they come together and repeatedly."""
+        """Each example put is accepted or rejected as declared, even when sent concurrently and repeatedly."""
         assert self.accepted, "`accepted` needs an example"
         assert self.refused, "`refused` needs an example"
         expected = [*((each, "") for each in self.accepted), *((each, "check_refused") for each in self.refused)] * 3
@@ -69,7 +72,7 @@ class WriteCheckContract(ExtensionKit):
             assert code in ("", "check_refused"), f"it fails for {key!r} with the value {value[:20]!r}"
 
     def test_a_range_does_not_get_past_a_refused_delete(self) -> None:
-        """The range may begin before the key, and have no end."""
+        """A range delete that covers a protected key is rejected, even if it starts earlier or is unbounded."""
         for key in self.refused_deletes:
             deletes = [commands.delete(key), commands.delete(key, key + b"\xff"), commands.delete(b"\0", b"")]
             assert self._codes(deletes) == ["check_refused"] * 3, f"a delete of {key!r} passes"
@@ -94,7 +97,7 @@ class WriteCheckContract(ExtensionKit):
 
     @asynccontextmanager
     async def checked_store(self) -> AsyncIterator[Store]:
-        """Give a store whose `propose` runs the check, also for tests of your own. `close` must end all tasks."""
+        """Yield a store whose `propose` runs the check, also for tests of your own. `close` must end all tasks."""
         make, settings = self.load()
         store = _CheckedStore(self.plugin.name, lambda store: make(store, settings), self.deadline_s)
         for name, rule in self.rules.items():

@@ -22,8 +22,10 @@ __all__ = ["BasicsContract"]
 LONGEST = b"k" * TABLE_KEY_BYTES_MAX
 
 KEYS = [b"\0", b"\0\0", b"\1", b"a", b"a\0", b"a\0\0", b"ab", b"b", LONGEST, b"\xfe", b"\xff", b"\xff\xff"]
-"""In byte order. Neighbours differ in ways that engines often get wrong: zero bytes, prefixes, 0xff, the longest
-key."""
+"""Test keys in byte order.
+
+Neighbours differ in ways that engines often get wrong: zero bytes, prefixes, 0xff, the longest key.
+"""
 
 BOUNDS = [b"", *KEYS, b"a\x01", b"c", b"\xff\xff\xff", LONGEST[:-1], LONGEST + b"\x00", LONGEST + b"more"]
 
@@ -71,8 +73,9 @@ class BasicsContract(StorageKit):
         assert contents(storage) == {}, "what was removed must be gone after the commit"
 
     def test_put_many_is_put_for_each(self, storage: Storage) -> None:
-        """It accepts any iterable, including an empty one and a generator; for a repeated key, the last row
-        counts."""
+        """`put_many` accepts any iterable, including an empty one and a generator; for a repeated key, the last
+        row counts.
+        """
         with storage.write() as txn:
             txn.put_many("kv", [])
             txn.put_many("kv", ((b"%d" % number, b"row") for number in range(3)))
@@ -82,7 +85,7 @@ class BasicsContract(StorageKit):
         assert contents(storage) == {"kv": wanted}, "put_many must do what put does for each row, in their order"
 
     def test_delete_many_is_delete_for_each(self, storage: Storage) -> None:
-        """It accepts any iterable; missing and repeated keys have no effect."""
+        """`delete_many` accepts any iterable; missing and repeated keys have no effect."""
         fill(storage, {"kv": {b"%d" % number: b"row" for number in range(5)}})
         with storage.write() as txn:
             txn.delete_many("kv", [])
@@ -169,7 +172,7 @@ class BasicsContract(StorageKit):
                 )
 
     def test_count_keys_adds_up_to_the_keys_of_a_range(self, storage: Storage) -> None:
-        """`count_keys` is exact for short and long ranges, and belongs to the snapshot."""
+        """`count_keys` is exact for short and long ranges, and ignores commits made after the transaction began."""
         keys = [b"%05d" % number + bytes(number % 7 * 60) for number in range(3_000)]
         fill(storage, {"kv": dict.fromkeys(keys, b"row"), "meta": {b"01": b"of another table"}})
         bounds = [b"", b"0", keys[1], keys[63], keys[64], b"01", keys[1_500], keys[1_600] + b"\0", keys[-1], b"z"]
@@ -274,7 +277,7 @@ class BasicsContract(StorageKit):
         assert took_s < 0.02, f"space() took {1000 * took_s:.1f} ms; it is asked once a second on the node's loop"
 
     def test_the_reserve_comes_and_goes(self, storage: Storage) -> None:
-        """Releasing and restoring the reserve, in any order and repeatedly, changes no row."""
+        """Releasing and restoring the reserved disk space, in any order and repeatedly, changes no row."""
         fill(storage, {"kv": {b"k": b"v"}})
         storage.restore_reserve()
         held = storage.space().reserve_bytes

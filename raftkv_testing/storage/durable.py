@@ -19,7 +19,7 @@ __all__ = ["DurableContract"]
 
 
 class DurableContract(StorageKit):
-    """Crashes, and a full disk."""
+    """Tests that a durable engine survives crashes and a full disk."""
 
     @needs("durable")
     def test_a_killed_writer_leaves_whole_commits(self, directory: Path) -> None:
@@ -150,7 +150,7 @@ class DurableContract(StorageKit):
             shutil.rmtree(folder)
 
     def _found(self, report: dict[str, Any]) -> Rows:
-        """Return the rows that the next storage finds; check that a reader before it finds the same."""
+        """Return the rows found on reopening after a crash, and check that a reader opened earlier found the same."""
         assert not isinstance(report["where"], dict), f"it fails, without any crash: {report['where']}"
         storage, reader = report["storage"], report["reader"]
         if report["where"] is None:
@@ -165,7 +165,7 @@ class DurableContract(StorageKit):
         return shown_rows(storage["rows"])
 
     def _after_crash(self, report: dict[str, Any]) -> Rows:
-        """Return the rows found, and check that the next storage can do everything."""
+        """Return the rows found after a crash, and check that a later restore still works."""
         found = self._found(report)
         storage = report["storage"]
         assert shown_rows(storage["rows_then"]) == NEW, (

@@ -80,7 +80,7 @@ class StorageKit:
         return self.engine()(directory, self.checked_settings())
 
     def spec(self, directory: Path) -> Spec:
-        """Describe the engine for another process."""
+        """Return the specification from which a child process opens this engine."""
         schema = self.plugin.settings
         return Spec(
             self.plugin.load,

@@ -60,7 +60,7 @@ scans = st.builds(Scan, tables, st.just(b"") | keys, st.none() | keys, st.boolea
 
 
 class StorageMachine(RuleBasedStateMachine):
-    """Base class of the machines from `storage_machine`, which sets `make` and `durable`."""
+    """Base class of the Hypothesis state machines from `storage_machine`, which sets `make` and `durable`."""
 
     make: Callable[[Path], Storage]
     durable: bool
@@ -273,7 +273,10 @@ class StorageMachine(RuleBasedStateMachine):
 
 
 def storage_machine(make: Callable[[Path], Storage], *, durable: bool) -> type[StorageMachine]:
-    """Return the state machine for an engine. `make(directory)` opens it; `durable`: commits survive closing."""
+    """Return the Hypothesis state machine for an engine.
+
+    `make(directory)` opens it; `durable`: commits survive closing.
+    """
 
     class Machine(StorageMachine):
         pass

@@ -22,7 +22,7 @@ __all__ = ["Child", "ProcessesContract"]
 
 
 class Child:
-    """A process in a role of `storage_child`, killed at the end of the `with` block."""
+    """A child process that runs a helper from `storage_child`, and is killed at the end of the `with` block."""
 
     def __init__(self, role: str, spec: Spec, *, module: str = "roles") -> None:
         argument = msgspec.json.encode(spec).decode()
@@ -47,7 +47,7 @@ class Child:
         self.kill()
 
     def receive(self) -> Any:
-        """Return the next document, or None if the process has ended successfully. Fail if it has failed."""
+        """Return the next JSON message, or None if the process has ended successfully. Fail if it has failed."""
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         line = self._process.stdout.readline()
@@ -58,14 +58,14 @@ class Child:
         return None
 
     def ask(self, word: str) -> Any:
-        """Send one command to the role `reader`; return its answer."""
+        """Send one command to a `reader` child process, and return its response."""
         assert self._process.stdin is not None
         self._process.stdin.write(word.encode() + b"\n")
         self._process.stdin.flush()
         return self.receive()
 
     def rows(self, word: str) -> Rows:
-        """Return the answer to `newest` or `pinned`."""
+        """Send the command `newest` or `pinned` to the reader process, and return the rows that it sees."""
         answer = self.ask(word)
         assert isinstance(answer, list), (
             f"a reader in another process must work until it is closed, but at '{word}' it failed: {answer}"
@@ -78,7 +78,7 @@ class Child:
         os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def kill(self) -> list[Any]:
-        """Kill the process with kill -9; return its unread documents. May be called twice."""
+        """Kill the process with kill -9; return its unread messages. May be called twice."""
         self._process.kill()
         self._process.wait()
         reported: list[Any] = []

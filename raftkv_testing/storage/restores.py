@@ -15,7 +15,7 @@ __all__ = ["RestoresContract"]
 
 
 class RestoresContract(StorageKit):
-    """begin_restore, activate, discard; closing and opening; maintain."""
+    """Tests of restores (`begin_restore`, `activate`, `discard`), of reopening, and of `maintain`."""
 
     def test_a_restore_begins_empty_beside_the_live_store(self, storage: Storage) -> None:
         """While several commits fill the restore, the live store stays in use; each sees only its own rows."""

@@ -50,17 +50,17 @@ AT_RISK_MAX: Final = 1_000
 
 
 def creation(spec: Spec) -> None:
-    """Create a store in an empty place."""
+    """Crash at each step of creating a store in an empty directory."""
     _at_each_step(spec, lambda directory: lambda _done: spec.storage(directory), _use_it)
 
 
 def activation(spec: Spec) -> None:
-    """Call `activate`, from a store with the rows OLD to one with NEW."""
+    """Crash at each step of `activate`, which replaces the rows OLD with NEW."""
     _at_each_step(spec, partial(_ready_to_activate, spec), _use_it)
 
 
 def activation_beside_a_reader(spec: Spec) -> None:
-    """The same while another process has the old store open."""
+    """Crash at each step of `activate`, while another process has the old store open."""
     _at_each_step(spec, partial(_ready_to_activate, spec), _use_it, witness=True)
 
 
@@ -199,7 +199,10 @@ _open_engines: list[object] = []
 
 
 def _promise(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
-    """Return the promise that the engine has broken if this process survives; "" if there is none to test."""
+    """Commit in a process that is killed at its first fsync.
+
+    If it survives, return the durability guarantee that the engine broke; "" if there is none to test.
+    """
     storage = spec.storage(directory)
     _open_engines.append(storage)
     commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file

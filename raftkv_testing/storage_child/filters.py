@@ -115,5 +115,5 @@ def _has_a_synced_file() -> bool:
 
 
 def _instruction(code: int, value: int, *, then: int = 0) -> bytes:
-    """`then`: how many instructions to skip if the comparison is true."""
+    """Encode a BPF instruction. `then` is the number of instructions to skip if the comparison is true."""
     return struct.pack("HBBI", code, then, 0, value)

@@ -49,7 +49,11 @@ Change = tuple[str, bytes, bytes | None]
 
 
 class Spec(msgspec.Struct):
-    """`load` and `schema`: `module:name` of the engine and of its settings; `settings`: the table."""
+    """How a child process opens the engine.
+
+    `load` and `schema` are the `module:name` of the engine and of its settings class; `settings` is the configuration
+    table.
+    """
 
     load: str
     schema: str
@@ -71,7 +75,7 @@ class Spec(msgspec.Struct):
 
 
 def commit_number(storage: Storage, number: int) -> None:
-    """Make one commit of `committer`."""
+    """Write the commit with this number in the sequence that `committer` produces."""
     with storage.write() as writing:
         writing.put_many("changes", [(b"%08d" % number, _row(number))])
         writing.put("kv", b"%d" % (number % 50), b"%d" % number)
@@ -244,7 +248,7 @@ def _named(path: str) -> Any:
 
 
 def print_report(answer: Any) -> None:
-    """Send a document to the parent process."""
+    """Send a JSON message to the parent process."""
     sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
     sys.stdout.buffer.flush()
 

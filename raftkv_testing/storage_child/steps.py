@@ -60,7 +60,7 @@ class Parent:
 
 
 class Process:
-    """Calls `run` in a fork. Its return value is the last document that the fork sends."""
+    """Calls `run` in a fork. Its return value is the last message that the fork sends."""
 
     def __init__(self, run: Callable[[Parent], Any]) -> None:
         read_fd, self._write_fd = os.pipe()
@@ -75,12 +75,12 @@ class Process:
         self._answers = os.fdopen(answers_fd, "rb")
 
     def receive(self) -> Any:
-        """Return the next document from the fork."""
+        """Return the next message from the fork."""
         line = self._answers.readline()
         return msgspec.json.decode(line) if line else {"error": DIED}
 
     def ask(self) -> Any:
-        """Let the fork continue, and return its next document."""
+        """Let the fork continue, and return its next message."""
         os.write(self._write_fd, b"g")
         return self.receive()
 
@@ -112,7 +112,7 @@ def _run_child(parent: Parent, run: Callable[[Parent], Any]) -> NoReturn:
 
 
 class Appended(NamedTuple):
-    """The last change only extended `file`."""
+    """A change on disk that only appended to `file`."""
 
     file: Path
     from_bytes: int
@@ -125,8 +125,11 @@ class Appended(NamedTuple):
 
 
 class Death(NamedTuple):
-    """`where`: the line before which the process was killed, None if it ended by itself, a dictionary if it failed.
-    `done`: its completed work; `done_before`: the same before the last change on the disk began."""
+    """The point at which a child process was killed.
+
+    `where`: the line before which the process was killed, None if it ended by itself, a dictionary if it failed.
+    `done`: its completed work; `done_before`: the same before the last change on the disk began.
+    """
 
     where: Any
     done: Any = None
@@ -203,7 +206,10 @@ def _state(directory: Path) -> _State:
 
 
 def _appended(directory: Path, before: _State, after: _State) -> Appended | None:
-    """Return the extension if that was the only change. Zeros do not count: they are preallocated, not written."""
+    """Return the append to a file if that was the only change.
+
+    Zeros do not count: they are preallocated, not written.
+    """
     changed = [name for name in before.keys() | after.keys() if before.get(name) != after.get(name)]
     if len(changed) != 1 or changed[0] not in after:
         return None

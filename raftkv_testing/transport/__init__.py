@@ -1,4 +1,4 @@
-"""The transport contract as a test suite: checks the promises of `raftkv_core/interfaces/transport.py` on any
+"""The transport contract as a test suite: checks the guarantees of `raftkv_core/interfaces/transport.py` on any
 transport, in the node's process or in its own.
 
 In the plugin's tests, with pytest:
@@ -17,10 +17,10 @@ class MyClient(Client):                                # speaks the protocol: pu
         def connect(self, address, *, credential):
             return MyClient(address)
 
-The kit provides the store (the real state machine, in memory). It makes the store fail, wait and answer out of order,
-and checks what clients receive. A process under test connects to it with `raftkv_server.frontend.worker.connect()`,
-as it would to a node. Features that the protocol does not claim are not tested. `tells_revisions`, `keys` and
-`own_operations` describe protocols that offer less or more than others.
+The kit provides the store (the real state machine, in memory). It makes the store fail, wait and respond out of
+order, and checks what clients receive. A process under test connects to it with
+`raftkv_server.frontend.worker.connect()`, as it would to a node. Features that the protocol does not claim are not
+tested. `tells_revisions`, `keys` and `own_operations` describe protocols that offer less or more than others.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The transport contract, part three: many clients, broken clients, and data that is no request."""
+"""The transport contract, part three: many clients, broken clients, and malformed input."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class ConnectionsContract(TransportKit):
     """One connection does not affect others."""
 
     def test_answers_are_not_mixed(self, served: Served) -> None:
-        """Many connections have requests in progress; each gets its own answer, in any order."""
+        """Many connections have requests in progress; each gets its own response, in any order."""
         keys = [b"mixed-%d" % number for number in range(CLIENTS)]
         for key in keys:
             served.put(key, b"value of " + key)
@@ -61,7 +61,7 @@ class ConnectionsContract(TransportKit):
         assert writes == made, f"each write must get the answer to it: told {writes}, made {made}"
 
     def _at_once(self, served: Served, requests: Sequence[Callable[[], Any]]) -> list[Any]:
-        """Send all requests while the store holds its answers, then let it answer the newest first."""
+        """Send all requests while the store blocks them, then complete them in reverse order."""
         served.call(served.store.hold)
         with ThreadPoolExecutor(len(requests)) as pool:
             try:
@@ -75,8 +75,9 @@ class ConnectionsContract(TransportKit):
             return [future.result(DEADLINE_S) for future in futures]
 
     def test_a_client_that_goes_away_in_the_middle(self, served: Served) -> None:
-        """An incomplete request is not proposed and harms nobody, wherever it is cut off and however the connection
-        ends."""
+        """An incomplete request is not proposed and affects no other client, wherever it is cut off and however
+        the connection ends.
+        """
         request = served.put_on_the_wire()
         for cut in range(0, len(request), max(1, len(request) // 25)):
             for abruptly in (False, True):
@@ -89,8 +90,9 @@ class ConnectionsContract(TransportKit):
 
     @pytest.mark.parametrize("when", ["at once", "while it is under way"])
     def test_what_was_sent_whole_is_proposed_once(self, served: Served, when: str) -> None:
-        """If a client sends a complete request and does not wait for the answer, the command is still proposed
-        once; with `drops_abandoned`, at most once."""
+        """If a client sends a complete request and does not wait for the response, the command is still proposed
+        once; with `drops_abandoned`, at most once.
+        """
         request = served.put_on_the_wire()
         if when != "at once":
             served.call(served.store.hold)
@@ -109,7 +111,7 @@ class ConnectionsContract(TransportKit):
 
     @pytest.mark.parametrize("name", RUBBISH)
     def test_rubbish_is_survived(self, served: Served, name: str) -> None:
-        """Bytes that are no request close at most their own connection, and nothing is proposed."""
+        """Malformed bytes close at most their own connection, and nothing is proposed."""
         for _twice in range(2):
             with served.connect() as connection, suppress(ConnectionError):
                 connection.sendall(RUBBISH[name])
@@ -118,7 +120,7 @@ class ConnectionsContract(TransportKit):
         served.assert_goes_on(f"rubbish ({name})")
 
     def test_damaged_requests_are_survived(self, served: Served) -> None:
-        """The server keeps running when single bytes of a request are damaged, whatever the request then means."""
+        """The server keeps running when single bytes of a request are corrupted, whatever the request then means."""
         request, chance = served.put_on_the_wire(), random.Random(2)  # noqa: S311 - no secret
         for _ in range(100):
             damaged = bytearray(request)
@@ -140,7 +142,7 @@ class ConnectionsContract(TransportKit):
         served.assert_goes_on(f"{IDLE} idle connections were closed")
 
     def test_a_client_that_never_reads(self, served: Served) -> None:
-        """A client that does not read its answers does not hold up others."""
+        """A client that does not read its responses does not hold up others."""
         served.put(b"large", bytes(VALUE_BYTES_MAX))
         with recorded(served.address) as wire, closing(served.client(address=wire.address)) as client:
             assert client.get(b"large").value == bytes(VALUE_BYTES_MAX)
@@ -158,7 +160,7 @@ class ConnectionsContract(TransportKit):
         ids=["empty key", "key too long", "value too large"],
     )
     def test_a_put_beyond_the_limits_is_refused(self, served: Served, key: bytes, value: bytes) -> None:
-        """The client gets an error that explains it, and nothing is proposed."""
+        """A put with an invalid key or an oversized value gets an explanatory error, and nothing is proposed."""
         error = self._refusal(served.client(), key, value)
         assert isinstance(error, InvalidRequest), f"what is too large is an InvalidRequest, not {error!r}"
         assert str(error).strip(), "a refusal must say what is wrong"
@@ -166,7 +168,7 @@ class ConnectionsContract(TransportKit):
         served.assert_goes_on("a put beyond the limits")
 
     def test_a_put_far_beyond_the_limits_is_refused(self, served: Served) -> None:
-        """The server may close the connection instead of reading everything."""
+        """A hugely oversized put is not proposed. The server may close the connection instead of reading it all."""
         self._refusal(served.client(), b"k", bytes(FAR_TOO_LARGE))
         served.assert_proposed(0, "a put beyond the limits must not be proposed")
         served.assert_goes_on("a put far beyond the limits")

@@ -25,7 +25,9 @@ RAISED: Final[list[RequestError]] = [
 
 
 CHANGED = (Status.OK, Status.TURN_PASSED)
-"""TURN_PASSED answers a late copy of a command that may have been applied, if clients can number their writes."""
+"""TURN_PASSED is returned for a late duplicate of a command that may have been applied, if clients can number
+their writes.
+"""
 
 
 class FailuresContract(TransportKit):
@@ -45,7 +47,9 @@ class FailuresContract(TransportKit):
             assert failure.value.outcome == error.outcome
 
     def test_the_text_of_a_failure_is_no_answer(self, served: Served) -> None:
-        """Line breaks in an error's text do not end the answer early, and the next request gets its own answer."""
+        """Line breaks in an error message do not end the response early, and the next request gets its own
+        response.
+        """
         served.put(b"after", b"v")
         client = served.client()
         served.store.error = errors.Unavailable("one line\r\nok 7\n\nok 8 x\n")
@@ -64,7 +68,7 @@ class FailuresContract(TransportKit):
 
     @pytest.mark.parametrize("status", [status for status in Status if status not in CHANGED], ids=lambda s: s.name)
     def test_a_refusal_is_not_success(self, served: Served, status: Status) -> None:
-        """For every answer of the state machine but OK, the client learns that nothing was applied."""
+        """For every rejection by the state machine, the client learns that nothing was applied."""
         for operation in self.operations(writes_only=True):
             served.store.outcome = Outcome(status, 7, "the reason")
             with self._failing(operation.name, f"the refusal {status.name}") as failure:
@@ -107,7 +111,7 @@ class FailuresContract(TransportKit):
         served.assert_proposed(2, "one put, one command")
 
     def test_nothing_is_sent_again_when_its_outcome_is_unknown(self, served: Served) -> None:
-        """Only the client may decide to retry: a second attempt could apply the command twice."""
+        """The transport does not retry a write with an unknown outcome, which could apply it twice."""
         served.store.error_once = OutcomeUnknown("the test says unknown")
         with self._failing("put", served.store.error_once) as failure:
             served.client().put(b"once", b"v")
@@ -115,7 +119,7 @@ class FailuresContract(TransportKit):
         served.assert_proposed(1, "a command whose outcome is unknown must not be sent again")
 
     def test_nothing_is_sent_again_when_the_node_dies(self, served: Served) -> None:
-        """The same applies if the connection to the node breaks before the answer and is opened again."""
+        """The transport does not resend a write after its connection to the node breaks and is reopened."""
         served.store.error = ZeroDivisionError("the test's defect")
         with self._failing("put", served.store.error):
             served.client().put(b"once", b"v")

@@ -42,7 +42,7 @@ __all__ = ["Host", "InProcessHost", "ProcessHost", "Refused"]
 ResultT = TypeVar("ResultT")
 
 _LOOP_TURNS: Final = 10
-"""Turns of the loop that cancelled tasks get to finish."""
+"""Event loop iterations that cancelled tasks get to finish."""
 
 
 class Refused(Exception):
@@ -120,15 +120,17 @@ class Host(ABC):
 
     @abstractmethod
     def start(self) -> None:
-        """Return when it serves clients. Raises Refused."""
+        """Start the transport, and wait until it serves clients. Raises Refused."""
 
     @abstractmethod
     def stop(self, deadline_s: float) -> None:
-        """Stop it as the node or the supervisor would; a process uses its own deadline. Return when it reports that
-        it has stopped. Raises TimeoutError."""
+        """Stop the transport as the node or the supervisor would; a process uses its own deadline.
+
+        Return when it reports that it has stopped. Raises TimeoutError.
+        """
 
     def finds_store(self) -> bool:
-        """Return whether its processes have reconnected to the store."""
+        """Return whether the transport's processes have reconnected to the store."""
         return True
 
     def pids(self) -> set[int]:
@@ -137,15 +139,15 @@ class Host(ABC):
 
     @abstractmethod
     def bound(self) -> set[Address]:
-        """Return the addresses on which it listens now."""
+        """Return the addresses on which the transport listens now."""
 
     @abstractmethod
     def left(self) -> list[str]:
-        """Describe the tasks or processes that it left running."""
+        """Describe the tasks or processes that the transport left running."""
 
     @abstractmethod
     def output(self) -> str:
-        """Return the output of its processes."""
+        """Return the output of the transport's processes."""
 
     def close(self) -> None:
         """Stop everything, in any state."""
@@ -162,9 +164,9 @@ class OnlyStore:
         for name in dir(protocol)
         if callable(getattr(protocol, name)) and not name.startswith("_")
     )
-    """`raftkv_server.auth` uses those of `Accountant` for the transport."""
+    """The permitted methods. `raftkv_server.auth` calls those of `Accountant` on behalf of the transport."""
     checks = None
-    """It also looks for a worker's write checks."""
+    """Present because `raftkv_server.auth` looks up a worker's write checks here."""
 
     def __init__(self, store: MachineStore, misused: list[str]) -> None:
         self.__store = store
@@ -189,7 +191,7 @@ class InProcessHost(Host):
         self._others: set[str] = set()
         self._tasks_before: set[asyncio.Task[Any]] = set()
         self.misused: list[str] = []
-        """Attributes of the store that it tried to use although they are not in the protocol."""
+        """Attributes of the store that the transport tried to use although they are not in the protocol."""
 
     def start(self) -> None:
         self._others = open_files({os.getpid()})

@@ -84,7 +84,7 @@ class Served:
         return client
 
     def connect(self) -> socket.socket:
-        """Open a connection without a client."""
+        """Open a raw socket to the transport."""
         try:
             return open_socket(self.address)
         except OSError as error:
@@ -156,7 +156,7 @@ class TransportKit(ABC):
     claims: ClassVar[frozenset[TransportClaim]] = frozenset()
     """The features that the protocol offers beyond `put` and `get`. The clients of `connect` must implement them."""
     tells_revisions: ClassVar[bool] = True
-    """Whether answers contain the store's revision."""
+    """Whether responses contain the store's revision."""
     drops_abandoned: ClassVar[bool] = False
     """True if closing the connection cancels a request, as in gRPC, so that a write may be dropped."""
     keys: ClassVar[str] = r"[\x00-\xff]+"
@@ -192,8 +192,10 @@ class TransportKit(ABC):
         created."""
 
     def protect(self, folder: Path) -> Mapping[str, Any]:
-        """Claim `credentials`: return settings that protect the clients' listener. Put files that they need into
-        `folder`. By default, this sets `token_file`, with the token `secret`."""
+        """For the `credentials` feature: return settings that protect the clients' listener.
+
+        Put files that they need into `folder`. By default, this sets `token_file`, with the token `secret`.
+        """
         (folder / "tokens").write_text("secret")
         return {"token_file": str(folder / "tokens")}
 
@@ -208,7 +210,7 @@ class TransportKit(ABC):
     # ---------------------------------------------------------------- used by the tests
 
     def told(self, revision: int) -> int | None:
-        """Return the revision as an answer should report it."""
+        """Return the revision expected in a response; None if the protocol reports no revisions."""
         return revision if self.tells_revisions else None
 
     def operations(self, *, writes_only: bool = False) -> list[Operation]:
@@ -246,7 +248,7 @@ class TransportKit(ABC):
 
     @contextmanager
     def serving(self, folder: Path, **more: Any) -> Iterator[Served]:
-        """Run a separate transport."""
+        """Run a dedicated instance of the transport, instead of the shared one."""
         with self.hosting(folder, **more) as host:
             host.start()
             served = Served(self, host)

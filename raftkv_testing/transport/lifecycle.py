@@ -26,7 +26,7 @@ ENGINE: Final = "raftkv_storage_memory.memory_storage"
 
 
 class LifecycleContract(TransportKit):
-    """From `start` to `stop`."""
+    """Tests of a transport's startup, listeners, access protection and shutdown."""
 
     def test_it_listens_where_it_says(self, served: Served) -> None:
         """The transport binds exactly the addresses in `listeners(settings)`."""
@@ -35,7 +35,7 @@ class LifecycleContract(TransportKit):
         assert bound == stated, f"listeners(settings) must tell what is bound: it says {stated}, bound is {bound}"
 
     def test_clients_are_served_when_it_has_started(self, tmp_path: Path) -> None:
-        """The first request after the start is answered without a retry."""
+        """The first request after the start succeeds without a retry."""
         with self.hosting(tmp_path) as host:
             host.start()
             served = Served(self, host)
@@ -71,7 +71,7 @@ class LifecycleContract(TransportKit):
         raise AssertionError(f"a port in use must keep it from starting: {taken} is somebody else's")
 
     def test_a_stop_finishes_what_is_under_way(self, tmp_path: Path) -> None:
-        """A pending request is still answered, while new clients are refused."""
+        """During shutdown, a pending request still completes, while new clients are refused."""
         with self.serving(tmp_path) as served, ThreadPoolExecutor(2) as pool:
             served.call(served.store.hold)
             try:
@@ -92,7 +92,7 @@ class LifecycleContract(TransportKit):
             self._assert_over(served.host)
 
     def test_a_stop_does_not_wait_for_ever(self, tmp_path: Path) -> None:
-        """At the deadline, pending requests are abandoned and not reported as successful."""
+        """At the shutdown deadline, pending requests are abandoned and not reported as successful."""
         with self.serving(tmp_path) as served, ThreadPoolExecutor(1) as pool:
             served.call(served.store.hold)
             try:
@@ -107,7 +107,7 @@ class LifecycleContract(TransportKit):
             self._assert_over(served.host)
 
     def test_a_stop_does_not_wait_for_those_who_want_nothing(self, tmp_path: Path) -> None:
-        """Idle clients, incomplete requests and watches do not use up the deadline."""
+        """Idle clients, incomplete requests and watches do not delay the shutdown."""
         with self.serving(tmp_path) as served, served.connect() as silent:
             idle, watcher = served.client(), served.client()
             idle.put(b"idle", b"v")
@@ -118,7 +118,7 @@ class LifecycleContract(TransportKit):
             self._assert_over(served.host)
 
     def test_it_can_be_started_again(self, tmp_path: Path) -> None:
-        """It can use the same ports at once, even if clients were connected when it stopped."""
+        """A restarted transport can bind the same ports at once, even if clients were connected when it stopped."""
         with self.serving(tmp_path / "first") as served:
             served.client().put(b"k", b"v")
             settings = {name: getattr(served.host.settings, name) for name in served.host.settings.__struct_fields__}
@@ -133,12 +133,12 @@ class LifecycleContract(TransportKit):
             raise AssertionError(f"{asked}: {error}") from error
 
     def _assert_over(self, host: Host) -> None:
-        """Check that it has stopped completely."""
+        """Check that the transport has stopped completely."""
         assert not host.bound(), f"after a stop nothing must listen; bound is {host.bound()}"
         assert not host.left(), f"after a stop nothing must be left running: {host.left()}"
 
     def test_it_opens_no_storage(self, tmp_path: Path) -> None:
-        """It knows the store only through the protocol `Store`."""
+        """The transport accesses data only through the `Store` protocol."""
         with self.hosting(tmp_path) as host:
             if isinstance(host, ProcessHost):
                 host.environ["PYTHONPROFILEIMPORTTIME"] = "1"
@@ -170,7 +170,11 @@ class LifecycleContract(TransportKit):
             self._assert_refused(served)
 
     def _assert_refused(self, served: Served) -> None:
-        """A late worker may ask for the status once by itself. If a request causes that, it happens in each round."""
+        """Check that unauthenticated requests never reach the store.
+
+        A late worker may request the status once by itself, so the check is repeated; a status request caused by a
+        client would recur in every round.
+        """
         for _ in range(REFUSAL_ROUNDS_MAX):
             self._send_without_credential(served)
             asked = served.call(served.store.asked.copy)

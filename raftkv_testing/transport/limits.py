@@ -21,13 +21,13 @@ ENDLESS_BYTES: Final = 64 << 20
 
 
 class LimitsContract(TransportKit):
-    """For transports whose test class has `limit`."""
+    """Tests of connection and request limits, for transports whose limits are configurable."""
 
     @needs("limits")
     def test_no_more_connections_than_allowed(self, tmp_path: Path) -> None:
-        """One more client is refused, and served as soon as another has left."""
+        """A client beyond the connection limit is refused, and is served once another disconnects."""
         with self.serving(tmp_path, **self.limit(connections=CONNECTIONS)) as served:
-            # The connection that found the transport started may still hold a place.
+            # The connection that found the transport started may still hold a connection slot.
             clients = [eventually(lambda: _served_client(served), "an allowed client") for _ in range(CONNECTIONS)]
             assert not _is_served(served), f"{CONNECTIONS} connections are allowed; one more was served"
             clients[0].close()

@@ -103,7 +103,7 @@ class StandInNode:
             connection.abort()
 
     def is_found(self) -> bool:
-        """Return whether as many connections as before the death are back and ready."""
+        """Return whether as many connections are ready again as existed before the simulated node crash."""
         return sum(map(_knows, self._server.connections)) >= self._before_death
 
 

@@ -117,7 +117,7 @@ class BytesContract(TransportKit):
 
 
 class ReadsContract(TransportKit):
-    """The store receives a read's options, and the client receives the store's answer."""
+    """The store receives a read's options, and the client receives the store's result."""
 
     def test_a_missing_key_is_no_empty_value(self, served: Served) -> None:
         """A key that was never written reads as None, with the store's revision."""
@@ -160,7 +160,9 @@ class ReadsContract(TransportKit):
     @needs("levels")
     @pytest.mark.parametrize("had", get_args(Level))
     def test_the_answer_tells_the_level_that_was_had(self, served: Served, had: Level) -> None:
-        """The answer reports the level that the store returned, even if the client requested another."""
+        """The response reports the consistency level that the store returned, even if the client requested
+        another.
+        """
         served.store.info = ReadInfo(had, 1, 1)
         got = served.client().get(b"k", level="linearizable")
         assert got.level == had, f"the answer must tell the level that was had, {had}, not {got.level}"
@@ -180,7 +182,7 @@ class ReadsContract(TransportKit):
 
     @needs("min_revision")
     def test_a_minimum_revision_is_passed_on(self, served: Served) -> None:
-        """Clients need it to see their own writes on every node."""
+        """`min_revision` reaches the store, so that clients can read their own writes on any node."""
         served.client().get(b"k", min_revision=0)
         assert _last(served, "get")["min_revision"] == 0, "min_revision must be passed on, 0 too"
         served.client().put(b"k", b"v")

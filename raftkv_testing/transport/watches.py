@@ -18,11 +18,11 @@ MANY: Final = 1_100
 
 
 class WatchesContract(TransportKit):
-    """For transports that claim `watch`."""
+    """Tests of watches, for transports that claim the `watch` feature."""
 
     @needs("watch")
     def test_a_watch_tells_every_change_in_order(self, served: Served) -> None:
-        """It delivers puts, deletions and all parts of a transaction, from before and after the watch began."""
+        """A watch delivers puts, deletions and all parts of a transaction, from before and after the watch began."""
         before = served.store.revision
         self._change(served, 3)
         events = served.client().watch(before)
@@ -35,7 +35,7 @@ class WatchesContract(TransportKit):
 
     @needs("watch")
     def test_a_watch_catches_up_with_many_changes(self, served: Served) -> None:
-        """There is no gap between two pages."""
+        """A watch that catches up over several pages of changes skips none."""
         before = served.store.revision
         self._change(served, MANY)
         self._assert_received(served, before, [], served.client().watch(before))
