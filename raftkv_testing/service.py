@@ -27,14 +27,14 @@ from raftkv_testing.machine_store import MachineStore
 
 __all__ = ["ServiceContract"]
 
-_REQUESTS_IN_A_TURN_MAX: Final = 10_000
+_REQUESTS_PER_ITERATION_MAX: Final = 10_000
 
 
-class _Spins(BaseException):
+class _BusyLoop(BaseException):
     """Aborts a busy-looping service. It is a BaseException, so that `except Exception` does not catch it."""
 
 
-class _ImpatientStore(MachineStore):
+class _BusyLoopDetectingStore(MachineStore):
     """A store that aborts a service which retries failed requests without backoff."""
 
     _failures = 0
@@ -44,8 +44,8 @@ class _ImpatientStore(MachineStore):
             if not self._failures:
                 asyncio.get_running_loop().call_soon(setattr, self, "_failures", 0)
             self._failures += 1
-            if self._failures > _REQUESTS_IN_A_TURN_MAX:
-                raise _Spins
+            if self._failures > _REQUESTS_PER_ITERATION_MAX:
+                raise _BusyLoop
         await super()._enter(what, **options)
 
 
@@ -95,14 +95,14 @@ class ServiceContract(ExtensionKit):
         """
 
         async def scenario() -> None:
-            store = _ImpatientStore()
+            store = _BusyLoopDetectingStore()
             self.arrange(store)
             store.error = Unavailable("no leader")
             task = self._start(store)
             await self.until(lambda: store.asked or task.done() or self.has_worked(store), "a request")
             store.error = None
             await self.until(lambda: task.done() or self.has_worked(store), "its job, after the store was back")
-            assert not (task.done() and isinstance(task.exception(), _Spins)), "it retries without a pause"
+            assert not (task.done() and isinstance(task.exception(), _BusyLoop)), "it retries without a pause"
             if not (task.done() and isinstance(task.exception(), RequestError)):
                 await self._stop([task])
 

@@ -122,14 +122,14 @@ class _SimulatedWorker:
     @stalled.setter
     def stalled(self, stalled: bool) -> None:
         self._stalled = stalled
-        self._go_on()
+        self._schedule_next()
 
     def die(self) -> None:
         """End the process: no job and no callback runs from now on."""
         self._dead = True
         self._jobs.clear()
 
-    def _go_on(self) -> None:
+    def _schedule_next(self) -> None:
         if self._jobs and not (self._busy or self._stalled or self._dead):
             self._busy = True
             self._clock.call_later(self._until_done_s(), self._work)
@@ -154,7 +154,7 @@ class SimulatedExecutor(_SimulatedWorker):
 
     def submit(self, job: Callable[[], None]) -> None:
         self._jobs.append(job)
-        self._go_on()
+        self._schedule_next()
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._clock.call_later(0, lambda: None if self._dead else callback())
@@ -174,7 +174,7 @@ class SimulatedExecutor(_SimulatedWorker):
         self._busy = False
         if self._jobs and not self._stalled:
             self._do()
-        self._go_on()
+        self._schedule_next()
 
     def _do(self) -> None:
         try:
@@ -198,7 +198,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
         """Run a job like `run_in_executor`: `future` receives its result or exception."""
         if not self._dead:
             self._jobs.append((future, job))
-            self._go_on()
+            self._schedule_next()
         elif asyncio.current_task() is not None:
             future.cancel()  # a cancelled task that cleans up would wait forever
 
@@ -226,4 +226,4 @@ class SimulatedThread(_SimulatedWorker, Executor):
             future.set_result(result)
         else:
             future.set_exception(error)
-        self._go_on()
+        self._schedule_next()

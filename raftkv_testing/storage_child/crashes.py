@@ -81,7 +81,7 @@ def full(spec: Spec) -> None:
 def syncs(spec: Spec) -> None:
     """Make commits that the engine calls durable, in a process that dies at its first sync."""
     for with_sync in (True, False):
-        print_report(alone(partial(_promise, spec, Path(spec.directory) / str(with_sync), with_sync)))
+        print_report(alone(partial(_find_missing_sync, spec, Path(spec.directory) / str(with_sync), with_sync)))
 
 
 def _at_each_step(
@@ -198,7 +198,7 @@ _open_engines: list[object] = []
 """Engines that live until the process exits. A sync in a destructor must not count as the sync of a commit."""
 
 
-def _promise(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
+def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
     """Commit in a process that is killed at its first fsync.
 
     If it survives, return the durability guarantee that the engine broke; "" if there is none to test.

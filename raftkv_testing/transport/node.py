@@ -104,10 +104,10 @@ class StandInNode:
 
     def is_found(self) -> bool:
         """Return whether as many connections are ready again as existed before the simulated node crash."""
-        return sum(map(_knows, self._server.connections)) >= self._before_death
+        return sum(map(_is_worker_ready, self._server.connections)) >= self._before_death
 
 
-def _knows(connection: Any) -> bool:
+def _is_worker_ready(connection: Any) -> bool:
     """Return whether the worker was greeted and has read everything; before that, it reports the node as
     unavailable."""
     transport = connection._transport
