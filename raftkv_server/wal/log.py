@@ -36,8 +36,10 @@ SEGMENT_BYTES: Final = 64 << 20
 CACHE_BYTES: Final = 16 << 20
 STALL_S: Final = 30.0
 STALL_RECHECK_S: Final = 1.0
-"""The last part of `stall_s`, at most half of it. It begins only when this process runs: one that was suspended has
-not read the disk's answer yet."""
+"""Grace period at the end of `stall_s`, at most half of it.
+
+It starts only while this process runs, because a suspended process may not have seen the write complete yet.
+"""
 
 
 class DurableLog(Contents):
@@ -78,7 +80,7 @@ class DurableLog(Contents):
         self.history_id = pointer.value.history_id
         """16 bytes, or b"" until `set_history` or `reset` has set one."""
         self.cuts = recovered.cuts
-        """Places where unfinished writes were cut off after a crash, as text for the log."""
+        """Log messages that locate the torn writes truncated during recovery."""
         self._on_failed = on_failed
         self._executor = executor
         self._pointer = pointer
@@ -98,9 +100,9 @@ class DurableLog(Contents):
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
-        """The newest durable ticket."""
-        self._moved_at = 0.0
-        """When the disk last answered, or was first asked, while an answer is pending."""
+        """The sequence number (ticket) of the newest durable write request."""
+        self._progress_at = 0.0
+        """When the disk last made progress, or when the pending write was submitted."""
         self._rechecked = False
         self._timer: Timer | None = None
         self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
@@ -132,7 +134,7 @@ class DurableLog(Contents):
     def append(self, entries: Sequence[Entry]) -> None:
         self._extend(entries)
         if entries:
-            self._expect_answer()
+            self._start_stall_timer()
             self._writer.hand_over(entries)
 
     def set_state(self, term: int, vote: str | None) -> None:
@@ -141,7 +143,7 @@ class DurableLog(Contents):
         if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
         self.term, self.vote = term, vote
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.hand_over(state=Ballot(term, vote))
 
     def truncate(self, index: int) -> None:
@@ -150,7 +152,7 @@ class DurableLog(Contents):
         if index > self.last_index:
             return
         self._cut(index)
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.cut(index, self._terms.last)
         self._cuts.append((self._writer.ticket, index))
 
@@ -172,7 +174,7 @@ class DurableLog(Contents):
         if history_id is not None:
             self.history_id = history_id
         self._resets += 1
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
@@ -221,7 +223,7 @@ class DurableLog(Contents):
 
     @property
     def waiting_s(self) -> float:
-        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._moved_at
+        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._progress_at
 
     # Disk space, metrics and closing.
 
@@ -279,10 +281,10 @@ class DurableLog(Contents):
 
     # Internals.
 
-    def _expect_answer(self) -> None:
+    def _start_stall_timer(self) -> None:
         """Start the stall timer, before something is passed to the writer."""
         if self._flushed == self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         if self._timer is None and self._ended is None:
             self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
@@ -310,13 +312,13 @@ class DurableLog(Contents):
         self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         self.on_synced(self.synced_index)
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()
 
     def _check_stall(self) -> None:
-        """Fail the log if the disk has not answered for too long."""
+        """Fail the log if a disk write has been pending for too long."""
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
@@ -336,7 +338,7 @@ class DurableLog(Contents):
             self._on_failed(reason)
 
     def _end(self, reason: str) -> None:
-        """End all waits, because nothing more will be flushed."""
+        """Fail all pending flush waiters, because nothing more will be flushed."""
         self._ended = self._ended or reason
         if self._timer is not None:
             self._timer.cancel()

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import LogBudget, Position
 __all__ = ["SnapshotTransfer"]
 
 RETRY_INTERVAL_S: Final = 0.2
-"""Pause between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
+"""Backoff between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
 RETRY_INTERVAL_MAX_S: Final = 10.0
 FRAME_BYTES: Final = 256 << 10
 """Largest part of a snapshot in one frame, which must arrive within `SILENCE_S`."""
@@ -51,8 +51,8 @@ class SnapshotTransfer:
         self._sending: set[str] = set()
         self._labels: dict[str, int] = {}
         """Index of the snapshot last sent to each member that has not caught up yet."""
-        self._pauses_s: dict[str, float] = {}
-        """The last pause, for members that did not install their last snapshot."""
+        self._backoffs_s: dict[str, float] = {}
+        """The last backoff, for members that did not install their last snapshot."""
         self.budget = LogBudget()
         self._source: tuple[str, PeerConnection] | None = None
         """The sender of the snapshot that is being received, and its connection."""
@@ -94,11 +94,13 @@ class SnapshotTransfer:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
 
     async def _pause(self, peer: str) -> None:
-        """Wait before the next snapshot, and longer if this one was not installed: the member may have no room. One
-        that is restarted or that reconnects gets the next one soon."""
+        """Wait before the next snapshot, and longer if this one was not installed: the member may lack disk space.
+
+        One that is restarted or that reconnects gets the next one soon.
+        """
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
-        pause_s = min(2 * self._pauses_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
+        pause_s = min(2 * self._backoffs_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
         label = self._labels.get(peer, 0)
 
         def is_over() -> bool:
@@ -106,7 +108,7 @@ class SnapshotTransfer:
             return follower is None or not follower.connected or follower.acknowledged >= max(1, label)
 
         if not await engine.until(is_over, engine.deadline(pause_s - RETRY_INTERVAL_S)):
-            self._pauses_s[peer] = pause_s
+            self._backoffs_s[peer] = pause_s
 
     async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
         """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
@@ -124,7 +126,7 @@ class SnapshotTransfer:
                 async for chunk in snapshot.chunks():
                     for start in range(0, len(chunk), FRAME_BYTES):
                         frame = chunk[start : start + FRAME_BYTES]
-                        await self._wait_for_turn(peer)
+                        await self._wait_for_rate_limit(peer)
                         engine.replicator.throttle.sent(peer, round(counted * len(frame)))
                         connection.send_bytes(frame)
                         await connection.drain()
@@ -136,7 +138,7 @@ class SnapshotTransfer:
             connection.close()  # otherwise both ends would wait for the rest
             raise
 
-    async def _wait_for_turn(self, peer: str) -> None:
+    async def _wait_for_rate_limit(self, peer: str) -> None:
         while (wait_s := self._engine.replicator.throttle_wait_s(peer)) > 0:
             await self._engine.context.clock.sleep(min(wait_s, CHECK_INTERVAL_S))
 
@@ -149,11 +151,13 @@ class SnapshotTransfer:
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
             else:
                 del self._labels[peer]
-        return min(self._unmissed(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
+        return min(self._retain_for_lagging(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
 
-    def _unmissed(self, index: int) -> int:
-        """Reduce `index` within the budget, so that a member that is away or behind needs no snapshot. Followers do
-        that too, as one of them may lead when it returns."""
+    def _retain_for_lagging(self, index: int) -> int:
+        """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
+
+        Followers do that too, as one of them may lead when it returns.
+        """
         engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index

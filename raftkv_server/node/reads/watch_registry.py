@@ -30,7 +30,7 @@ QUIET_S: Final = 1.0
 LOOKUPS_MAX: Final = 1_000
 """With more changes at once, sorting them and searching for each range is cheaper than looking each one up."""
 MATCHES_MAX: Final = 10_000
-"""The same holds when overlapping ranges match more often than this, in addition to once each."""
+"""Sorting is also cheaper once overlapping ranges produce this many matches beyond one per range."""
 EXACT_CHANGES_MAX: Final = 64
 """A range that the search finds with more changes counts as changed from the first revision to the last."""
 REMOVALS_PER_STEP: Final = 500
@@ -43,13 +43,16 @@ class Watcher(Protocol):
 
     def watching(self, revision: int, applied: int) -> None:
         """Confirm a call of `WatchRegistry.subscribe`: from now on `changed` reports all changes above `revision`,
-        which storage shows. `applied` is the newest revision."""
+        which is visible in storage.
+
+        `applied` is the newest revision.
+        """
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Report that storage shows `revision`. The spans contain all watched changes since the last call."""
+        """Report that `revision` is visible in storage. The spans contain all watched changes since the last call."""
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
-        """Take all changes of a range above the revision `after`. Storage may not show them yet."""
+        """Receive all changes to a range above revision `after`, possibly before storage has committed them."""
 
 
 class _Subscriber:
@@ -62,7 +65,7 @@ class _Subscriber:
         self.reported = reported
         """The revision of the last report."""
         self.awaited = 0
-        """It wants every commit reported until storage shows this revision."""
+        """The watcher is notified of every commit until this revision is visible in storage."""
 
 
 class _WatchedRange:
@@ -80,7 +83,7 @@ class WatchRegistry:
     def __init__(self, revision: int, applied: Callable[[], int], commit_soon: Callable[[], None]) -> None:
         """`revision` is the one that storage shows, and `applied()` returns the newest one. `commit_soon` makes
         storage commit soon."""
-        self._shown = revision
+        self._visible_revision = revision
         self._applied = applied
         self._commit_soon = commit_soon
         self.ranges: dict[KeyRange, _WatchedRange] = {}
@@ -97,7 +100,7 @@ class WatchRegistry:
         """Called with the changes above a revision, before `floor` covers them. Some calls are left out."""
 
     def raise_floor(self, revision: int) -> int:
-        """Implement `Store.raise_floor`."""
+        """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""
         if (revision := min(revision, self._applied())) > self.floor:
             self.floor = revision
             self.on_floor(revision)
@@ -110,8 +113,10 @@ class WatchRegistry:
     ) -> None:
         """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With
         `wants_progress`, the newest revision is reported to it soon."""
-        subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._shown))
-        if subscriber.due and subscriber.reported < self._shown:  # the confirmation must not overtake a failed report
+        subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._visible_revision))
+        if (
+            subscriber.due and subscriber.reported < self._visible_revision
+        ):  # the confirmation must not overtake a failed report
             self._notify(watcher, subscriber)
         for wanted in end:
             if wanted in subscriber.ranges:
@@ -126,13 +131,15 @@ class WatchRegistry:
             watched = self.ranges[wanted]
             watched.watchers[watcher] = subscriber
             subscriber.ranges[wanted] = None
-            subscriber.due.add(RevisionSpan(wanted, self._shown, watched.last))  # these changes were not noted for it
+            subscriber.due.add(
+                RevisionSpan(wanted, self._visible_revision, watched.last)
+            )  # these changes were not noted for it
         self.on_ranges()
         if wants_progress:
             subscriber.awaited = applied
-        if applied > self._shown and (begin or wants_progress):
+        if applied > self._visible_revision and (begin or wants_progress):
             self._commit_soon()
-        watcher.watching(self._shown, applied)
+        watcher.watching(self._visible_revision, applied)
 
     def leave(self, watcher: Watcher) -> None:
         """Remove all ranges of a watcher that is gone."""
@@ -158,16 +165,19 @@ class WatchRegistry:
     def changed(
         self, after: int, changed_since: Callable[[int], Sequence[tuple[int, bytes]]], read: ReadChange
     ) -> None:
-        """Note the changes above `after`, which were just applied. `changed_since(after)` returns them, as revision
-        and key in order. A new epoch skips revisions; storage then tells watchers that theirs are compacted."""
+        """Record the changes above `after`, which were just applied.
+
+        `changed_since(after)` returns them, as revision and key in order. A new epoch skips revisions; storage then
+        tells watchers that theirs are compacted.
+        """
         try:
             changes = changed_since(after)
             if not changes or changes[0][0] > after + 1:
-                self._note_unknown(after, self._applied())
+                self._mark_all_changed(after, self._applied())
                 return
-            places = self._find_places(changes)
+            places = self._match_changes(changes)
             if places is None:
-                self._note(self._search(changes), {})
+                self._record_changes(self._search(changes), {})
                 return
             self.on_changes(after, changes)
             if places:
@@ -176,12 +186,12 @@ class WatchRegistry:
                 }
                 if pages := fast_path_pages(changes, places, read):
                     self.raise_floor(changes[-1][0])
-                self._note(spans, pages)
+                self._record_changes(spans, pages)
         except Exception:
             _logger.exception("changes were not passed to watches, which read them from storage instead")
-            self._note_unknown(after, self._applied())
+            self._mark_all_changed(after, self._applied())
 
-    def _find_places(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
+    def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
         """Return the positions of the changes of each range that has some; None if that would take long."""
         if len(changes) > LOOKUPS_MAX:
             return None
@@ -196,7 +206,9 @@ class WatchRegistry:
         return places
 
     def _search(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[RevisionSpan]]:
-        """Return the spans of each range that has changes."""
+        """Return the revision intervals in which each watched range changed, using a binary search of the sorted
+        keys.
+        """
         by_key = sorted(changes, key=itemgetter(1))
         revisions, keys = [*map(itemgetter(0), by_key)], [*map(itemgetter(1), by_key)]
         found = {}
@@ -210,8 +222,8 @@ class WatchRegistry:
                 found[wanted] = spans_of(wanted, sorted(revisions[low:high]))
         return found
 
-    def _note(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
-        """Keep the spans for the next report, and send the early pages."""
+    def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
+        """Record the changed revision intervals for the next notification, and send the fast-path pages."""
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
             after, watched.last = watched.last, max(watched.last, some[-1].last)
@@ -223,17 +235,20 @@ class WatchRegistry:
         if len(pages) < len(spans):
             self._commit_soon()
 
-    def _note_unknown(self, after: int, last: int) -> None:
-        """Note revisions in which any key may have changed."""
-        self._note({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
+    def _mark_all_changed(self, after: int, last: int) -> None:
+        """Mark all watched ranges as possibly changed in the revisions (`after`, `last`]."""
+        self._record_changes({wanted: [RevisionSpan(wanted, after, last)] for wanted in self.ranges}, {})
 
     # ---------------------------------------------------------------- after a commit
 
     def shown(self, revision: int, compacted: int = 0, *, is_other_store: bool = False) -> None:
-        """Notify the watchers that storage shows `revision`. In another store, any key may have changed."""
-        before, self._shown = self._shown, revision
+        """Notify watchers that `revision` is visible in storage.
+
+        If the store was replaced, any key may have changed.
+        """
+        before, self._visible_revision = self._visible_revision, revision
         if is_other_store:
-            self._note_unknown(before, revision)
+            self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):
             if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):
                 self._notify(watcher, subscriber)
@@ -241,16 +256,16 @@ class WatchRegistry:
             self._notify_all_later()
 
     def _notify(self, watcher: Watcher, subscriber: _Subscriber) -> None:
-        spans = subscriber.due.take(self._shown)
+        spans = subscriber.due.take(self._visible_revision)
         try:
-            watcher.changed(self._shown, spans)
+            watcher.changed(self._visible_revision, spans)
         except Exception:
             _logger.exception("changes were not reported to watches; trying again")
             for span in spans:
                 subscriber.due.add(span)
             self._notify_all_later()
         else:
-            subscriber.reported = self._shown
+            subscriber.reported = self._visible_revision
 
     def _notify_all_later(self) -> None:
         if self._subscribers and self._report_timer is None:
