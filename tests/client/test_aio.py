@@ -34,7 +34,7 @@ def run(store_url: str, run_loop: RunLoop, program: Callable[[AsyncClient], Awai
     run_loop(main())
 
 
-def test_both_clients_offer_the_same() -> None:
+def test_sync_and_async_clients_have_the_same_api() -> None:
     """Both clients have the same methods and parameters, except for the connection limit of the asyncio one."""
     offered = {name for name in vars(Client) if not name.startswith("_")}
     assert offered == {name for name in vars(AsyncClient) if not name.startswith("_")}

@@ -42,7 +42,7 @@ from raftkv_core import errors as core
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 
-def test_it_stands_alone() -> None:
+def test_client_imports_no_server_code() -> None:
     """A program that only uses the client imports nothing of the server, and asyncio only when needed."""
     code = (
         "import sys; before = set(sys.modules); import raftkv_client; assert 'asyncio' not in sys.modules; "
@@ -53,7 +53,7 @@ def test_it_stands_alone() -> None:
 
 
 @pytest.mark.parametrize("key", ["a", "a/../b", "..", "a//b/", "a%2Fb", "a b+c?d#e", "grüß", b"\xff\x00", "\udcff"])
-def test_a_key_stays_that_key(db: Client, key: str | bytes) -> None:
+def test_any_key_survives_a_round_trip(db: Client, key: str | bytes) -> None:
     """Keys of any bytes survive a round trip, and the names in lists can be used to read them."""
     revision = db.put(key, "hello", content_type="text/plain")
     entry = db.get(key)
@@ -66,7 +66,7 @@ def test_a_key_stays_that_key(db: Client, key: str | bytes) -> None:
     assert db.get(key) is None
 
 
-def test_a_client_that_nobody_has_any_more_is_gone_at_once(db: Client, store_url: str) -> None:
+def test_unreferenced_client_is_freed_at_once(db: Client, store_url: str) -> None:
     """Its connections close, too, even if it was not closed and held a lock."""
     client = Client(store_url, timeout=DEADLINE_S)
     with client.lock("a", ttl=60):
@@ -86,7 +86,7 @@ def test_a_connection_that_was_idle_for_long_is_not_used(db: Client, monkeypatch
     assert first.sock.fileno() < 0
 
 
-def test_conditions_name_a_revision(db: Client) -> None:
+def test_conditional_writes_compare_the_revision(db: Client) -> None:
     """Revision 0 stands for a key that does not exist."""
     first = db.put("a", "1", if_revision=0)
     with pytest.raises(PreconditionFailed):
@@ -102,7 +102,7 @@ def test_conditions_name_a_revision(db: Client) -> None:
     assert db.delete("a", if_revision=second)
 
 
-def test_ranges_come_whole(db: Client, served: Any) -> None:
+def test_paged_range_is_read_at_one_revision(db: Client, served: Any) -> None:
     """A range of many pages is read as of one revision."""
     for number in range(1_205):
         served.store.put(b"a/%04d" % number, b"x")
@@ -131,7 +131,7 @@ def test_transactions_and_counters(db: Client) -> None:
         db.add("word")
 
 
-def test_a_call_may_take_for_ever(store_url: str) -> None:
+def test_infinite_timeout_is_accepted(store_url: str) -> None:
     """An infinite timeout works with a single node, too."""
     with Client(store_url, timeout=math.inf) as db, db.lock("a"):
         assert db.put("a", "x", timeout=1e12) == db.get("a", timeout=math.inf).revision
@@ -147,7 +147,7 @@ def test_a_retry_is_applied_once(db: Client, served: Any) -> None:
 
 
 @pytest.mark.usefixtures("served")
-def test_one_client_serves_threads_and_children(db: Client) -> None:
+def test_one_client_serves_threads_and_forked_processes(db: Client) -> None:
     """A child process does not use its parent's connections."""
     db.put("a", "parent")
     child = os.fork()
@@ -168,7 +168,7 @@ def test_one_client_serves_threads_and_children(db: Client) -> None:
     assert db.get("b") is not None
 
 
-def test_a_client_can_be_handed_on(db: Client) -> None:
+def test_client_can_be_pickled_and_copied(db: Client) -> None:
     """Clients can be pickled (`Pool.map(db.get, …)`) and copied. Each copy numbers its own writes."""
     assert db.add("n") == 1
     db.close()
@@ -212,7 +212,7 @@ def test_a_token_is_one_line(token: str) -> None:
 
 
 @pytest.mark.parametrize("url", ["", ",", "127.0.0.1", "a:0", "a/b:80", "ftp://a", "http://a:x", "http://a/v1"])
-def test_a_wrong_url_is_named(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_url_is_reported(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error comes before the first request."""
     monkeypatch.setenv("RAFTKV_URL", "http://elsewhere:8080")
     for given in (url, [url], []):
@@ -223,7 +223,7 @@ def test_a_wrong_url_is_named(url: str, monkeypatch: pytest.MonkeyPatch) -> None
         Client()
 
 
-def test_what_waits_for_ever_does_not_wait_for_a_wrong_url() -> None:
+def test_wrong_url_fails_even_without_a_timeout() -> None:
     """Without a time limit, the client only waits for a store that has answered before."""
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # nobody listens
@@ -233,7 +233,7 @@ def test_what_waits_for_ever_does_not_wait_for_a_wrong_url() -> None:
                 waits()
 
 
-def test_a_node_that_says_nothing_is_left(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_leaves_an_unresponsive_node(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node accepts connections but never answers, like one whose processes hang."""
     monkeypatch.setattr(attempts, "ATTEMPT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as still:
@@ -242,7 +242,7 @@ def test_a_node_that_says_nothing_is_left(served: Any, monkeypatch: pytest.Monke
             assert db.get("a") is None
 
 
-def test_a_slow_answer_does_not_begin_the_time_again() -> None:
+def test_slow_response_does_not_reset_the_timeout() -> None:
     """The timeout also ends an answer that arrives byte by byte without end."""
 
     def drip() -> None:
@@ -260,7 +260,7 @@ def test_a_slow_answer_does_not_begin_the_time_again() -> None:
         dripping.join()
 
 
-def test_an_answer_that_always_brings_more_ends_in_time() -> None:
+def test_endless_response_times_out() -> None:
     """The timeout also ends an endless answer that arrives faster than it can be read."""
     arrived = iter([b"HTTP/1.1 200 OK\r\n", *[b"x"] * 100])
     connection = SimpleNamespace(
@@ -283,7 +283,7 @@ def test_tls_is_checked(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         assert db.get("a") is not None
 
 
-def test_bad_input_is_an_error_of_its_own(db: Client) -> None:
+def test_bad_input_raises_the_servers_error_code(db: Client) -> None:
     """The error has the server's code."""
     with pytest.raises(InvalidRequest) as raised:
         db.put("", "x")
@@ -305,7 +305,7 @@ def test_bad_input_is_an_error_of_its_own(db: Client) -> None:
         (core.OutcomeUnknown("no outcome"), OutcomeUnknown),
     ],
 )
-def test_errors_are_those_of_the_store(db: Client, served: Any, error: core.RequestError, kind: type) -> None:
+def test_client_errors_match_the_stores_errors(db: Client, served: Any, error: core.RequestError, kind: type) -> None:
     """Each error of the store has its class, code and outcome."""
     served.store.error = error
     with pytest.raises(kind, match=str(error)) as raised:
@@ -331,7 +331,7 @@ def test_options_reach_the_store(db: Client, served: Any) -> None:
     assert (what, options["level"], options["min_revision"]) == ("get", "stale", first)
 
 
-def test_what_is_no_text_is_told(db: Client) -> None:
+def test_wrong_key_and_value_types_are_refused(db: Client) -> None:
     """Keys and values of a wrong type are refused at once, alone or among many."""
     wrong: Any = 5
     for ask in (
@@ -346,7 +346,7 @@ def test_what_is_no_text_is_told(db: Client) -> None:
         db.add("a", "1")  # type: ignore[arg-type]
 
 
-def test_a_forgotten_client_closes_its_connections_without_a_warning(store_url: str) -> None:
+def test_garbage_collected_client_closes_its_connections_without_a_warning(store_url: str) -> None:
     """Also as part of a cycle of references, whose objects Python finalizes in any order."""
     cycle: list[Any] = [Client(store_url, timeout=DEADLINE_S)]
     cycle.append(cycle)

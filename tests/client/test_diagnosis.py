@@ -48,7 +48,7 @@ def stranger() -> Iterator[str]:
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
-def test_it_is_named(serve: Any, stranger: str, ask: Callable[[str], None]) -> None:
+def test_error_explains_the_wrong_url(serve: Any, stranger: str, ask: Callable[[str], None]) -> None:
     """The error also tells how to correct the URL."""
     plain, secure = serve(), serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
     assert f"try http://localhost:{plain.port}" in said(ask, f"https://localhost:{plain.port}")
@@ -57,7 +57,7 @@ def test_it_is_named(serve: Any, stranger: str, ask: Callable[[str], None]) -> N
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
-def test_an_expired_certificate_of_the_node_is_named(
+def test_expired_server_certificate_is_reported(
     serve: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, ask: Callable[[str], None]
 ) -> None:
     """The remedy is a renewal, not another CA file."""
@@ -68,7 +68,7 @@ def test_an_expired_certificate_of_the_node_is_named(
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
-def test_a_port_that_waits_for_tls_is_named(serve: Any, ask: Callable[[str], None]) -> None:
+def test_plain_request_to_a_tls_port_is_explained(serve: Any, ask: Callable[[str], None]) -> None:
     """Such a port closes a plain connection without an answer, as a stopping node does."""
     secure = serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
     assert f"use https://localhost:{secure.port}" in said(ask, f"http://localhost:{secure.port}")

@@ -266,7 +266,7 @@ def test_revert_notices_a_late_delete_among_many_keys(served: Any, db: Client, m
     assert db.get("k/1-000").value == b"wrong"
 
 
-def test_a_revert_whose_answer_was_lost_succeeds_once(served: Any, db: Client) -> None:
+def test_revert_with_a_lost_response_is_applied_once(served: Any, db: Client) -> None:
     """The retry does not take the first attempt for somebody else's change."""
     apply(served, c.format_5())
     to = db.put("a", "1")
@@ -276,7 +276,7 @@ def test_a_revert_whose_answer_was_lost_succeeds_once(served: Any, db: Client) -
     assert (db.revert(plan), served.store.revision, db.get("a").value) == (3, 3, b"1")
 
 
-def test_a_large_revert_goes_in_guarded_parts(served: Any, db: Client) -> None:
+def test_large_revert_is_split_into_guarded_parts(served: Any, db: Client) -> None:
     """It needs consent. A change between two parts stops it, and a new plan has the rest."""
     apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(2)))
     apply(served, c.txn([], [c.op_delete_range(b"k/", b"k0")]))
@@ -307,9 +307,7 @@ def test_the_largest_values_are_reverted_in_parts_that_fit(served: Any, db: Clie
 
 
 @pytest.mark.parametrize(("name", "amount"), [("history_bytes", 4 << 20), ("history_revisions", 4)])
-def test_a_revert_does_not_push_its_own_goal_out_of_the_history(
-    served: Any, db: Client, name: str, amount: int
-) -> None:
+def test_revert_does_not_compact_its_target_revision(served: Any, db: Client, name: str, amount: int) -> None:
     """It would stop halfway, with the other old values lost. The amount that it asks for is enough."""
     apply(served, *(c.put(b"k/%d" % key, letter * (1 << 20)) for letter in (b"x", b"y") for key in range(3)))
     apply(served, c.settings({name: amount}))
@@ -322,7 +320,7 @@ def test_a_revert_does_not_push_its_own_goal_out_of_the_history(
     assert contents(db) == old
 
 
-def test_a_retry_does_not_deny_a_revert_that_pushed_its_goal_out(served: Any, db: Client) -> None:
+def test_retried_revert_is_not_denied_after_its_target_was_compacted(served: Any, db: Client) -> None:
     """The first attempt was applied, so the retry must not say that nothing was."""
     apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.settings({"history_revisions": 1}))
     plan = db.plan_revert("", 1)
@@ -333,19 +331,19 @@ def test_a_retry_does_not_deny_a_revert_that_pushed_its_goal_out(served: Any, db
 
 
 @pytest.mark.long
-def test_delete_warns_if_the_history_has_no_room_for_the_undo(served: Any, run: Any) -> None:
+def test_delete_warns_if_history_capacity_prevents_an_undo(served: Any, run: Any) -> None:
     """The old revision can still be read, but bringing the keys back takes history too."""
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.settings({"history_revisions": 2}))
     assert "may be too short" in undo_advice(served, "--prefix", "k/")
     assert b"raise history_revisions by at least 1 " in run("revert", "k/", "--to", "3", "--yes").stderr
 
 
-def test_delete_expects_what_the_server_counts_for_a_restored_key() -> None:
+def test_client_and_server_agree_on_the_size_of_a_restored_key() -> None:
     """The client cannot import the server's figures."""
     assert delete._CHANGE_BYTES == revert._CHANGE_BYTES + _HISTORY_STEP_BYTES // revert._GUARDS_MAX
 
 
-def test_the_room_does_not_show_the_size_of_a_change(served: Any) -> None:
+def test_history_capacity_does_not_leak_the_size_of_a_change(served: Any) -> None:
     """It may be a change of a key that the caller must not read."""
     apply(served, c.put(b"secret", b"12345"), c.put(b"secret", b""), c.put(b"secret", b""))
     rooms = {served.get(f"/v1/revert?prefix=a&to={to}").json()["history_room"]["bytes"] for to in (1, 2)}
@@ -424,7 +422,7 @@ def test_a_bad_request_names_its_remedy(served: Any, request_line: str, status: 
         (format_time(NOON), "2024-05-06T12:00:00.999999+00:00"),
     ],
 )
-def test_times_as_people_write_them(text: str, expected: str) -> None:
+def test_human_readable_times_are_parsed(text: str, expected: str) -> None:
     """A whole second lasts until its end."""
     assert parse_time(text, NOON) == datetime.fromisoformat(expected)
 
@@ -432,7 +430,7 @@ def test_times_as_people_write_them(text: str, expected: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", "ago", "10 min", "3 months ago", "25:00", "2024-02-30", "9" * 30 + "d ago", "13:00Z"]
 )
-def test_other_times_are_refused(text: str) -> None:
+def test_invalid_and_future_times_are_refused(text: str) -> None:
     """So is a time in the future, which is usually one of yesterday."""
     with pytest.raises(InvalidRequest, match=r"is not a time|in the future"):
         parse_time(text, NOON)
@@ -456,7 +454,7 @@ def test_commands_read_as_of_a_time(served: Any, db: Client, run: Any) -> None:
     assert b"only in backups" in run("ls", "--revision", "1").stderr
 
 
-def test_delete_prints_the_command_that_takes_it_back(served: Any, db: Client, run: Any) -> None:
+def test_delete_prints_its_undo_command(served: Any, db: Client, run: Any) -> None:
     """Without a terminal, revert shows the difference and needs --yes."""
     db.put_many({"-my app/a": "1", "-my app/b": "2"})
     before = contents(db)
@@ -479,14 +477,16 @@ def test_delete_says_if_the_history_is_too_short(served: Any, db: Client, settin
     assert undo_advice(served, "--all") == "The history is too short to undo this; the keys are only in backups.\n"
 
 
-def test_a_script_gets_no_undo(db: Client, run: Any) -> None:
+def test_delete_prints_no_undo_command_in_a_script(db: Client, run: Any) -> None:
     """A job that runs every night would mail it each time."""
     db.put("a", "1")
     assert run("delete", "--all").stderr == b""
 
 
 @pytest.mark.parametrize("prefix", [b"k", b"\xff"])
-def test_delete_outlasts_the_history(served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes) -> None:
+def test_delete_continues_after_its_revision_is_compacted(
+    served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes
+) -> None:
     """Its own deletes compact the revision that it lists. Keys outside the range, and newer keys, stay."""
     monkeypatch.setattr("raftkv_client.steps.batches.PAGE", 3)
     monkeypatch.setattr("raftkv_client.steps.bulk.PART", 2)

@@ -32,7 +32,7 @@ def claims(served: Any, name: str = "a") -> tuple[int, int]:
     return len(found["holders"]), len(found["waiting"])
 
 
-def test_one_at_a_time(db: Client) -> None:
+def test_lock_is_exclusive_and_its_tokens_increase(db: Client) -> None:
     """Each holder has a higher token than all before it."""
     tokens: list[int] = []
     inside = threading.Lock()
@@ -85,7 +85,7 @@ def test_only_locks_can_be_shared(served: Any) -> None:
         assert served.request("POST", target).status == 400
 
 
-def test_a_semaphore_has_places(db: Client, served: Any) -> None:
+def test_semaphore_limits_its_holders(db: Client, served: Any) -> None:
     """All clients must give the same number of places; another number is refused at once."""
     with db.semaphore("a", 2, ttl=TTL_S) as first, db.semaphore("a", holders=2, ttl=TTL_S) as second:
         assert first.lease != second.lease
@@ -97,7 +97,7 @@ def test_a_semaphore_has_places(db: Client, served: Any) -> None:
     wait_for(lambda: not served.get("/v1/semaphores/a").json()["holders"], "the refused claim to be removed")
 
 
-def test_a_lock_is_for_one_block_at_a_time(db: Client, served: Any) -> None:
+def test_lock_is_not_reentrant(db: Client, served: Any) -> None:
     """A `with` inside its own block is refused. One after the other, any number works."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     for _time in range(2):
@@ -110,7 +110,7 @@ def test_a_lock_is_for_one_block_at_a_time(db: Client, served: Any) -> None:
         db.put("a", "x", lease=lock)
 
 
-def test_what_is_no_number_is_told_before_a_claim(db: Client, store_url: str) -> None:
+def test_invalid_number_is_refused_before_a_claim(db: Client, store_url: str) -> None:
     """Otherwise a claim would remain that nobody releases."""
     wrong: Any = "soon"
     for ask in (lambda: db.lock("a", ttl=wrong), lambda: db.lock("a", wait=wrong), lambda: db.lease(ttl=wrong)):
@@ -118,14 +118,14 @@ def test_what_is_no_number_is_told_before_a_claim(db: Client, store_url: str) ->
             ask()
 
 
-def test_who_does_not_wait_is_told_who_has_it(db: Client, served: Any) -> None:
+def test_nonblocking_acquire_reports_the_holder(db: Client, served: Any) -> None:
     """The failed attempt leaves no claim."""
     with db.lock("a", ttl=TTL_S, holder="anna"), pytest.raises(Held, match="anna"), db.lock("a", wait=0):
         pass
     assert claims(served) == (0, 0)
 
 
-def test_who_holds_and_who_waits_can_be_seen(db: Client, store_url: str) -> None:
+def test_holders_and_waiters_can_be_listed(db: Client, store_url: str) -> None:
     """By default, processes on one machine have different names."""
     assert db.line("a") == Line([], [])
     waiting = threading.Thread(target=lambda: db.lock("a", holder="bert").acquire().release())
@@ -138,7 +138,7 @@ def test_who_holds_and_who_waits_can_be_seen(db: Client, store_url: str) -> None
         assert db.line("e", kind="elections").holders == ["anna"]
 
 
-def test_a_lock_without_a_block(db: Client) -> None:
+def test_acquire_and_release_without_a_with_block(db: Client) -> None:
     """One function can take a lock, and another release it."""
     lock = db.lock("a").acquire()
     with pytest.raises(Held):
@@ -148,7 +148,7 @@ def test_a_lock_without_a_block(db: Client) -> None:
     db.lock("a", wait=0).acquire().release()
 
 
-def test_a_lost_lock_is_left_at_once(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_releasing_a_lost_lock_does_not_block(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller waits for no node. The store may still have the claim after an outage, so a thread removes it."""
     exchange, caller = sockets.BlockingPool.exchange, threading.current_thread()
 
@@ -175,7 +175,7 @@ def test_a_lease_can_be_renewed_by_its_id(db: Client) -> None:
     assert not db.keep_alive(gone)
 
 
-def test_it_can_be_left_taken(db: Client, store_url: str) -> None:
+def test_lock_can_stay_held_after_its_block(db: Client, store_url: str) -> None:
     """Latecomers then skip a job that should run once."""
     with db.lock("a", ttl=TTL_S) as lock:
         lock.keep_taken()
@@ -183,14 +183,14 @@ def test_it_can_be_left_taken(db: Client, store_url: str) -> None:
         pass
 
 
-def test_what_cannot_be_a_lock_is_told(db: Client) -> None:
+def test_invalid_lock_is_refused_at_once(db: Client) -> None:
     """The error comes at once, even without a time limit."""
     db.put("locks/a/notes", "x")
     with pytest.raises(Conflict, match="notes"), db.lock("a"):
         pass
 
 
-def test_who_gives_up_waits_no_longer(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_waiter_removes_its_claim(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """After Ctrl-C while waiting for a lock, the claim is gone, and the client still works."""
 
     send = sockets.BlockingConnection.send
@@ -210,7 +210,9 @@ def test_who_gives_up_waits_no_longer(db: Client, served: Any, monkeypatch: pyte
         first.release()
 
 
-def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_after_the_grant_releases_the_lock(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This covers Ctrl-C after the lock was granted but before the block began."""
 
     def interrupted(*_: Any) -> Any:
@@ -224,7 +226,9 @@ def test_a_claim_that_is_given_up_is_gone(db: Client, served: Any, monkeypatch: 
     assert claims(served) == (0, 0)
 
 
-def test_a_claim_that_was_won_unheard_is_given_back(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupt_before_the_response_releases_the_lock(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The caller was interrupted while the answer was on its way."""
 
     def interrupted(self: sockets.BlockingPool, *step: Any) -> Any:
@@ -252,9 +256,7 @@ def test_a_lost_lock_is_noticed(db: Client, store_url: str) -> None:
         db.delete(f"locks/a/{lock.lease}")
 
 
-def test_time_counts_from_when_a_renewal_was_sent(
-    db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ttl_counts_from_when_a_renewal_was_sent(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a suspend, the flag is set before any thread has run."""
     with pytest.raises(Lost), db.lock("a", ttl=TTL_S) as lock:  # noqa: PT012 - what is in the block matters
         assert (bool(lock.lost), repr(lock.lost), repr(lock)) == (False, "False", f"<Lock {lock.lease}>")
@@ -263,7 +265,7 @@ def test_time_counts_from_when_a_renewal_was_sent(
         assert lock.lost
 
 
-def test_time_does_not_count_from_an_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ttl_does_not_count_from_the_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer may have been delayed, while the lease was already running. A loss reported meanwhile is final."""
     now = 0.0
     monkeypatch.setattr(leases, "clock", lambda: now)
@@ -319,7 +321,7 @@ def test_a_claim_is_renewed_first_if_it_waited_long(
 
 
 @pytest.mark.parametrize("is_gone", [True, False])
-def test_the_block_begins_under_a_claim_that_lives(
+def test_block_starts_only_with_a_live_claim(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
     """A claim that ended just after its grant is made again. One of unknown state is released first, because the next
@@ -342,7 +344,7 @@ def test_the_block_begins_under_a_claim_that_lives(
         assert lock.lease not in ("", *lost)
 
 
-def test_a_lost_answer_loses_no_lock(db: Client, served: Any) -> None:
+def test_lost_response_does_not_lose_the_lock(db: Client, served: Any) -> None:
     """A retried release finds nothing, but that does not count as a lost lock."""
     with db.lock("a", ttl=TTL_S):
         served.store.error_once = OutcomeUnknown("no outcome within the time")
@@ -350,7 +352,7 @@ def test_a_lost_answer_loses_no_lock(db: Client, served: Any) -> None:
     assert claims(served) == (0, 0)
 
 
-def test_there_is_a_thread_only_while_something_is_held(db: Client) -> None:
+def test_renewal_thread_runs_only_while_a_lease_is_held(db: Client) -> None:
     """All leases with the same time to live share one thread."""
     before = threading.enumerate()
 
@@ -367,7 +369,7 @@ def test_there_is_a_thread_only_while_something_is_held(db: Client) -> None:
     wait_for(lambda: threads() == 0, "the end of the thread")
 
 
-def test_it_is_kept_alive(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_is_renewed_while_its_block_runs(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A lease is renewed while its block runs, and all leases share one request."""
     monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
 
@@ -386,7 +388,7 @@ def test_it_is_kept_alive(db: Client, served: Any, monkeypatch: pytest.MonkeyPat
         are_kept(again)
 
 
-def test_who_was_long_under_way_waits_for_no_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_delayed_lease_does_not_wait_for_a_shared_renewal(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leases share a thread, unless its next round might come too late for one."""
     monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)
@@ -430,7 +432,7 @@ def test_brief_holds_in_a_row_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -
     assert keep() is not unused
 
 
-def test_a_child_process_keeps_its_own(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_renews_its_own_leases(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The parent's renewing thread does not exist in the child."""
     monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
     with db.lock("a", ttl=TTL_S):
@@ -450,7 +452,7 @@ def test_a_child_process_keeps_its_own(db: Client, served: Any, monkeypatch: pyt
             os.waitpid(child, 0)
 
 
-def test_a_child_process_leaves_its_parent_the_lock(db: Client, served: Any) -> None:
+def test_forked_child_does_not_release_its_parents_lock(db: Client, served: Any) -> None:
     """This holds even if the child leaves the block, as one forked there by a worker pool does."""
     with db.lock("a", ttl=TTL_S) as lock:
         child = os.fork()
@@ -463,7 +465,7 @@ def test_a_child_process_leaves_its_parent_the_lock(db: Client, served: Any) -> 
         assert claims(served) == (1, 0)
 
 
-def test_everybody_is_told_who_leads(db: Client) -> None:
+def test_election_leader_is_visible_to_other_clients(db: Client) -> None:
     """Others see the leader's chosen name while it leads."""
     assert db.leader("scheduler") is None
     with db.elect("scheduler", "host-7"):

@@ -16,7 +16,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 
-def test_a_watch_goes_on_where_it_was_cut(db: Client, served: Any) -> None:
+def test_watch_resumes_after_a_disconnect(db: Client, served: Any) -> None:
     """Changes during the interruption are reported once."""
     db.put("a/1", "x")
     watch = db.watch("a/", after=0)
@@ -29,7 +29,7 @@ def test_a_watch_goes_on_where_it_was_cut(db: Client, served: Any) -> None:
     assert watch.revision == 1  # the last one is still being looked at
 
 
-def test_a_watch_begins_where_it_was_called(db: Client) -> None:
+def test_watch_starts_at_the_revision_of_its_call(db: Client) -> None:
     """It reports changes made before the first one is read."""
     db.put("a", "before")
     changes = db.watch()
@@ -48,7 +48,7 @@ def test_one_key_can_be_watched(db: Client) -> None:
         db.watch("config/", key="config/theme")
 
 
-def test_a_change_is_waited_for_as_long_as_told(db: Client) -> None:
+def test_wait_for_a_change_respects_its_timeout(db: Client) -> None:
     """After a timeout, the watch can still be used."""
     changes = db.watch()
     assert changes.wait(0.01) is None
@@ -56,7 +56,7 @@ def test_a_change_is_waited_for_as_long_as_told(db: Client) -> None:
     assert changes.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
 
 
-def test_the_time_limit_holds_while_no_node_can_answer(db: Client, served: Any) -> None:
+def test_wait_times_out_while_all_nodes_are_unavailable(db: Client, served: Any) -> None:
     """`wait` returns without a change, and the watch continues later."""
     changes = db.watch()
     served.store.error = Unavailable("no leader")
@@ -66,7 +66,7 @@ def test_the_time_limit_holds_while_no_node_can_answer(db: Client, served: Any) 
     assert changes.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
 
 
-def test_a_range_knows_its_revision(db: Client) -> None:
+def test_range_reports_its_revision(db: Client) -> None:
     """The revision is known before the first entry is read, and for an empty range; no entry is lost by that."""
     db.put("a", "x")
     listing = db.range()
@@ -75,7 +75,9 @@ def test_a_range_knows_its_revision(db: Client) -> None:
     assert db.range("none/").revision == 1
 
 
-def test_a_watch_outlasts_every_call(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watch_survives_an_outage_longer_than_the_timeout(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A store may be down for longer than any call would retry."""
 
     def rest(seconds: float) -> Pause:
@@ -91,7 +93,7 @@ def test_a_watch_outlasts_every_call(db: Client, served: Any, monkeypatch: pytes
         assert next(hasty.watch(after=0)) == Change("put", "a", b"x", revision)
 
 
-def test_a_watch_outlasts_a_failure_while_it_catches_up(
+def test_watch_survives_a_failure_while_it_catches_up(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The list that replaces compacted changes needs a quorum, which may be missing at that moment."""
@@ -108,7 +110,7 @@ def test_a_watch_outlasts_a_failure_while_it_catches_up(
     assert next(watch) == Change("put", "a", b"y", 2, True)
 
 
-def test_changes_that_are_gone_are_told_by_what_they_came_to(db: Client, served: Any) -> None:
+def test_watch_reports_the_net_effect_of_compacted_changes(db: Client, served: Any) -> None:
     """This includes deleted keys, which no list contains."""
     for key in ("a/gone", "a/same", "a/set"):
         db.put(key, "old")
@@ -152,7 +154,7 @@ def test_closing_a_watch_closes_its_idle_connection(db: Client) -> None:
     assert connection.sock.fileno() == -1
 
 
-def test_another_thread_ends_a_watch(db: Client, served: Any) -> None:
+def test_another_thread_can_close_a_watch(db: Client, served: Any) -> None:
     """`close()` ends a watch that is waiting for a change. The client's other calls continue."""
     watch = db.watch("a/")
     seen: list[Change] = []

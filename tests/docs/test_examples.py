@@ -46,13 +46,13 @@ def case(page: Path) -> Any:
 @pytest.mark.sidecar
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("page", [case(page) for page in PAGES])
-def test_the_examples_of_a_page_hold(page: Path, tmp_path: Path) -> None:
+def test_page_examples_run_as_documented(page: Path, tmp_path: Path) -> None:
     """Commands, answers, configuration and code are as a reader will find them."""
     with Reader(tmp_path) as reader:
         reader.follow(page)
 
 
-def test_the_pages_that_people_begin_with_are_among_them() -> None:
+def test_introductory_pages_are_tested() -> None:
     """A page that is moved is not forgotten, nor who follows one."""
     names = {str(page.relative_to(ROOT)) for page in PAGES}
     assert {
@@ -65,7 +65,7 @@ def test_the_pages_that_people_begin_with_are_among_them() -> None:
         assert page.rpartition("/")[2] in (ROOT / test).read_text("utf-8")
 
 
-def test_the_guide_shows_its_first_plugin_as_it_runs() -> None:
+def test_guide_matches_the_first_plugins_files() -> None:
     """The reader copies the files, and reads the page."""
     guide, folder = (ROOT / "docs/extend/plugins.md").read_text("utf-8"), ROOT / "docs/examples/first-plugin"
     assert (folder / "raftkv.toml").read_text("utf-8") in guide

@@ -79,7 +79,7 @@ def served_by(folder: Path, engine: str) -> Iterator[EtcdNode]:
     ],
 )
 @pytest.mark.long
-def test_random_requests_get_the_same_answers(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
+def test_random_requests_get_the_same_responses(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
     """Status, error and every field agree, revisions included; so do the events of a watch."""
     with (
         etcd(tmp_path) as (url,),

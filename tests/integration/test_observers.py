@@ -75,7 +75,7 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
 
 
 @pytest.mark.long
-def test_the_votes_move_without_a_loss(nodes: Nodes) -> None:
+def test_voters_and_observers_swap_roles_without_data_loss(nodes: Nodes) -> None:
     """A lock is kept. Neither a restart nor a second join changes a role, and a replacement inherits it."""
     (first,) = nodes.start_cluster("a")
     second = join_observer(nodes, "b", first)

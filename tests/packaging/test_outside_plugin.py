@@ -69,7 +69,9 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return home
 
 
-def test_the_example_keeps_what_was_written(followed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_storage_keeps_writes_through_kills(
+    followed: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node that is configured with `use = "sqlite"` survives kill -9 of all its processes, and stops in order."""
     monkeypatch.setattr(sys, "executable", str(followed / "venv/bin/python"))  # the node runs on this interpreter
     monkeypatch.chdir(tmp_path)

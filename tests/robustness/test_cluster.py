@@ -108,7 +108,7 @@ def test_members_that_come_and_go(tmp_path: Path, engine: str, report: Report) -
 @each_engine
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
-def test_networks_that_part(tmp_path: Path, engine: str, report: Report) -> None:
+def test_networks_with_partitions_and_packet_loss(tmp_path: Path, engine: str, report: Report) -> None:
     """One-way and two-way partitions, a bridge, packet loss, and all links cut."""
     with Network(NAMES) as network:
         outcome = run(tmp_path, each_of(NETWORK), engine=engine, network=network)

@@ -45,7 +45,7 @@ REGRESSIONS = [
 
 
 @pytest.mark.parametrize("first", SEEDS)
-def test_whole_nodes_survive_what_a_seed_does_to_them(first: int) -> None:
+def test_invariants_hold_under_simulated_faults(first: int) -> None:
     """No invariant breaks, and each seed has enough time, operations and faults to be meaningful."""
     for seed in range(first, first + AT_ONCE):
         result = run_seed(seed)

@@ -255,7 +255,7 @@ def test_a_failed_inspection_is_soon_repeated(play: Any, monkeypatch: Any) -> No
     play(scenario)
 
 
-def test_a_target_that_is_away_is_reported_and_catches_up(play: Any, monkeypatch: Any) -> None:
+def test_unavailable_target_is_reported_and_catches_up(play: Any, monkeypatch: Any) -> None:
     """The service does not create a missing folder, and loses no change that it had read."""
     is_listed = threading.Event()
     monkeypatch.setattr(retention, "expired", lambda *_arguments: is_listed.set() or [])
@@ -325,7 +325,7 @@ def test_a_failed_full_backup_leaves_no_parts(play: Any, monkeypatch: Any) -> No
     play(scenario)
 
 
-def test_a_request_ends_the_pause_after_a_failure(play: Any, monkeypatch: Any) -> None:
+def test_backup_request_skips_the_retry_backoff(play: Any, monkeypatch: Any) -> None:
     """Whoever has repaired the target need not wait for the next attempt."""
     monkeypatch.setattr(Backoff, "next_s", lambda _self: 3_600)
 
@@ -357,7 +357,7 @@ def test_backups_that_vanish_are_made_again(play: Any) -> None:
     assert [(each["keys"], "vanished" in each["gap"]) for each in epoch["backups"]] == [(1, True)]
 
 
-def test_a_member_with_a_folder_of_its_own_is_reported(play: Any) -> None:
+def test_member_with_an_unshared_target_directory_is_reported(play: Any) -> None:
     """Until the leader's marker appears there."""
 
     async def scenario(rig: Rig) -> None:

@@ -38,7 +38,7 @@ def faults(*requests: tuple[Any, bytes | None]) -> list[str]:
     return asyncio.run(run())
 
 
-def test_a_fault_is_short_and_has_its_path() -> None:
+def test_validation_error_is_short_and_has_its_path() -> None:
     """Numbers are exact, and what only Python calls JSON is none."""
     cases = [
         ({"additionalProperties": {"items": {"type": "integer"}}}, b'{"a/b": [1, "x"]}', 'at /a~1b/1: "x" is not of'),
@@ -78,7 +78,7 @@ def test_a_schema_fetches_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_value_that_takes_too_long_is_refused_alone() -> None:
+def test_validation_timeout_does_not_affect_other_requests() -> None:
     """This schema needs 2^40 steps. The requests before and after it get their own answers."""
     doubling = {f"{level}": {"allOf": [{"$ref": f"#/$defs/{level + 1}"}] * 2} for level in range(40)}
     hostile = {"$defs": {**doubling, "40": {"type": "integer"}}, "$ref": "#/$defs/0"}

@@ -14,7 +14,7 @@ from raftkv_core.registry import Registry
 FOLDER = Path(__file__).resolve().parents[1]
 
 
-def test_one_line_switches_it_off() -> None:
+def test_console_can_be_disabled() -> None:
     """It is served by default, and not with `disabled = ["console"]`."""
     assert [route.path for _entry, route in find_routes(Registry.discover())] == ["/console/"]
     assert list(find_routes(Registry.discover(["console"]))) == []

@@ -122,7 +122,7 @@ def test_a_first_transaction_writes_revision_two(etcd):
     assert etcd("KV/Txn", success=[{"request_put": {"key": b"a"}}]).header.revision == 2
 
 
-def test_a_compaction_is_visible_when_it_is_answered(server, etcd):
+def test_compaction_is_visible_after_its_response(server, etcd):
     """A linearizable read follows it, so a watch that begins afterwards cannot get the old history."""
     server.put(b"a", b"a")
     etcd("KV/Compact", revision=2)
@@ -132,7 +132,7 @@ def test_a_compaction_is_visible_when_it_is_answered(server, etcd):
     ]
 
 
-def test_clients_that_come_together_make_one_first_revision(server, etcd):
+def test_concurrent_clients_create_one_first_revision(server, etcd):
     """Concurrent reads of an empty store all report revision 1."""
     streams = [etcd.stream("KV/Range") for _ in range(5)]
     server.call(lambda: [stream.send(key=b"a", end=True) for stream in streams])
@@ -208,7 +208,7 @@ def test_errors_have_etcds_status_and_text(server, etcd):
     assert server.store.revision == 3
 
 
-def test_our_own_limit_is_named(etcd):
+def test_key_length_error_states_raftkvs_limit(etcd):
     """A key that is too long gets an error with our limit, because etcd has no such error."""
     with pytest.raises(Failed, match=r"3: raftkv: .*4097 bytes.* 4096"):
         etcd("KV/Put", key=LONGEST + b"k")

@@ -75,7 +75,7 @@ def test_a_range_inside_reads_at_its_revision(server, etcd, more):
     assert server.store.revision == 2
 
 
-def test_what_etcd_refuses_is_not_proposed(server, etcd):
+def test_invalid_transaction_is_not_proposed(server, etcd):
     """An invalid operation is refused even in a branch that would not run."""
     many = [get(b"a")] * 64
     for parts, said in [
@@ -122,7 +122,7 @@ def test_a_plain_transaction_has_the_limits_of_a_wide_one(server, etcd):
     assert deleted.header.revision == 52
 
 
-def test_a_few_gets_are_answered_like_any_transaction(server, etcd):
+def test_transaction_of_gets_has_the_usual_response(server, etcd):
     """They need no command, and get the same response as behind a compare that holds."""
     server.put(b"a", b"b")
     options = [{"key": b"a"}, {"key": b"none"}, {"key": b"b", "keys_only": True}, {"key": b"a", "count_only": True}]

@@ -17,7 +17,7 @@ from raftkv_core.errors import Overloaded
 from raftkv_testing.waiting import wait_for
 
 
-def test_a_value_comes_back_as_it_was_put(served: Any) -> None:
+def test_value_survives_a_round_trip(served: Any) -> None:
     """A GET returns the same bytes, with the revision in ETag and header, and the read level."""
     answer = served.request("PUT", "/v1/kv/a", b"\x00\xffvalue\r\n")
     assert (answer.status, answer.body) == (204, b"")
@@ -68,7 +68,7 @@ def test_nothing_in_a_key_is_normalised(served: Any, path: str, key: bytes) -> N
     assert served.get(f"/v1/kv/{path}").body == b"x"
 
 
-def test_keys_have_bounds(served: Any) -> None:
+def test_key_length_is_limited(served: Any) -> None:
     """Keys have 1 to 4,096 bytes after decoding. A stray % is refused."""
     for method in ("GET", "PUT", "DELETE"):
         served.request(method, "/v1/kv/", b"x").assert_problem(400, "empty_key")
@@ -79,7 +79,7 @@ def test_keys_have_bounds(served: Any) -> None:
     assert served.get("/v1/kv/" + "%FF" * 4_096).body == b"x"
 
 
-def test_values_have_a_bound(served: Any) -> None:
+def test_value_size_is_limited(served: Any) -> None:
     """1 MiB is stored, one more byte is refused with 413, and values may be empty."""
     assert served.request("PUT", "/v1/kv/a", b"v" * (1 << 20)).status == 204
     assert len(served.get("/v1/kv/a").body) == 1 << 20
@@ -89,7 +89,7 @@ def test_values_have_a_bound(served: Any) -> None:
     assert (answer.status, answer.body, answer.headers["content-length"]) == (200, b"", "0")
 
 
-def test_a_missing_key_is_a_problem_with_a_revision(served: Any) -> None:
+def test_missing_key_returns_404_with_a_revision(served: Any) -> None:
     """The 404 has the revision at which the key was missing."""
     served.request("PUT", "/v1/kv/a", b"x")
     answer = served.get("/v1/kv/b")
@@ -106,7 +106,7 @@ def test_head_is_get_without_the_value(served: Any) -> None:
     assert served.request("HEAD", "/v1/kv/b").status == 404
 
 
-def test_delete_says_what_it_removed(served: Any) -> None:
+def test_delete_reports_whether_the_key_existed(served: Any) -> None:
     """Deleting a missing key is not an error, but a header tells the difference."""
     served.request("PUT", "/v1/kv/a", b"x")
     answer = served.request("DELETE", "/v1/kv/a")
@@ -119,7 +119,7 @@ def test_delete_says_what_it_removed(served: Any) -> None:
 class TestConditions:
     """ETags: compare-and-set without a lost update, and reads that cost nothing when nothing changed."""
 
-    def test_if_match_takes_only_the_newest(self, served: Any) -> None:
+    def test_if_match_accepts_only_the_current_etag(self, served: Any) -> None:
         """PUT and DELETE work with the current ETag. With an older one, they answer 412 and change nothing."""
         served.request("PUT", "/v1/kv/a", b"1")
         assert served.request("PUT", "/v1/kv/a", b"2", {"If-Match": '"1"'}).headers["etag"] == '"2"'
@@ -168,7 +168,9 @@ class TestConditions:
             ({"If-Match": '"mine"'}, "the key is at revision 2, not at the requested one", '"2"'),
         ],
     )
-    def test_a_refusal_says_what_there_is(self, served: Any, headers: Any, detail: str, etag: str) -> None:
+    def test_failed_precondition_reports_the_current_revision(
+        self, served: Any, headers: Any, detail: str, etag: str
+    ) -> None:
         """The message and the ETag have the current revision. For a missing key, there is no ETag."""
         served.call(lambda: served.store.set_up(other=b"1", a=b"1"))
         for method in ("PUT", "DELETE"):
@@ -189,7 +191,7 @@ class TestConditions:
         levels = [options["level"] for what, options in served.store.asked if what == "get"]
         assert levels[-2:] == ["stale", "linearizable"]
 
-    def test_reading_if_it_is_still_the_same(self, served: Any) -> None:
+    def test_get_with_if_match(self, served: Any) -> None:
         """GET with If-Match answers 412 after the key was changed, with its current ETag."""
         served.call(lambda: served.store.set_up(other=b"1", a=b"1"))
         for tags in ('"2"', "*", '"1", "2"'):
@@ -202,7 +204,7 @@ class TestConditions:
 
     @pytest.mark.parametrize("header", ["If-Match", "If-None-Match"])
     @pytest.mark.parametrize("value", ['"1", "2"', ""])
-    def test_a_condition_that_cannot_be_kept_is_refused(self, served: Any, header: str, value: str) -> None:
+    def test_unsupported_condition_is_refused(self, served: Any, header: str, value: str) -> None:
         """A list of tags, or an empty one, must not lead to an unconditional write."""
         served.request("PUT", "/v1/kv/a", b"1", {header: value}).assert_problem(400, "bad_precondition")
         served.request("DELETE", "/v1/kv/a", None, {header: value}).assert_problem(400, "bad_precondition")
@@ -218,7 +220,7 @@ class TestConditions:
             assert served.get("/v1/kv/a", If_None_Match=value).body == b"2"
 
 
-def test_content_type_is_given_back(served: Any) -> None:
+def test_content_type_is_returned(served: Any) -> None:
     """GET returns the content type of the PUT. Defaults of tools are not stored."""
     served.request("PUT", "/v1/kv/a", b"{}", {"Content-Type": "application/json; charset=utf-8"})
     assert served.get("/v1/kv/a").headers["content-type"] == "application/json; charset=utf-8"
@@ -246,7 +248,7 @@ def test_compressed_bodies_are_refused(served: Any) -> None:
     assert served.request("PUT", "/v1/kv/a", b"x", {"Content-Encoding": "identity"}).status == 204
 
 
-def test_numbered_writes_are_remembered_as_one(served: Any) -> None:
+def test_retry_of_the_latest_sequenced_write_is_replayed(served: Any) -> None:
     """A retry of the latest write gets the same answer, until the next write."""
 
     def add(turn: int) -> Any:
@@ -273,7 +275,7 @@ def test_a_retry_with_an_idempotency_key_applies_once(served: Any) -> None:
         answer.assert_problem(400, "bad_idempotency_key")
 
 
-def test_a_forgotten_outcome_is_not_called_a_success(served: Any) -> None:
+def test_retry_without_a_stored_result_reports_an_unknown_outcome(served: Any) -> None:
     """If the result of a conditional write is no longer stored, a retry reports an unknown outcome."""
     served.store.outcome = Outcome(0, 7, None, replayed=True)
     answer = served.request("PUT", "/v1/kv/a", b"1", {"If-Match": '"1"', "Idempotency-Key": "k"})
@@ -293,12 +295,12 @@ def test_read_options_reach_the_store(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("query", "code"), BAD_READS)
-def test_wrong_read_options_are_named(served: Any, query: str, code: str) -> None:
+def test_invalid_read_options_are_refused(served: Any, query: str, code: str) -> None:
     """A misspelt option is refused, not ignored."""
     served.get(f"/v1/kv/a?{query}").assert_problem(400, code)
 
 
-def test_a_compacted_revision_is_gone(served: Any) -> None:
+def test_compacted_revision_returns_410(served: Any) -> None:
     """A revision that is no longer kept is answered 410."""
     for value in (b"1", b"2", b"3"):
         served.request("PUT", "/v1/kv/a", value)
@@ -307,7 +309,7 @@ def test_a_compacted_revision_is_gone(served: Any) -> None:
     assert served.get("/v1/kv/a?revision=2").body == b"2"
 
 
-def test_a_part_of_a_value_is_refused(served: Any) -> None:
+def test_partial_upload_is_refused(served: Any) -> None:
     """`curl -C` resumes an interrupted upload with only the rest of the value."""
     served.request("PUT", "/v1/kv/a", b"0123456789")
     rest = served.request("PUT", "/v1/kv/a", b"56789", {"Content-Range": "bytes 5-9/10"})
@@ -315,7 +317,7 @@ def test_a_part_of_a_value_is_refused(served: Any) -> None:
     assert served.get("/v1/kv/a").body == b"0123456789"
 
 
-def test_conditions_are_never_passed_over(served: Any) -> None:
+def test_conditions_are_never_ignored(served: Any) -> None:
     """On every route of both listeners, a change with a condition respects it or is refused."""
     for route in ROUTES:
         endpoint = served if route.listener == "http" else served.management
@@ -342,7 +344,7 @@ def test_other_methods_are_405(served: Any) -> None:
     assert answer.count(b"content-length") == 1
 
 
-def test_an_answered_request_leaves_nothing_to_collect(served: Any) -> None:
+def test_finished_request_leaves_no_reference_cycles(served: Any) -> None:
     """A request's memory is freed at once, because large bodies must not wait for the garbage collector."""
 
     def left() -> list[Exchange]:
@@ -369,7 +371,7 @@ def test_an_answered_request_leaves_nothing_to_collect(served: Any) -> None:
         gc.enable()
 
 
-def test_a_bound_on_stale_reads(served: Any) -> None:
+def test_staleness_bound_reaches_the_store(served: Any) -> None:
     """The store gets it in seconds. Other levels refuse it."""
     served.store.put(b"a", b"1")
     assert served.get("/v1/kv/a?level=stale&max_lag_ms=250").status == 200

@@ -128,7 +128,7 @@ def test_a_starting_process_keeps_the_next_run(start: Start) -> None:
     assert later.get_job("job").next_run_time > now() + HOUR
 
 
-def test_a_change_that_crosses_a_run_does_not_repeat_it(
+def test_update_concurrent_with_a_run_does_not_repeat_it(
     start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader runs the job after another process has read it, and before that one writes it back."""
@@ -158,7 +158,7 @@ def test_a_job_that_cannot_be_loaded_stays(
     assert "cannot load the job 'jobs/broken'" in caplog.text
 
 
-def test_a_calendar_interval_does_not_begin_anew_each_day(start: Start) -> None:
+def test_calendar_interval_does_not_restart_each_day(start: Start) -> None:
     """Its `start_date` is by default the day on which the process started."""
     due = start().add_job(JOB, "calendarinterval", weeks=1, start_date=date(2100, 1, 1), id="job").next_run_time
     later = start()
@@ -270,7 +270,7 @@ def test_an_event_loop_does_not_wait_for_a_record(
     assert [*runs.queue] == [(successor, "job")]
 
 
-def test_a_job_runs_where_it_can(start: Start, db: Client, runs: Queue[Any]) -> None:
+def test_job_runs_in_a_process_that_has_its_executor(start: Start, db: Client, runs: Queue[Any]) -> None:
     """The leader has older code, without the job's executor. Its successor removes the offer."""
     old, other, new, newer = start(), start(), start(), start()
     for scheduler in (new, newer):
@@ -389,7 +389,7 @@ def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: t
     assert [*runs.queue] == [(second, "job")]
 
 
-def test_a_scheduler_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_scheduler_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Neither a turn, nor a run that is given back, nor the shutdown creates a store."""
     folder = tmp_path / "store"
     with Client(f"file:{folder}", timeout=DEADLINE_S) as db:

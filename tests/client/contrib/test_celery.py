@@ -117,7 +117,7 @@ def test_a_run_that_cannot_be_recorded_waits(hosts: Hosts, monkeypatch: pytest.M
     assert hosts.sent == [beat]
 
 
-def test_a_damaged_record_begins_anew(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_record_is_reset(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
     """The log names its key."""
     hosts.db.put(RECORD, "[]")
     beat = hosts.start()
@@ -202,7 +202,7 @@ def test_nameless_projects_keep_each_others_records(hosts: Hosts) -> None:
     assert hosts.sent == [beat]
 
 
-def test_a_task_without_a_record_fails_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_unrecordable_task_does_not_affect_other_tasks(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
     """A task whose name is too long for a key is logged and never sent, and the others go on."""
     beat, sent = hosts.start(task="long" * 2_000), []
     beat.add(name="report", task="report", schedule=3_600)
@@ -222,7 +222,7 @@ def test_a_leader_that_may_not_write_hands_over(hosts: Hosts, monkeypatch: pytes
     assert hosts.sent == [second]
 
 
-def test_a_schedule_that_raises_fails_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_schedule_that_raises_does_not_affect_other_tasks(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
     """The log names its task, the other tasks are sent, and its own run follows once the schedule answers again."""
     beat = hosts.start()
     beat.add(name="bad", task="bad", schedule=3_600)
@@ -235,7 +235,7 @@ def test_a_schedule_that_raises_fails_alone(hosts: Hosts, caplog: pytest.LogCapt
     assert hosts.sent == [beat, beat]
 
 
-def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_entries_do_not_affect_other_tasks(hosts: Hosts, caplog: pytest.LogCaptureFixture) -> None:
     """Beat starts, names each of them, and sends the good task."""
     wordy = crontab()
     wordy.is_due = lambda _last: (False, "soon")
@@ -257,7 +257,7 @@ def test_wrong_entries_fail_alone(hosts: Hosts, caplog: pytest.LogCaptureFixture
     assert [name for name in wrong if f"the task {name!r}" not in caplog.text] == []
 
 
-def test_beat_leaves_a_removed_folder_away(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Beat creates its store at the start, but not again, and sends the due task once the folder is back."""
     folder = tmp_path / "store"
     with Client(f"file:{folder}", timeout=DEADLINE_S) as db:

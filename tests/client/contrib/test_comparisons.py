@@ -60,7 +60,7 @@ def tasks_sent(kind: Any, seed: int, db: Client, file: Path) -> list[tuple[datet
     return sorted(sent)
 
 
-def test_beat_sends_what_celerys_own_sends(seed: int, db: Client, tmp_path: Path) -> None:
+def test_beat_matches_celerys_default_scheduler(seed: int, db: Client, tmp_path: Path) -> None:
     """Deploys add, change, remove and restore tasks, and change the time zone."""
     own = tasks_sent(PersistentScheduler, seed, db, tmp_path / "schedule")
     assert own
@@ -124,7 +124,7 @@ def jobs_run(store: Any, seed: int, db: Client, patch: pytest.MonkeyPatch) -> li
     return seen
 
 
-def test_jobs_run_as_from_apschedulers_own_store(seed: int, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_store_matches_apschedulers_own_store(seed: int, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs, errors and lists agree. `replace_existing` without a time is left out: it differs on purpose."""
     own = jobs_run(Lasting(), seed, db, monkeypatch)
     assert jobs_run(JobStore("jobs/", db, ttl=600), seed, db, monkeypatch) == own

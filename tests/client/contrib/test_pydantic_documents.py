@@ -15,7 +15,7 @@ class User(BaseModel, strict=True):
     born: date = Field(alias="dateOfBirth")
 
 
-def test_a_model_comes_back_as_it_was_put():
+def test_model_survives_a_round_trip():
     """Aliases and strict fields work, also inside other values."""
     users = {"ann": User(dateOfBirth=date(2000, 1, 2))}
     entry = Entry("a", value_of(None, users), 1)

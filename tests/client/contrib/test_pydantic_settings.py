@@ -157,7 +157,9 @@ def test_settings_are_of_one_revision(db: Client) -> None:
         (("bad/",), ValueError, "pool"),
     ],
 )
-def test_the_first_build_raises(db: Client, prefixes: tuple[str, ...], error: type[Exception], why: str) -> None:
+def test_invalid_initial_settings_raise(
+    db: Client, prefixes: tuple[str, ...], error: type[Exception], why: str
+) -> None:
     """A program does not start on settings that are wrong, or that would never change."""
     db.put("bad/pool_size", "0")
     with pytest.raises(error, match=why):
@@ -165,7 +167,7 @@ def test_the_first_build_raises(db: Client, prefixes: tuple[str, ...], error: ty
 
 
 @pytest.mark.parametrize("typed", [False, True])
-def test_keys_without_a_field_are_named(db: Client, caplog: pytest.LogCaptureFixture, typed: bool) -> None:
+def test_keys_without_a_field_are_reported(db: Client, caplog: pytest.LogCaptureFixture, typed: bool) -> None:
     """They stop no start, even if they are not JSON."""
     _warn_once.cache_clear()  # this process may have run the test on the other kind of store
     name = f"typed-{typed}"
@@ -211,7 +213,7 @@ def test_a_failed_start_shows_no_values(db: Client, build: Any) -> None:
     assert "hunter2" not in "".join(traceback.format_exception(raised.value))
 
 
-def test_a_model_that_only_its_author_can_rebuild_still_starts(db: Client) -> None:
+def test_model_with_local_types_still_loads(db: Client) -> None:
     """Hiding its values needs a rebuild, which cannot see the local types."""
 
     class Settings(settings_of(db, "shop/")):

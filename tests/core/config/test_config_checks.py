@@ -50,7 +50,7 @@ AUTO_JOIN = "node.auto_join = true\nnode.join_addr = 'a:6000, b:6000'\ncluster.s
         ("'s'", "''", "needs cluster.secret_file"),
     ],
 )
-def test_auto_join_refuses_what_could_begin_or_admit_wrongly(tmp_path: Path, old: str, new: str, fault: str) -> None:
+def test_auto_join_refuses_unsafe_options(tmp_path: Path, old: str, new: str, fault: str) -> None:
     """Each refusal names the option to change."""
     assert fault in refusal(tmp_path, RAFT + AUTO_JOIN.replace(old, new, 1))
 
@@ -66,7 +66,7 @@ def test_auto_join_takes_the_id_from_the_data_directory(tmp_path: Path) -> None:
     assert resolve(tmp_path, text).config.node.id == "node7"
 
 
-def test_a_node_begins_a_cluster_or_joins_one(tmp_path: Path) -> None:
+def test_bootstrap_and_join_exclude_each_other(tmp_path: Path) -> None:
     """Both at once is a mistake that would make two clusters."""
     text = RAFT + "node.bootstrap = true\nnode.join_addr = 'a:6000'"
     assert refusal(tmp_path, text) == (
@@ -75,7 +75,7 @@ def test_a_node_begins_a_cluster_or_joins_one(tmp_path: Path) -> None:
     )
 
 
-def test_a_member_is_among_the_members(tmp_path: Path) -> None:
+def test_node_must_be_in_the_member_list(tmp_path: Path) -> None:
     """A node that is not listed would wait forever."""
     text = MEMBERS + RAFT + "node.id = 'node3'"
     said = refusal(tmp_path, text)
@@ -85,7 +85,7 @@ def test_a_member_is_among_the_members(tmp_path: Path) -> None:
     assert resolve(tmp_path, text + "\nnode.join_addr = 'a:6000'")
 
 
-def test_members_have_addresses_of_their_own(tmp_path: Path) -> None:
+def test_member_addresses_must_be_unique(tmp_path: Path) -> None:
     """Two members at one address are one typing error."""
     text = RAFT + "cluster.members = { node1 = 'a:1', node2 = 'a:1' }"
     assert "node1 and node2 have the same address, a:1" in refusal(tmp_path, text)
@@ -104,12 +104,12 @@ def test_a_cluster_syncs_its_log(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("key", ["node.raft_bind", "node.raft_advertise", "node.join_addr"])
 @pytest.mark.parametrize("value", ["localhost", "a:b", "a:70000", "::1:80", "unix:/x", "a b:1"])
-def test_addresses_are_read_at_once(key: str, value: str, tmp_path: Path) -> None:
+def test_addresses_are_validated_at_start(key: str, value: str, tmp_path: Path) -> None:
     """A bad address is refused at start, not at the first connection."""
     assert refusal(tmp_path, f"{RAFT}{key} = '{value}'").startswith(f"{key} (FILE:2): expected host:port")
 
 
-def test_addresses_of_members_are_read_too(tmp_path: Path) -> None:
+def test_member_addresses_are_validated(tmp_path: Path) -> None:
     """Every member checks the addresses of all members."""
     text = RAFT + "cluster.members = { node1 = 'nowhere' }"
     assert refusal(tmp_path, text).startswith("cluster.members.node1 (FILE:2): expected host:port")
@@ -151,19 +151,19 @@ def test_two_listeners_cannot_share_a_port(one: str, other: str, tmp_path: Path)
         ("unix:/run/a", "127.0.0.1:80"),
     ],
 )
-def test_listeners_apart_are_fine(one: str, other: str, tmp_path: Path) -> None:
+def test_distinct_listener_addresses_do_not_conflict(one: str, other: str, tmp_path: Path) -> None:
     """Different ports, different addresses and system-chosen ports do not conflict."""
     assert resolve(tmp_path, "", [Listener("main", one), Listener("management", other)]).warnings == []
 
 
-def test_members_have_ids_that_a_node_can_have(tmp_path: Path) -> None:
+def test_member_ids_are_validated(tmp_path: Path) -> None:
     """A node of that name would be refused by its own file."""
     assert "cluster.members (FILE:1): 'a b' is not a valid node id" in refusal(
         tmp_path, "cluster.members = { 'a b' = '127.0.0.1:1' }"
     )
 
 
-def test_the_raft_port_counts_where_it_is_bound(tmp_path: Path) -> None:
+def test_raft_port_conflicts_only_if_the_engine_binds_it(tmp_path: Path) -> None:
     """A replicated engine listens there; solo does not."""
     bound = [Listener("main", "127.0.0.1:8088")]
     assert "node.raft_bind and transport.http listener 'main' both bind 127.0.0.1:8088" in refusal(
@@ -172,20 +172,20 @@ def test_the_raft_port_counts_where_it_is_bound(tmp_path: Path) -> None:
     assert resolve(tmp_path, "", bound)
 
 
-def test_an_address_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_malformed_address_is_refused(tmp_path: Path) -> None:
     """An empty address is refused too."""
     said = refusal(tmp_path, "", [Listener("main", "")])
     assert "transport.http listener 'main': expected host:port with a port from 0 to 65535, not ''" in said
 
 
-def test_a_remedy_is_one_that_the_transport_has(tmp_path: Path) -> None:
+def test_error_suggests_only_options_that_the_transport_has(tmp_path: Path) -> None:
     """This transport has no option to set, so the error suggests none."""
     said = refusal(tmp_path, "", [Listener("main", "0.0.0.0:80")])
     assert said.endswith("without a credential: bind it to 127.0.0.1")
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:80", ":80", "10.0.0.1:80", "[::]:80", "example.org:80"])
-def test_nothing_listens_beyond_this_machine_unprotected(bind: str, tmp_path: Path) -> None:
+def test_non_loopback_listener_needs_a_credential(bind: str, tmp_path: Path) -> None:
     """The exception is a network declared as trusted, which causes a warning at every start."""
     assert "accepts clients from other machines without a credential" in refusal(
         tmp_path, "", [Listener("main", bind)]
@@ -204,7 +204,7 @@ def test_loopback_needs_no_credential(bind: str, tmp_path: Path) -> None:
     assert insecure_listeners(resolution.config, registry(Listener("main", bind))) == []
 
 
-def test_peers_beyond_this_machine_know_a_secret(tmp_path: Path) -> None:
+def test_non_loopback_raft_port_needs_a_secret(tmp_path: Path) -> None:
     """Anyone who reached the port could join and take all data. So every engine needs the secret, unless the
     configuration allows open access. Solo does not listen.
     """
@@ -223,7 +223,7 @@ def test_peers_beyond_this_machine_know_a_secret(tmp_path: Path) -> None:
     assert insecure_listeners(trusted.config, registry()) == ["raft (10.0.0.1:8088)"]
 
 
-def test_certificates_of_an_engine_stand_for_the_secret() -> None:
+def test_engine_certificates_can_replace_the_secret() -> None:
     """An engine whose peers prove who they are in another way says so."""
     raft = ConsensusPlugin("raft", "a:B", lambda _: frozenset({"replicated"}), protected=lambda _settings: True)
     options = {"consensus.use": "raft", "node.raft_bind": "10.0.0.1:8088", "storage.use": "memory"}
@@ -256,7 +256,9 @@ TCP = {"consensus.use": "sidecar", "consensus.sidecar.tcp": True}
         (HTTP_TOKEN | ETCD_TOKEN | TCP | {"consensus.sidecar.token_file": "tokens"}, []),
     ],
 )
-def test_a_way_around_a_credential_is_warned_of(options: Mapping[str, Any], open_tables: list[str]) -> None:
+def test_open_listener_beside_a_protected_one_causes_a_warning(
+    options: Mapping[str, Any], open_tables: list[str]
+) -> None:
     """Each table that lets everybody in while another asks for a credential is named, with the key to set."""
     options = {"transport.use": ["http", "etcd"], **options}
     warnings = load_config(None, environ={}, options=options, registry=Registry.discover([])).warnings
@@ -297,21 +299,21 @@ def test_open_listeners_are_listed() -> None:
         ({"consensus.use": "raft"}, {"durable", "shared_readers", "replicated", "membership"}),
     ],
 )
-def test_capabilities_are_what_the_whole_delivers(options: Mapping[str, Any], delivered: set[str]) -> None:
+def test_capabilities_depend_on_the_whole_configuration(options: Mapping[str, Any], delivered: set[str]) -> None:
     """A durable storage gives no durability if the log does not sync."""
     known = registry()
     config = load_config(None, environ={}, options=options, registry=known).config
     assert capabilities(config, known) == delivered
 
 
-def test_an_address_knows_its_parts() -> None:
+def test_address_is_parsed_and_formatted() -> None:
     """IPv6 addresses have brackets, in input and output."""
     assert Address.parse("[::1]:80") == ("::1", 80)
     assert Address.parse("example.org:80") == ("example.org", 80)
     assert Address.parse("unix:/run/x").is_loopback
 
 
-def test_who_joins_under_no_address_is_told_what_to_set(tmp_path: Path) -> None:
+def test_join_without_an_advertised_address_is_refused(tmp_path: Path) -> None:
     """Members would refuse it, again and again, and only then say why."""
     joining = RAFT + "[node]\njoin_addr = '10.0.0.1:6000'\nraft_insecure = true\nraft_bind = '0.0.0.0:8088'\n"
     assert any(
@@ -321,7 +323,7 @@ def test_who_joins_under_no_address_is_told_what_to_set(tmp_path: Path) -> None:
     assert not any("cannot connect" in each for each in resolve(tmp_path, joining).warnings)
 
 
-def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
+def test_config_check_does_not_build_a_missing_program(tmp_path: Path) -> None:
     """An engine that can build its program does so before a node starts; a check only reports that it is missing."""
     program = tmp_path / "program"
 
@@ -343,7 +345,7 @@ def test_what_a_start_would_get_is_not_got_by_a_check(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0:8088", "[::]:8088", ":8088"])
-def test_a_founder_without_an_address_is_warned(bind: str, tmp_path: Path) -> None:
+def test_bootstrap_without_an_advertised_address_causes_a_warning(bind: str, tmp_path: Path) -> None:
     """It would record the wildcard, at which later members reach themselves."""
     founding = RAFT + f"cluster.secret_file = 's'\nnode.bootstrap = true\nnode.raft_bind = '{bind}'\n"
     assert resolve(tmp_path, founding).warnings == [

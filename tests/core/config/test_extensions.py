@@ -34,7 +34,9 @@ def selecting(plugin: ExtensionPlugin) -> tuple[Config, Registry]:
 
 
 @each_kind
-def test_file_and_environment_select_and_configure_it(descriptor: type[ExtensionPlugin], tmp_path: Path) -> None:
+def test_file_and_environment_select_and_configure_an_extension(
+    descriptor: type[ExtensionPlugin], tmp_path: Path
+) -> None:
     """The settings reach a worker through the resolved configuration, and `config show` has them."""
     plugin, kind = descriptor("mine", "a:B", Settings), descriptor.kind
     registry, path = registry_of(plugin), tmp_path / "raftkv.toml"
@@ -45,7 +47,7 @@ def test_file_and_environment_select_and_configure_it(descriptor: type[Extension
 
 
 @each_kind
-def test_one_that_is_not_selected_is_not_imported_and_leaves_no_table(descriptor: type[ExtensionPlugin]) -> None:
+def test_unselected_extension_is_not_imported_and_leaves_no_table(descriptor: type[ExtensionPlugin]) -> None:
     """Release 0.1.3 would refuse a file with the new tables."""
     registry = registry_of(descriptor("mine", "no_such_module:B"))
     config = resolve(registry)
@@ -55,7 +57,7 @@ def test_one_that_is_not_selected_is_not_imported_and_leaves_no_table(descriptor
 
 
 @each_kind
-def test_a_missing_library_is_named_with_its_command(descriptor: type[ExtensionPlugin]) -> None:
+def test_missing_library_is_reported_with_its_install_command(descriptor: type[ExtensionPlugin]) -> None:
     """The list of plugins and a configuration that selects it say the same; a present library is not imported."""
     plugin = descriptor("mine", "a:B", requires={"this": "python", "no_such_library": "raftkv[mine]"})
     row = registry_of(plugin).find(plugin.kind, "mine")
@@ -74,7 +76,7 @@ def test_a_missing_library_is_named_with_its_command(descriptor: type[ExtensionP
         (WriteCheckPlugin("mine", "no_such_module:B"), "cannot be loaded"),
     ],
 )
-def test_what_it_loads_is_checked_before_the_start(plugin: ExtensionPlugin, fault: str) -> None:
+def test_extension_is_validated_before_the_start(plugin: ExtensionPlugin, fault: str) -> None:
     """`config check` and `serve` name what is wrong."""
     with pytest.raises(ConfigError, match=fault):
         check_machine(*selecting(plugin), prepare=False)
@@ -91,7 +93,7 @@ def test_a_sign_in_beside_open_listeners_is_warned_of(protected: bool) -> None:
     assert [each.partition(":")[0] for each in warnings] == ([] if protected else ["sign_in.use has no effect"])
 
 
-def test_its_own_check_names_its_table() -> None:
+def test_failed_extension_check_names_its_table() -> None:
     """The operator learns which plugin lacks something."""
 
     def check(settings: Any) -> None:

@@ -75,7 +75,7 @@ def test_a_file_is_a_plugin(text: str, tmp_path: Path) -> None:
     assert registry.load(registry.storage(config.storage.name)).__name__ == "Mine"
 
 
-def test_commands_find_it(
+def test_cli_finds_a_plugin_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`raftkv plugins --config` lists it, and the environment variable brings its own commands."""
@@ -125,7 +125,7 @@ def test_a_misplaced_line_says_where_it_belongs(text: str, remedy: str, tmp_path
 
 
 @pytest.mark.long
-def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
+def test_every_process_of_a_node_loads_the_plugin_file(tmp_path: Path) -> None:
     """The node runs its storage engine, the HTTP workers its route, and other workers a transport of one file."""
     node = Deployment(tmp_path, storage="mine")
     shutil.copy(ROOT / "docs/examples/raftkv-transport-lines/raftkv_transport_lines.py", tmp_path / "lines.py")
@@ -143,7 +143,7 @@ def test_every_process_of_a_node_finds_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("named", "message"), [("my_plugin.py", "beside it.*PYTHONPATH"), (".", "it is a folder")])
-def test_a_sibling_module_and_a_folder_get_a_true_remedy(tmp_path: Path, named: str, message: str) -> None:
+def test_errors_explain_a_sibling_module_and_a_directory(tmp_path: Path, named: str, message: str) -> None:
     """Neither is reported as missing."""
     (tmp_path / "my_plugin.py").write_text("import my_helpers\n" + PLUGIN)
     (tmp_path / "my_helpers.py").touch()

@@ -62,7 +62,7 @@ def module(**attributes: Any) -> PluginEntryPoint:
     return PluginEntryPoint("lmdb", "raftkv-fake", "1.0", lambda: SimpleNamespace(**attributes))
 
 
-def test_what_the_core_brings_is_found_where_it_is_installed() -> None:
+def test_builtin_plugins_are_found_by_entry_point() -> None:
     """Memory and solo use the same entry-point group as all other plugins."""
     rows = {(row.kind, row.name): row for row in Registry.discover().rows}
     assert rows["storage", "memory"].status == "ok"
@@ -83,7 +83,7 @@ def test_a_plugin_is_found_by_kind_and_name() -> None:
     assert {row.status for row in registry.rows} == {"ok"}
 
 
-def test_an_unknown_name_says_what_there_is() -> None:
+def test_unknown_name_error_lists_the_installed_plugins() -> None:
     """The error for a misspelt name suggests the right one."""
     registry = registry_of(storage())
     with pytest.raises(PluginError) as caught:
@@ -93,7 +93,7 @@ def test_an_unknown_name_says_what_there_is() -> None:
         registry.transport("http")
 
 
-def test_a_missing_module_is_a_row_with_the_remedy() -> None:
+def test_missing_module_is_listed_with_its_remedy() -> None:
     """The library of one plugin is missing: the others work, and the reason says what to install."""
     registry = Registry([broken(ModuleNotFoundError("No module named 'lmdb'", name="lmdb")), BUILTIN])
     row = registry.find("storage", "lmdb")
@@ -107,7 +107,7 @@ def test_a_missing_module_is_a_row_with_the_remedy() -> None:
         registry.storage("lmdb")
 
 
-def test_a_name_that_a_broken_plugin_may_have_had_mentions_it() -> None:
+def test_unknown_name_error_mentions_a_broken_plugin() -> None:
     """Asking for a broken plugin's engine explains why it is missing."""
     registry = Registry([broken(RuntimeError("no disk\nno fun"), name="other"), BUILTIN])
     with pytest.raises(PluginError, match="Not usable: raftkv-fake: RuntimeError: no disk; update or reinstall"):
@@ -117,7 +117,7 @@ def test_a_name_that_a_broken_plugin_may_have_had_mentions_it() -> None:
 @pytest.mark.parametrize(
     "error", [ValueError(), SyntaxError("bad"), GeneratorExit(), SystemExit("needs libfoo"), BaseException("odd")]
 )
-def test_whatever_a_plugin_raises_stays_its_own_fault(error: BaseException) -> None:
+def test_exception_in_one_plugin_does_not_affect_others(error: BaseException) -> None:
     """Nothing that a plugin does while it is loaded takes the others down."""
     row = only_row(broken(error))
     assert row.status == "broken"
@@ -125,13 +125,13 @@ def test_whatever_a_plugin_raises_stays_its_own_fault(error: BaseException) -> N
     assert "\n" not in row.reason
 
 
-def test_an_interrupt_is_nobodys_fault() -> None:
+def test_keyboard_interrupt_during_discovery_propagates() -> None:
     """Ctrl-C during discovery ends the command."""
     with pytest.raises(KeyboardInterrupt):
         _ = Registry([broken(KeyboardInterrupt())]).rows
 
 
-def test_a_misspelt_hook_is_named() -> None:
+def test_misspelt_hook_is_reported() -> None:
     """Otherwise nothing would call the hook, and the plugin would be missing without a word."""
 
     @hookimpl
@@ -144,7 +144,7 @@ def test_a_misspelt_hook_is_named() -> None:
     )
 
 
-def test_a_hook_with_wrong_arguments_is_named() -> None:
+def test_hook_with_wrong_arguments_is_reported() -> None:
     """pluggy's own error is reported, on one line."""
 
     @hookimpl
@@ -168,7 +168,7 @@ def test_a_hook_for_a_later_release_may_be_optional() -> None:
     assert only_row(module(raftkv_register_indexes=raftkv_register_indexes)).status == "ok"
 
 
-def test_a_hook_without_its_mark_is_named() -> None:
+def test_hook_without_hookimpl_is_reported() -> None:
     """A forgotten @hookimpl is the commonest mistake of a first plugin."""
 
     def raftkv_register_storage(register: Any) -> None: ...
@@ -180,7 +180,7 @@ def test_a_hook_without_its_mark_is_named() -> None:
     assert "it implements no hook" in only_row(module()).reason
 
 
-def test_a_hook_that_registers_nothing_is_said() -> None:
+def test_hook_that_registers_nothing_is_reported() -> None:
     """An entry point that registers nothing is useless, and its row says why."""
 
     @hookimpl
@@ -189,7 +189,7 @@ def test_a_hook_that_registers_nothing_is_said() -> None:
     assert only_row(module(raftkv_register_storage=raftkv_register_storage)).reason == "its hooks registered nothing"
 
 
-def test_a_wrong_descriptor_is_named() -> None:
+def test_wrong_descriptor_type_is_reported() -> None:
     """Each hook takes its own kind of descriptor."""
 
     @hookimpl
@@ -201,7 +201,7 @@ def test_a_wrong_descriptor_is_named() -> None:
     assert "raftkv_register_storage registers StoragePlugin, not ConsensusPlugin" in row.reason
 
 
-def test_what_was_registered_before_a_fault_is_broken_too() -> None:
+def test_partly_loaded_plugin_is_not_used() -> None:
     """A partly loaded plugin is not used, and the rows of its names give the reason."""
 
     @hookimpl
@@ -244,7 +244,7 @@ def test_a_descriptor_that_cannot_work_is_refused(descriptor: Any, reason: str) 
     assert reason in row.reason
 
 
-def test_another_api_version_is_known_before_anything_is_imported() -> None:
+def test_other_api_version_is_detected_without_an_import() -> None:
     """A plugin for v2 is a row that says so; nothing of it runs."""
     entry = PluginEntryPoint("lmdb", "raftkv-fake", "9.0", lambda: pytest.fail("imported"), api_version="2")
     row = only_row(entry)
@@ -320,7 +320,7 @@ def test_a_plugin_is_disabled_by_its_own_name_too() -> None:
         registry.storage("lmdb")
 
 
-def test_disabling_what_is_not_there_is_noticed() -> None:
+def test_disabling_an_unknown_plugin_is_reported() -> None:
     """A misspelt name in `disabled` disables nothing, which a person would want to know."""
     registry = registry_of(storage())
     registry.disable(["lmdb", "solo", "lmbd"])
@@ -334,7 +334,7 @@ def test_one_of_a_distributions_plugins_is_disabled_by_its_package() -> None:
     assert {row.name for row in registry.rows if row.status == "disabled"} == {"lmdb"}
 
 
-def test_required_settings_leave_the_capabilities_open() -> None:
+def test_capabilities_are_unknown_without_required_settings() -> None:
     """Capabilities that depend on required settings are unknown until those are given."""
     registry = registry_of(storage(settings=PathSettings, capabilities=lambda settings: {settings.path}))
     assert registry.rows[-1].status == "ok"

@@ -30,7 +30,7 @@ def test_a_wrapper_asks_the_registry_for_the_capabilities_of_its_engine() -> Non
     assert (row.status, row.capabilities, len(calls)) == ("ok", ("durable",), 2)
 
 
-def test_a_storage_engine_says_what_the_machine_lacks() -> None:
+def test_storage_check_reports_missing_requirements() -> None:
     """A start, `config check` and `raftkv plugins` ask its `check`, also if it has no capabilities."""
 
     def check(_settings: Any) -> None:

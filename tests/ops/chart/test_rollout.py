@@ -107,7 +107,7 @@ def test_a_surplus_observer_leaves_before_its_pod(run_job):
     assert site.members == ["c-0", "c-1", "c-2"]
 
 
-def test_no_pod_goes_because_a_restarting_node_lists_no_members(run_job, monkeypatch):
+def test_empty_member_list_of_a_restarting_node_deletes_no_pod(run_job, monkeypatch):
     """The Job asks again, and removes the surplus members first."""
     site, answers = Site(members=5, pods=5), [b"[]"]
     change_members = site.change_members
@@ -162,7 +162,7 @@ class LostMajority(Site):
 
 
 @pytest.mark.parametrize("revision", ["old", "new"])
-def test_a_cluster_that_refuses_the_job_is_not_called_lost(run_job, revision):
+def test_authentication_failure_is_not_reported_as_a_lost_majority(run_job, revision):
     """The Job has another token or authority than the pods, and stops none."""
     with pytest.raises(RaftkvError, match="The cluster serves, but not this Job"):
         run_job(Refusing(revision))

@@ -61,7 +61,7 @@ def planned(states: str) -> tuple[Rollout, list[Member], list[str]]:
 
 
 @pytest.mark.parametrize(("states", "order"), [("+++", "231"), ("++-", "321"), ("-+-", "132"), ("---", "123")])
-def test_dead_members_come_first_and_the_leader_last(states: str, order: str) -> None:
+def test_down_members_are_deployed_first_and_the_leader_last(states: str, order: str) -> None:
     """Also without a majority, and however long a node makes progress."""
     plan, nodes, events = planned(states)
     nodes[2].entries = 50
@@ -71,7 +71,7 @@ def test_dead_members_come_first_and_the_leader_last(states: str, order: str) ->
 
 
 @pytest.mark.parametrize("states", ["++-", "+--"])
-def test_no_node_stops_without_a_healthy_rest(states: str) -> None:
+def test_no_node_stops_unless_the_others_are_healthy(states: str) -> None:
     """The error says what keeps the others down."""
     plan, nodes, events = planned(states)
     for node in nodes:
@@ -81,7 +81,7 @@ def test_no_node_stops_without_a_healthy_rest(states: str) -> None:
     assert events == []
 
 
-def test_a_failed_node_goes_back_and_ends_the_run() -> None:
+def test_failed_node_is_rolled_back_and_stops_the_rollout() -> None:
     """The others keep running."""
     plan, nodes, events = planned("+++")
     nodes[1].is_broken = True
@@ -91,7 +91,7 @@ def test_a_failed_node_goes_back_and_ends_the_run() -> None:
 
 
 @pytest.mark.parametrize("states", ["+", "++", "+++"])
-def test_an_outage_is_named_and_needs_consent(states: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_outage_is_announced_and_needs_consent(states: str, capsys: pytest.CaptureFixture[str]) -> None:
     """With that, one or two nodes restart too."""
     plan, _nodes, events = planned(states)
     assert not plan.confirm(dry_run=True, yes=True)
@@ -102,7 +102,7 @@ def test_an_outage_is_named_and_needs_consent(states: str, capsys: pytest.Captur
     assert len(events) == len(states)
 
 
-def test_a_node_that_returned_since_the_plan_is_not_taken_for_dead() -> None:
+def test_node_that_recovered_since_the_plan_is_not_treated_as_down() -> None:
     """The question and the checks take minutes. By now the majority needs that node."""
     plan, nodes, events = planned("++-")
     nodes[1].is_up, nodes[2].is_up = False, True
@@ -110,7 +110,7 @@ def test_a_node_that_returned_since_the_plan_is_not_taken_for_dead() -> None:
     assert events == ["node2", "node3", "node1"]
 
 
-def test_ctrl_c_says_how_far_each_node_is() -> None:
+def test_ctrl_c_reports_each_nodes_progress() -> None:
     """Here it comes during the change of the second node."""
     plan, nodes, _events = planned("+++")
     nodes[2].apply = mock.Mock(side_effect=KeyboardInterrupt)
@@ -146,7 +146,7 @@ def two_sites() -> tuple[list[Site], list[str]]:
     return nodes, events
 
 
-def test_votes_are_given_before_they_are_taken() -> None:
+def test_promotions_come_before_demotions() -> None:
     """The leader loses its vote last, so that it hands over to the new site."""
     nodes, events = two_sites()
     for node in nodes:
@@ -180,7 +180,7 @@ def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
     assert events == []
 
 
-def test_a_removed_member_is_known_as_such_while_nodes_still_list_it() -> None:
+def test_removed_member_is_recognized_while_nodes_still_list_it() -> None:
     """Its host must be told to stop it, also if no node answered when the plan was made."""
     nodes, events = two_sites()
     for node in nodes:
@@ -190,7 +190,7 @@ def test_a_removed_member_is_known_as_such_while_nodes_still_list_it() -> None:
     assert (events, plan.removed, plan.leaving) == (["node1", "remove node6"], {"node6": "node6"}, [])
 
 
-def test_a_removed_member_is_known_as_such_after_ctrl_c() -> None:
+def test_removed_member_is_recognized_after_ctrl_c() -> None:
     """The next deployment would not find it among the members, so this one must stop it."""
     nodes, events = two_sites()
     for node in nodes:

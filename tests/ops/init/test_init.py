@@ -32,7 +32,7 @@ def cluster(tmp_path: Path) -> Path:
     return folder
 
 
-def test_it_is_secure_as_written(cluster: Path) -> None:
+def test_generated_configuration_is_secure(cluster: Path) -> None:
     """Every listener has TLS and asks for a name, only the owner reads the files, and no node has the authority's
     key or another's."""
     nodes = [configuration(cluster / f"node{number}") for number in (1, 2, 3)]
@@ -156,7 +156,7 @@ def test_a_refusal_changes_nothing(cluster: Path) -> None:
     assert not new.exists()
 
 
-def test_a_damaged_list_of_roots_is_named(cluster: Path, tmp_path: Path) -> None:
+def test_corrupt_ca_bundle_is_reported(cluster: Path, tmp_path: Path) -> None:
     """Operators edit that file to change the authority."""
     (cluster / "ca.pem").rename(tmp_path / "own.pem")
     (cluster / "ca.pem").write_text("damaged")
@@ -167,7 +167,7 @@ def test_a_damaged_list_of_roots_is_named(cluster: Path, tmp_path: Path) -> None
 
 @pytest.mark.parametrize("parent", ["-x", "backup:1"])
 @pytest.mark.long
-def test_a_printed_path_stays_a_path(parent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_printed_path_is_safe_for_scp(parent: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """scp would take the one for an option, and the other for a host."""
     monkeypatch.chdir(tmp_path)
     steps = said_here("init", f"./{parent}/c", "--hosts", HOSTS).stdout

@@ -25,7 +25,7 @@ from tests.ops.local.programs import RAFTKV, python, started
 from tests.support.commands import run_here
 
 
-def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_addresses_are_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     """A number is still a port, and the errors say what to give or to install."""
     assert repr(Client("memory:8080,file:8080/")) == "Client('http://memory:8080,http://file:8080')"
     for url, remedy in (("file:", "a folder"), ("file://host/a", "a folder"), ("memory:,host:1", "only one")):
@@ -37,7 +37,7 @@ def test_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
         Client("memory:without the server")
 
 
-def test_a_folder_closes_with_its_last_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_closes_with_its_last_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All spellings of its path share it, a forgotten client counts as closed, and no thread stays."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFTKV_URL", "file:./a b")
@@ -65,7 +65,7 @@ def test_a_failed_node_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert db.add("count") == 2
 
 
-def test_other_folders_are_refused(tmp_path: Path) -> None:
+def test_directories_of_nodes_are_refused(tmp_path: Path) -> None:
     """A member of a cluster does not start alone, and no store is made inside a node's own directory."""
     lay_out(tmp_path / "cluster", ClusterOptions(nodes=3, http_port=free_http_port(3)), Registry.discover(), {})
     (tmp_path / "identity.json").touch()
@@ -89,7 +89,7 @@ def test_write_checks_apply(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_it_is_a_good_guest(tmp_path: Path) -> None:
+def test_store_leaves_process_state_unchanged(tmp_path: Path) -> None:
     """It changes nothing in the process. A forked child shares `file:`, and is refused a `memory:` in use."""
     code = """if True:
         import gc, logging, os, psutil, resource, signal, sys
@@ -129,7 +129,7 @@ def test_it_is_a_good_guest(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("how", ["fork", "spawn"])
-def test_one_process_of_a_program_gets_memory(how: str, tmp_path: Path) -> None:
+def test_memory_store_is_limited_to_one_process(how: str, tmp_path: Path) -> None:
     """A second one is refused while the first lives, as its locks would exclude nobody. No temporary file stays."""
     code = """if True:
         import multiprocessing, os, sys, raftkv_client
@@ -181,7 +181,7 @@ def test_a_frozen_clock_does_no_harm(scheme: str, day: str, tmp_path: Path) -> N
     assert python("-c", code, f"{scheme}:{tmp_path / 'store'}", day) == (0, "1\n1\n2\n", "")
 
 
-def test_a_removed_folder_is_reported_once(tmp_path: Path) -> None:
+def test_removed_directory_is_reported_once(tmp_path: Path) -> None:
     """The very next call fails and is not applied; the one after it has a new store."""
     with Client(f"file:{tmp_path / 'store'}", timeout=DEADLINE_S) as db:
         db.add("count")
@@ -193,7 +193,7 @@ def test_a_removed_folder_is_reported_once(tmp_path: Path) -> None:
         assert db.add("count") == 1
 
 
-def test_a_copy_of_a_client_keeps_its_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copied_client_keeps_its_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relative path means the same after a change of the current folder."""
     monkeypatch.chdir(tmp_path)
     clients = [Client("file:./store"), AsyncClient("file:./store")]
@@ -233,7 +233,7 @@ def test_green_threads(patching: str, raftkv: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_folder_becomes_a_cluster(tmp_path: Path) -> None:
+def test_file_store_can_become_a_cluster(tmp_path: Path) -> None:
     """`raftkv up` serves it with workers, and its backup starts three nodes."""
     url, backup = f"file:{tmp_path / 'store'}", tmp_path / "backup"
 
@@ -256,7 +256,7 @@ def test_a_folder_becomes_a_cluster(tmp_path: Path) -> None:
     assert add_through_up("--data-dir", tmp_path / "cluster", "--nodes=3", "--restore", backup) == 4
 
 
-def test_new_folders_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A power loss could otherwise take the name of one, and the whole store with it."""
     synced: set[Path] = set()
     monkeypatch.setattr(
@@ -268,7 +268,7 @@ def test_new_folders_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         assert {tmp_path / each for each in (log, *log.parents[:-1])} <= synced
 
 
-def test_copies_of_its_locks_end_with_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_releases_inherited_file_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A child has such copies if it was forked while the store opened, or has not run yet."""
     with ExitStack() as copies, Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         monkeypatch.setattr(datadir.lock, "write_pid", lambda number: copies.callback(os.close, os.dup(number)))
@@ -278,7 +278,7 @@ def test_copies_of_its_locks_end_with_it(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.long
-def test_finalizers_may_close_it(tmp_path: Path) -> None:
+def test_finalizers_may_close_the_store(tmp_path: Path) -> None:
     """They run on the store's own threads, and at the program's end, when those threads no longer do."""
     code = """if True:
         import gc, os, sys, threading
@@ -310,7 +310,7 @@ def test_finalizers_may_close_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_thread_opens_it_after_the_main_thread_has_ended(tmp_path: Path) -> None:
+def test_thread_opens_a_store_after_the_main_thread_has_exited(tmp_path: Path) -> None:
     """A script may start threads that each make a client, and not join them."""
     code = """if True:
         import asyncio, sys, threading
@@ -327,7 +327,7 @@ def test_a_thread_opens_it_after_the_main_thread_has_ended(tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_an_unread_answer_does_not_end_the_program() -> None:
+def test_unread_response_causes_no_sigpipe() -> None:
     """Many commands restore the default action of SIGPIPE."""
     code = r"""if True:
         import signal, socket

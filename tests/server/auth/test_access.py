@@ -30,7 +30,7 @@ async def test_an_open_listener_ignores_credentials(teams):
     assert teams.store.commands == [commands.put(b"blue/a", b"")]
 
 
-async def test_a_token_file_gives_admins_and_admits_names(token_file, teams):
+async def test_token_file_authenticates_admins_and_users_are_admitted_too(token_file, teams):
     """When a token leaves the file, its caller's store and running watch raise Unauthorized."""
     door = teams.access.door(token_file=str(token_file))
     assert door.enter(teams.tokens["red"]).name == "red"
@@ -78,7 +78,7 @@ async def test_tokens_rotate_without_a_failed_request(teams):
 
 
 @pytest.mark.parametrize(("what", "error"), [({"write": ["red/*"]}, Forbidden), ({}, Unauthorized)])
-async def test_requests_on_their_way_do_not_outlive_the_right(teams, what, error):
+async def test_requests_in_flight_fail_after_a_permission_is_revoked(teams, what, error):
     """Reads give no answer, and writes that were checked before are not applied."""
     red = teams.red
     teams.store.hold()
@@ -101,7 +101,7 @@ async def test_requests_on_their_way_do_not_outlive_the_right(teams, what, error
     assert teams.store.record(b"red/a") is None
 
 
-async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
+async def test_recreated_user_does_not_revive_old_tokens(teams):
     """The old token and the old store both stay unauthorized."""
     old_store, old_token = teams.red, teams.tokens["red"]
     await teams.names.remove("red")
@@ -112,7 +112,7 @@ async def test_a_name_that_is_made_again_does_not_revive_old_tokens(teams):
         await old_store.get(b"red/a")
 
 
-async def test_watches_and_waits_end_with_their_right(teams):
+async def test_revoked_permission_cancels_watches_and_waits(teams):
     """They raise Forbidden at once. The waiter's claim is removed, and other watches continue."""
     locks = teams.red.claims(b"locks")
     holder = await locks.claim("red-job", HolderInfo(), ttl_ms=600_000)
@@ -132,7 +132,7 @@ async def test_watches_and_waits_end_with_their_right(teams):
     assert (await other).changes == []
 
 
-async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
+async def test_slow_watcher_gets_no_events_after_a_revocation(teams):
     """A watcher that was busy when its right was withdrawn gets an error instead of the next page."""
     teams.store.put(b"config/a", b"")
     pages = teams.red.watch(0, start=b"config/", end=b"config0")
@@ -143,7 +143,7 @@ async def test_a_slow_watcher_gets_nothing_after_its_right(teams):
         await anext(pages)
 
 
-async def test_a_node_that_is_cut_off_refuses_names(token_file, teams):
+async def test_partitioned_node_refuses_users(token_file, teams):
     """Even stale reads and running watches fail until a leader is back. Token files and monitors still work."""
     door = teams.access.door(token_file=str(token_file))
     watching = asyncio.ensure_future(anext(teams.red.watch(0, start=b"red/", end=b"red0", heartbeat_s=600)))
@@ -192,7 +192,7 @@ def date(monkeypatch):
     return now
 
 
-async def test_a_listener_refuses_an_expired_token_by_its_own_date(date, teams):
+async def test_listener_checks_token_expiry_itself(date, teams):
     """No command has removed the token. Its kept store and its watch end too; the name's other token goes on."""
     ending = await teams.add("red", ttl_s=3_600)
     date[0] = ending.whoami()["expires"] - 0.001
@@ -208,7 +208,7 @@ async def test_a_listener_refuses_an_expired_token_by_its_own_date(date, teams):
     assert (await teams.red.get(b"red/b"))[0] is None
 
 
-async def test_a_token_with_an_end_can_be_removed_before_it(date, teams):
+async def test_token_can_be_removed_before_it_expires(date, teams):
     """That takes effect at once. After its end, the refusal names the date although the store has forgotten it."""
     ending = await teams.add("green", read=["a"], ttl_s=3_600)
     await teams.names.remove("green")
@@ -219,7 +219,7 @@ async def test_a_token_with_an_end_can_be_removed_before_it(date, teams):
         teams.door.enter(teams.tokens["green"])
 
 
-async def test_a_backup_ends_with_the_right(teams):
+async def test_backup_stops_when_its_admin_is_removed(teams):
     """An admin that is removed during its download gets no further chunk."""
     teams.store.put(b"a", bytes(1 << 19))
     snapshot = await (await teams.add("boss", admin=True)).backup()

@@ -59,7 +59,7 @@ async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, m
             await enter(access.door(names=True), made.token)
 
 
-async def test_the_token_ends_with_its_name(teams):
+async def test_token_is_revoked_with_its_user(teams):
     """An exchange that crosses the removal does not bring the name back, nor does a new name revive the token."""
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
@@ -74,7 +74,7 @@ async def test_the_token_ends_with_its_name(teams):
             await enter(door, made.token)
 
 
-async def test_one_name_cannot_fill_the_list_of_tokens(teams, monkeypatch):
+async def test_one_user_cannot_fill_the_list_of_tokens(teams, monkeypatch):
     """The error names the setting."""
     monkeypatch.setattr(exchange, "TOKENS_MAX", 1)
     async with access_with(teams, mine=jobs()) as access:
@@ -82,7 +82,7 @@ async def test_one_name_cannot_fill_the_list_of_tokens(teams, monkeypatch):
             await access.door(names=True).exchange(b"job")
 
 
-async def test_the_end_of_another_token_does_not_fail_an_exchange(teams):
+async def test_expiry_of_another_token_does_not_fail_an_exchange(teams):
     """Its removal changes the name's rights version. etcd's login would go on with the short-lived credential."""
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
@@ -93,7 +93,7 @@ async def test_the_end_of_another_token_does_not_fail_an_exchange(teams):
         assert door.enter(made.token).name == "red"
 
 
-async def test_a_new_token_works_at_a_worker_that_has_not_heard_of_it(teams):
+async def test_new_token_works_at_a_lagging_worker(teams):
     """The login waits for no confirmation, and a made-up token is still refused."""
     teams.store.names_unconfirmed = AsyncMock()
     async with access_with(teams, mine=jobs()) as access, access_with(teams) as behind:

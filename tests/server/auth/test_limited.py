@@ -60,13 +60,13 @@ FOR_EVERY_NAME = {
 }
 
 
-def test_every_method_of_a_store_has_a_decision():
+def test_every_store_method_has_an_access_policy():
     """A new method must be refused below, or be listed as safe for every name."""
     assert {name for name in dir(Store) if name[0] != "_"} == REFUSED.keys() | FOR_EVERY_NAME
 
 
 @pytest.mark.parametrize("method", REFUSED)
-async def test_requests_beyond_the_rights_never_reach_the_store(teams, method):
+async def test_forbidden_requests_never_reach_the_store(teams, method):
     """Each request raises Forbidden, and the audit log records it."""
     with pytest.raises(Forbidden, match=r"^red "):
         await REFUSED[method](teams.red)
@@ -120,7 +120,7 @@ async def test_malformed_commands_are_refused(teams, command):
     assert teams.store.commands == []
 
 
-async def test_refusals_say_what_is_missing(teams):
+async def test_refusal_names_the_missing_permission(teams):
     """The error names the refused operation of a transaction, or the ranges that the caller may read."""
     with pytest.raises(Forbidden, match=r"^red may not write 'a\\n' \(else\[1\] of the transaction\)$"):
         await teams.red.propose(c.txn([], [], [c.op_get(b"red/a"), c.op_delete(b"a\n")]))
@@ -128,7 +128,7 @@ async def test_refusals_say_what_is_missing(teams):
         await teams.red.range(b"", None)
 
 
-async def test_a_name_that_cannot_write_never_reaches_the_log(teams):
+async def test_read_only_user_never_reaches_the_log(teams):
     """Its transactions are reads, also the empty one that settles a call. Without a key to read it is refused."""
     reader, scraper = await teams.add("reader", read=["config/*"]), await teams.add("scraper", metrics=True)
     teams.store.put(b"config/a", b"1")
@@ -141,7 +141,7 @@ async def test_a_name_that_cannot_write_never_reaches_the_log(teams):
     assert teams.store.commands == []
 
 
-async def test_a_name_that_lost_its_write_rules_is_not_told_that_its_write_was_not_applied(teams):
+async def test_revoked_writer_gets_no_false_not_applied(teams):
     """That is what the success of an empty transaction with the write's idempotency key means."""
     await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
     await teams.names.remove("red", write=["red/*", "locks/red*"])
@@ -163,7 +163,7 @@ async def test_a_query_is_checked_again_before_it_returns(teams):
         await reading
 
 
-async def test_a_name_works_within_its_rules(teams):
+async def test_user_works_within_its_permissions(teams):
     """Writing includes reading, and each record says who wrote it last."""
     teams.store.put(b"config/a", b"1")
     operations = [c.op_put(b"red/a", b"1", attributes={"raftkv.writer": "blue", "type": "x"}), c.op_add(b"red/n", 2)]
@@ -176,7 +176,7 @@ async def test_a_name_works_within_its_rules(teams):
     assert teams.store.record(b"red/n").writer == ""
 
 
-async def test_a_lease_belongs_to_its_name(teams):
+async def test_lease_belongs_to_its_user(teams):
     """Others cannot see, renew, end or use it; an admin can."""
     red, blue = teams.red, teams.blue
     await red.propose(c.lease_grant(7, 9_000))
@@ -201,7 +201,7 @@ async def test_a_lease_belongs_to_its_name(teams):
     assert (await boss.propose(c.lease_revoke(8))).payload == 1
 
 
-async def test_a_lease_needs_the_right_to_its_keys(teams):
+async def test_lease_needs_permission_for_its_keys(teams):
     """A holder that lost its right to a lock cannot renew or end it; its other leases go on."""
     claim = await teams.red.claims(b"locks").claim("red-job", HolderInfo(), ttl_ms=9_000)
     await teams.red.propose(c.put(b"red/a", b"", lease=7, ttl_ms=9_000))
@@ -222,7 +222,7 @@ async def test_a_reader_has_no_leases(teams):
 
 
 @pytest.mark.parametrize("rights", [{"read": ["*"]}, {"metrics": True}])
-async def test_a_name_without_write_rules_proposes_no_change(teams, rights):
+async def test_user_without_write_permission_proposes_no_change(teams, rights):
     """Not even one that could have no effect reaches the log."""
     name = await teams.add("idle", **rights)
     index = teams.store.index
@@ -235,7 +235,7 @@ async def test_a_name_without_write_rules_proposes_no_change(teams, rights):
     assert teams.store.index == index
 
 
-async def test_locks_need_their_keys(teams):
+async def test_locks_need_permission_for_their_keys(teams):
     """Taking, releasing, inspecting and watching a lock all need a right on its keys."""
     mine = await teams.red.claims(b"locks").claim("red-job", HolderInfo(), ttl_ms=9_000)
     locks = teams.blue.claims(b"locks")
@@ -251,7 +251,7 @@ async def test_locks_need_their_keys(teams):
 
 
 @pytest.mark.parametrize("key", [b"same", b"same;turn=1"])
-async def test_idempotency_keys_are_per_name(teams, key):
+async def test_idempotency_keys_are_per_user(teams, key):
     """Another name neither gets the first one's answer nor is refused because of it."""
     shared = await teams.add("shared", write=["red/*"])
     command = c.add(b"red/n", 1, idempotency_key=key)
@@ -263,7 +263,7 @@ async def test_idempotency_keys_are_per_name(teams, key):
     assert len({LeaseIdGenerator(key, name)() for name in ("", "red", "shared")}) == 3
 
 
-async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
+async def test_one_user_cannot_use_up_the_idempotency_keys(teams):
     """A name may hold as many keys as are still free. No key is forgotten early, and expired keys make room."""
     teams.store.apply(c.settings({"dedupe_keys": 8, "dedupe_ttl_ms": 1_000}))
 
@@ -279,7 +279,7 @@ async def test_one_name_cannot_use_up_the_idempotency_keys(teams):
     assert await statuses(teams.blue, 4) == [Status.OK] * 4
 
 
-async def test_figures_and_the_digest_need_their_rights(teams):
+async def test_metrics_and_digest_need_permissions(teams):
     """Figures need `metrics`, digest and warnings need `admin`, and `metrics` gives no access to keys."""
     teams.store.facts |= {"digest": "abc", "warnings": ["a port is open"]}
     teams.store.facts["findings"] = [Finding("files", "warning", "/etc/key is lost", "Restore /etc/key")._asdict()]
@@ -303,7 +303,7 @@ async def test_figures_and_the_digest_need_their_rights(teams):
             store.require(right, b"red/a")
 
 
-async def test_only_admins_manage_names(teams):
+async def test_only_admins_manage_users(teams):
     """The list shows ids of tokens, never tokens or their hashes."""
     mine = Administration(teams.red)
     for request in (mine.list(), mine.add("x"), mine.remove("blue"), mine.can("blue", "admin")):
@@ -328,7 +328,7 @@ async def test_only_admins_manage_names(teams):
         ("red", {"admin": True}, "red has no right admin"),
     ],
 )
-async def test_removing_what_is_not_there_fails(teams, name, what, said):
+async def test_removing_a_nonexistent_item_fails(teams, name, what, said):
     """A typing error must not pass for a withdrawn right; nothing changes."""
     before = await teams.names.list()
     with pytest.raises(Refused, match=said):
@@ -336,7 +336,7 @@ async def test_removing_what_is_not_there_fails(teams, name, what, said):
     assert await teams.names.list() == before
 
 
-async def test_a_backup_ends_with_its_right(teams):
+async def test_backup_stops_when_its_permission_is_revoked(teams):
     """No further chunk is sent after it was withdrawn."""
     archive = await teams.add("archive", backup=True, metrics=True)
     snapshot = await archive.backup()

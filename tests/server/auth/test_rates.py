@@ -87,7 +87,7 @@ async def test_a_large_request_passes_and_leaves_a_debt(teams):
     assert await passed(put(teams.red)) == 1
 
 
-async def test_the_ledger_gives_the_rate_and_saves_up_one_second(teams):
+async def test_ledger_grants_the_rate_with_a_burst_of_one_second(teams):
     """However often workers ask, and however long they did not."""
     clock = await limit(teams, writes=1)
     granted = 0
@@ -147,7 +147,7 @@ async def test_a_read_is_charged_by_its_work(teams, monkeypatch, read, reads):
     assert (teams.red._metered.tally.take().totals, await passed(read(teams.red))) == ([0, 0, reads], 0)
 
 
-async def test_refusals_by_quota_and_rights_are_counted(teams, monkeypatch):
+async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
     """Also for a name without limits."""
     monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 3_600)
     teams.store.apply(c.quota_set(b"red/", 0))
@@ -155,7 +155,7 @@ async def test_refusals_by_quota_and_rights_are_counted(teams, monkeypatch):
     assert teams.red._metered.tally.take().refusals == 2
 
 
-async def test_the_refusal_of_a_large_put_is_left_to_the_transport_to_hold(teams, monkeypatch):
+async def test_transport_delays_the_refusal_of_a_large_put(teams, monkeypatch):
     """Held here, it would keep its body."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
@@ -165,7 +165,7 @@ async def test_the_refusal_of_a_large_put_is_left_to_the_transport_to_hold(teams
     assert refused.value.hold_s == 3_600
 
 
-async def test_a_name_over_its_rate_gets_one_list_for_each_credit(teams, monkeypatch):
+async def test_rate_limited_user_gets_one_list_for_each_credit(teams, monkeypatch):
     """Several at once would all pass before the first has shown its cost, and delay the other names."""
     await teams.red.propose(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
     clock, read = await limit(teams, reads=100), teams.store.range
@@ -183,7 +183,7 @@ async def test_a_name_over_its_rate_gets_one_list_for_each_credit(teams, monkeyp
     assert await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) == 1
 
 
-async def test_a_read_that_waits_does_not_hold_up_the_others_of_a_name_over_its_rate(teams, monkeypatch):
+async def test_waiting_read_does_not_block_a_rate_limited_users_other_reads(teams, monkeypatch):
     """Among them may be that of a lock's waiter, whose turn has come."""
     await limit(teams, reads=100)
     monkeypatch.setattr(allowance, "ALONE_S", 0.001)
@@ -216,7 +216,7 @@ async def test_a_request_that_has_begun_is_not_refused_halfway(teams):
 
 
 @pytest.mark.parametrize("key", [b"once", b"me;turn=1"])
-async def test_a_retry_is_not_told_that_it_was_not_applied(teams, key):
+async def test_rate_limited_retry_gets_no_false_not_applied(teams, key):
     """It gets the first answer, or `unknown` while that is pending; and writes nothing."""
     await limit(teams, writes=1)
     first = await put(teams.red, idempotency_key=key)
@@ -234,7 +234,7 @@ async def go_on_refusing(teams):
     teams.red._metered.allowance.charge(writes=1_000)
 
 
-async def test_a_limit_costs_no_lock(teams):
+async def test_rate_limited_user_can_renew_and_release_locks(teams):
     """Deep in debt, a holder still renews, repeats its claim, gives up a write and releases; but cannot flood so."""
     claims = teams.red.claims(b"locks")
     for name, lease in (("red1", 1), ("red2", 2), ("red3", 3)):
@@ -334,7 +334,7 @@ async def test_the_retry_of_a_claim_that_was_made_is_not_refused_for_reads(teams
     assert (await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)).lease == 1
 
 
-async def test_a_full_quota_takes_no_claim_away(teams):
+async def test_full_quota_keeps_existing_claims(teams):
     """A waiter gets its turn, and a retry continues its claim, although their new details would not fit."""
     claims = teams.red.claims(b"locks")
     await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
@@ -343,7 +343,7 @@ async def test_a_full_quota_takes_no_claim_away(teams):
     assert await claims.standing("red1") == [again]
 
 
-async def test_a_change_wakes_the_long_polls_of_a_limited_name_one_in_each_turn(teams):
+async def test_long_polls_of_a_limited_user_wake_one_per_loop_iteration(teams):
     """Other callers are served in between."""
     await limit(teams, watches=100)
     after, turn, turns = (await put(teams.red)).revision, 0, []
@@ -376,7 +376,7 @@ async def flooding(store, monkeypatch):
     await asyncio.gather(refused, return_exceptions=True)
 
 
-async def test_the_watches_of_a_flooding_name_wait_to_begin_but_not_for_long(teams, monkeypatch):
+async def test_watches_of_a_flooding_user_start_after_a_bounded_delay(teams, monkeypatch):
     """Other names do not wait, and a watch that gives up meanwhile does not count."""
     await limit(teams, watches=1, writes=1)
     async with flooding(teams.red, monkeypatch):
@@ -389,7 +389,7 @@ async def test_the_watches_of_a_flooding_name_wait_to_begin_but_not_for_long(tea
         await teams.red.open_watch()
 
 
-async def test_a_flooding_name_gets_as_many_watches_as_it_may_have(teams, monkeypatch):
+async def test_flooding_user_can_reach_its_watch_limit(teams, monkeypatch):
     """Those that wait for their turn at one worker do not take each other's room."""
     other = Access(teams.store)
     await other.start()
@@ -403,7 +403,7 @@ async def test_a_flooding_name_gets_as_many_watches_as_it_may_have(teams, monkey
     await other.close()
 
 
-async def test_watches_count_over_all_workers_until_they_or_their_worker_end(teams):
+async def test_watch_limit_counts_open_watches_of_all_workers(teams):
     """Of many at once, as many begin as the limit allows."""
     other = Access(teams.store)
     await other.start()
@@ -431,7 +431,7 @@ async def rows_of(store, count):
         await asyncio.sleep(0.001)
 
 
-async def test_top_shows_everybody_to_an_admin_and_a_name_only_itself(teams):
+async def test_top_shows_all_users_only_to_an_admin(teams):
     """Totals are exact, although prefixes are sampled. No status carries the figures to other names."""
     await limit(teams, leases=1)
     await teams.red.propose(c.lease_grant(1, 9_000))
@@ -469,7 +469,7 @@ async def test_a_wrong_limit_is_refused(teams, limits):
     assert (refused.value.code, teams.store.commands) == ("bad_limit", [])
 
 
-async def test_a_plugins_own_store_need_not_take_reports(teams):
+async def test_plugin_store_need_not_accept_usage_reports(teams):
     """It may have just the methods of `Store`, as one that was written for 0.1.3."""
     own = SimpleNamespace(**{name: getattr(teams.store, name) for name in dir(Store) if name[0] != "_"})
     access = Access(own)

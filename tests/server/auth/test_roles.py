@@ -24,7 +24,7 @@ async def share(teams):
 
 
 @pytest.mark.parametrize("withdraw", WITHDRAWALS.values(), ids=WITHDRAWALS)
-async def test_a_withdrawal_reaches_every_holder(teams, withdraw):
+async def test_revocation_reaches_every_holder_of_a_role(teams, withdraw):
     """Watches end, leases cannot be renewed, and apply refuses a write that was checked before. Own rules stay."""
     await share(teams)
     await teams.red.propose(c.lease_grant(7, 60_000))
@@ -67,7 +67,7 @@ async def test_a_range_from_etcd_is_kept_exactly(teams):
     assert (own["roles"], own["read"], own["write"]) == (["shared"], [], ["blue/*", "locks/blue*", "shared/*"])
 
 
-async def test_a_role_keeps_its_read_rule_when_a_write_rule_goes(teams):
+async def test_role_keeps_read_permission_when_write_is_revoked(teams):
     """A right to write that was given for a while leaves the readers as they were, as it does for a user."""
     await teams.names.add_role("readers", read=["shared/*"])
     await teams.names.grant_role("readers", "red")
@@ -77,7 +77,7 @@ async def test_a_role_keeps_its_read_rule_when_a_write_rule_goes(teams):
     assert [each["allowed"] for each in found] == [True, False]
 
 
-async def test_a_wider_role_costs_its_holders_no_lease(teams):
+async def test_widening_a_role_keeps_leases_renewable(teams):
     """A lease to which an admin has attached a key can still be renewed."""
     await share(teams)
     await teams.red.propose(c.lease_grant(7, 60_000))

@@ -27,7 +27,7 @@ def between(start, end):
 
 
 @given(RULES, BOUNDS, st.none() | BOUNDS)
-def test_rules_agree_with_their_plain_reading(rules, start, end):
+def test_permissions_agree_with_a_simple_model(rules, start, end):
     """Rules agree with a simple model for keys and for ranges, including empty ones."""
     made = Rules(rules)
     assert [key for key in KEYS if key in made] == [key for key in KEYS if allows(rules, key)]
@@ -48,13 +48,13 @@ def test_rules_agree_with_their_plain_reading(rules, start, end):
         (b"a\n", b"a\n\0", ""),
     ],
 )
-def test_the_suggested_rule_is_the_narrowest(start, end, rule):
+def test_suggested_permission_is_the_narrowest(start, end, rule):
     """A key that no rule can name gets none, instead of one that allows more."""
     assert rule_for(start, end) == rule
 
 
 @pytest.mark.parametrize("rule", ["", "a*b", "**", "*a", "a\n", "\x1b[0m", "\udcff", "a" * 481, b"a", None])
-def test_invalid_rules_are_refused(rule):
+def test_invalid_permissions_are_refused(rule):
     """A star in the middle would look like a pattern and match nothing."""
     with pytest.raises(InvalidRequest, match="a rule is a key, or a prefix"):
         check_rules([rule])

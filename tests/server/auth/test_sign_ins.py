@@ -13,7 +13,7 @@ from tests.server.auth.sign_ins import Table, access_with, later
 from tests.support.waiting import until
 
 
-async def test_the_name_has_its_rules_and_signing_in_writes_nothing(teams):
+async def test_sign_in_grants_the_users_permissions_without_a_write(teams):
     """Only the caller's own put reaches the log, with its name; the answer is kept for the next request."""
     mine = Table({b"badge": later("red")})
     async with access_with(teams, first=Table({}), mine=mine) as access:
@@ -27,7 +27,7 @@ async def test_the_name_has_its_rules_and_signing_in_writes_nothing(teams):
             await store.propose(commands.put(b"blue/a", b"1"))
 
 
-async def test_changes_of_the_name_act_at_once(teams):
+async def test_user_changes_take_effect_at_once(teams):
     """A withdrawn rule ends a watch, and a removed name is refused although its credential is still valid."""
     async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
         door = access.door(names=True)
@@ -44,7 +44,7 @@ async def test_changes_of_the_name_act_at_once(teams):
 
 
 @pytest.mark.parametrize("why", ["expired", "withdrawn"])
-async def test_a_watch_ends_with_the_credential(teams, monkeypatch, why):
+async def test_watch_is_cancelled_when_its_credential_expires(teams, monkeypatch, why):
     """Its end has come, or the sign-in no longer accepts it when it is asked again."""
     monkeypatch.setattr(user_cache, "CHECK_INTERVAL_S", 0.01)
     mine = Table({b"badge": later("red")})
@@ -61,7 +61,7 @@ async def test_a_watch_ends_with_the_credential(teams, monkeypatch, why):
             await watching
 
 
-async def test_our_tokens_never_reach_it(teams, tmp_path):
+async def test_raftkv_tokens_never_reach_a_sign_in_plugin(teams, tmp_path):
     """Neither do wrong ones, those of another listener's file, or anything at an open listener."""
     (tmp_path / "tokens").write_text("managers\n")
     mine = Table({})
@@ -75,7 +75,7 @@ async def test_our_tokens_never_reach_it(teams, tmp_path):
     assert mine.asked == []
 
 
-async def test_nor_does_a_token_of_another_transports_file(teams, tmp_path, monkeypatch):
+async def test_tokens_of_another_transport_never_reach_a_sign_in_plugin(teams, tmp_path, monkeypatch):
     """That transport runs in other processes. Its missing file does not stop this one."""
     (tmp_path / "tokens").write_text("managers\n")
     files = {"token_file": str(tmp_path / "missing"), "join_token_file": str(tmp_path / "tokens")}
@@ -117,14 +117,14 @@ async def test_no_sign_in_has_to_parse_megabytes(teams):
         (later(""), Unauthorized, "does not exist"),
     ],
 )
-async def test_anything_but_a_valid_identity_refuses(teams, answer, error, text):
+async def test_invalid_identity_is_refused(teams, answer, error, text):
     """An empty name is not the admin of a token file, and an end of 0 does not mean never."""
     async with access_with(teams, mine=Table({b"badge": answer})) as access:
         with pytest.raises(error, match=text):
             access.door(names=True).enter(b"badge")
 
 
-async def test_a_node_that_cannot_confirm_its_names_refuses(teams, monkeypatch):
+async def test_node_that_cannot_confirm_its_users_refuses_sign_ins(teams, monkeypatch):
     """The name may have been removed meanwhile."""
     async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
         monkeypatch.setattr(user_cache, "boottime", lambda: float("inf"))

@@ -54,13 +54,13 @@ async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind
     assert answers == [own, b"forbidden\n", b"2\n", b"unauthorized\n"]
 
 
-def test_a_transport_that_only_knows_token_files_cannot_be_left_open_by_names():
+def test_transport_without_user_support_refuses_user_access():
     """Its settings raise an error, because it would treat an empty list of tokens as open access."""
     with pytest.raises(ConfigError, match="lines does not support names"):
         Settings(bind="127.0.0.1:1", access="names").tokens()
 
 
-def test_one_open_transport_would_undo_the_names_of_another():
+def test_open_transport_beside_user_access_is_refused():
     """A configuration is refused if one transport requires names and another is open."""
     options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}
     with pytest.raises(ConfigError, match=r"transport\.etcd lets everybody in"):

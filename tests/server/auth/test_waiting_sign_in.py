@@ -35,7 +35,7 @@ def issuer(monkeypatch):
     return made
 
 
-async def test_requests_share_one_question(issuer):
+async def test_concurrent_requests_share_one_lookup(issuer):
     """Refusals are kept too."""
     for _again in range(2):
         assert {each.name for each in await asyncio.gather(*map(issuer.answer, [b"good"] * 9))} == {"red"}
@@ -44,7 +44,7 @@ async def test_requests_share_one_question(issuer):
     assert issuer.asked == [b"good", b"bad"]
 
 
-async def test_an_answer_outlasts_only_a_short_outage(issuer):
+async def test_cached_result_survives_only_a_short_outage(issuer):
     """After that the client is told to retry, not that its token is wrong."""
     identity = await issuer.answer(b"good")
     issuer.table[b"good"], issuer.now = OSError(), ASK_AGAIN_S
@@ -56,7 +56,7 @@ async def test_an_answer_outlasts_only_a_short_outage(issuer):
         await issuer.answer(b"good")
 
 
-async def test_strangers_do_not_shut_out_known_tokens(issuer, monkeypatch):
+async def test_unknown_tokens_do_not_block_known_tokens(issuer, monkeypatch):
     """Their questions are bounded in time and number."""
     identity = await issuer.answer(b"good")
     with monkeypatch.context() as hurried:

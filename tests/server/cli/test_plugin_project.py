@@ -115,7 +115,7 @@ def test_bad_input_is_refused_before_anything_is_written(kind: str, name: str, s
     assert said in done.stderr
 
 
-def test_options_of_the_list_are_refused(tmp_path: Path) -> None:
+def test_listing_options_are_refused_for_a_new_project(tmp_path: Path) -> None:
     """They would have no effect."""
     assert (said_here("plugins", "--json", "new", "service", "mine").returncode, list(tmp_path.iterdir())) == (2, [])
 
@@ -129,7 +129,7 @@ def test_an_existing_folder_is_not_changed() -> None:
     assert "raftkv-mine exists and was not changed; move it away" in done.stderr
 
 
-def test_a_full_disk_leaves_no_half_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_leaves_no_partial_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command can simply be repeated."""
 
     def refuse(*_arguments: object) -> None:
@@ -151,7 +151,7 @@ def test_a_full_disk_leaves_no_half_project(tmp_path: Path, monkeypatch: pytest.
     ],
     ids=["folder", "git", "index"],
 )
-def test_tox_installs_raftkv_from_where_it_came(
+def test_tox_installs_raftkv_from_its_original_source(
     origin: dict[str, object], requirement: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It asks an index for RaftKV only if this installation came from one."""

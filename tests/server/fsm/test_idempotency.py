@@ -17,7 +17,7 @@ def one(node: Node, command: bytes, term: int = 1) -> Outcome:
     return outcome
 
 
-def test_a_retry_gets_the_first_answer(begun: Node) -> None:
+def test_retry_gets_the_original_response(begun: Node) -> None:
     """The same bytes again change nothing and are answered as before, marked as replayed, after a restart too."""
     begun.do(commands.put(b"a", b"0"))
     sent = [
@@ -46,7 +46,7 @@ def test_a_key_with_another_request_is_a_mismatch(begun: Node) -> None:
     assert one(begun, commands.put(b"a", b"1", idempotency_key=b"i")).replayed
 
 
-def test_a_large_answer_is_remembered_without_its_payload(begun: Node) -> None:
+def test_large_response_is_stored_without_its_payload(begun: Node) -> None:
     """Up to `dedupe_outcome_bytes` the payload is kept; beyond it the retry learns that it is done."""
     begun.do(commands.settings({"dedupe_outcome_bytes": 100}), commands.put(b"a", b"x" * 500))
     command = commands.put(b"a", b"y", want_previous=True, idempotency_key=b"i")
@@ -56,7 +56,7 @@ def test_a_large_answer_is_remembered_without_its_payload(begun: Node) -> None:
 
 
 @pytest.mark.parametrize(("size", "kept"), [(-1, False), (0, True)])
-def test_the_size_of_a_remembered_answer_is_exact(begun: Node, size: int, kept: bool) -> None:
+def test_response_at_the_size_limit_is_stored_in_full(begun: Node, size: int, kept: bool) -> None:
     """An answer of exactly the limit is kept whole."""
     begun.do(commands.put(b"a", b"0"))
     row = encode_record(1, 1, 1, 0, 0, b"0", None)
@@ -66,7 +66,7 @@ def test_the_size_of_a_remembered_answer_is_exact(begun: Node, size: int, kept: 
     assert one(begun, command).payload == (row if kept else None)
 
 
-def test_when_too_many_keys_are_remembered_new_ones_are_refused(begun: Node) -> None:
+def test_new_keys_are_refused_at_the_key_limit(begun: Node) -> None:
     """Retries are still answered, and new keys are accepted again once old ones have expired."""
     begun.do(commands.settings({"dedupe_keys": 2, "dedupe_ttl_ms": 1_000}))
     one(begun, commands.put(b"a", b"", idempotency_key=b"1"))
@@ -80,7 +80,7 @@ def test_when_too_many_keys_are_remembered_new_ones_are_refused(begun: Node) -> 
     assert one(begun, third) == (Status.OK, 3, None, False)
 
 
-def test_when_too_many_bytes_are_remembered_new_keys_are_refused(begun: Node) -> None:
+def test_new_keys_are_refused_at_the_byte_limit(begun: Node) -> None:
     """The total size is limited too: 100,000 keys with answers of 4 KiB each would take 400 MB."""
     begun.do(commands.put(b"a", b"x" * 1_000))
     bare = commands.put(b"b", b"", idempotency_key=b"1")
@@ -107,7 +107,7 @@ def test_when_too_many_bytes_are_remembered_new_keys_are_refused(begun: Node) ->
     assert begun.machine.state.dedupe_bytes == 0
 
 
-def test_no_key_is_forgotten_early(begun: Node) -> None:
+def test_no_key_expires_early(begun: Node) -> None:
     """Remembered right before a tick, a key lives its whole time and one interval more."""
     begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}))
     command = commands.put(b"a", b"", idempotency_key=b"i")
@@ -133,7 +133,7 @@ def test_a_tick_of_another_term_is_ignored(begun: Node) -> None:
     assert begun.machine.digest_local != before
 
 
-def test_a_tick_moves_by_the_interval_that_was_waited(begun: Node) -> None:
+def test_tick_advances_the_clock_by_the_elapsed_interval(begun: Node) -> None:
     """If the setting is raised while a tick is in flight, the tick still moves the clock by the old interval.
     Otherwise keys could expire almost a minute early."""
     waited = commands.tick(1, 1_000)
@@ -142,7 +142,7 @@ def test_a_tick_moves_by_the_interval_that_was_waited(begun: Node) -> None:
     assert begun.machine.state.clock_ms == 1_000
 
 
-def test_a_tick_never_moves_by_more_than_expiries_allow_for(begun: Node) -> None:
+def test_changed_tick_interval_expires_no_key_early(begun: Node) -> None:
     """While a tick is in flight, the setting is lowered, a key is remembered and the setting is raised again. The
     key, which allows for only the short interval, is not forgotten early."""
     begun.do(commands.settings({"tick_ms": 60_000}))
@@ -161,7 +161,7 @@ def test_a_tick_never_moves_by_more_than_expiries_allow_for(begun: Node) -> None
     assert not one(begun, command).replayed
 
 
-def test_a_tick_forgets_a_bounded_number(begun: Node) -> None:
+def test_tick_expires_a_bounded_number_of_keys(begun: Node) -> None:
     """A tick forgets at most 256 keys, the oldest first; later ticks forget the rest."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     batch = [commands.put(b"a", b"", idempotency_key=b"%04d" % number) for number in range(600)]
@@ -179,7 +179,7 @@ def test_a_tick_forgets_a_bounded_number(begun: Node) -> None:
         assert not list(txn.scan("dedupe_expiry"))
 
 
-def test_an_expired_key_that_is_still_there_is_still_remembered(begun: Node) -> None:
+def test_expired_key_replays_until_it_is_removed(begun: Node) -> None:
     """An expired key answers retries until a tick removes it, because a remembered answer is never wrong."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     with small_bounds(tick_removes=1):
@@ -190,7 +190,7 @@ def test_an_expired_key_that_is_still_there_is_still_remembered(begun: Node) -> 
         assert not one(begun, first).replayed
 
 
-def test_expiry_follows_the_settings_of_the_moment(begun: Node) -> None:
+def test_key_keeps_its_expiry_when_settings_change(begun: Node) -> None:
     """A key keeps the expiry that it got, whether the setting later shrinks or grows."""
     long_lived, short_lived = (commands.put(b"a", b"", idempotency_key=key) for key in (b"1", b"2"))
     begun.do(commands.settings({"dedupe_ttl_ms": 5_000}), long_lived)
@@ -200,7 +200,7 @@ def test_expiry_follows_the_settings_of_the_moment(begun: Node) -> None:
     assert one(begun, long_lived).replayed
 
 
-def test_ticks_are_wanted_while_keys_are_remembered(begun: Node) -> None:
+def test_ticks_are_needed_while_keys_are_stored(begun: Node) -> None:
     """The count tells the leader's node whether to tick; it survives a restart."""
     assert (begun.machine.state.dedupe_keys, begun.machine.state.leases) == (0, 0)
     one(begun, commands.put(b"a", b"", idempotency_key=b"i"))

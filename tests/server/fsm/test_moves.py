@@ -47,7 +47,7 @@ def record(node, key):
     return row and c.decode_record(row)[:4]
 
 
-def test_copies_and_replays_keep_the_numbers(node):
+def test_copy_and_replay_preserve_revisions(node):
     """A repeated command changes nothing."""
     sent = [
         c.move_replay("etcd", 51, [MovedKey(b"app/a", b"2", 8, 3, 51, 10), MovedKey(b"new", b"", 0, 51, 51, 1)]),
@@ -99,7 +99,7 @@ def test_a_later_copy_wins_and_must_be_complete(node):
     assert statuses(node, copy(80)) == [Status.INVALID]
 
 
-def test_a_second_run_is_told_that_the_move_has_ended(node):
+def test_second_run_reports_that_the_move_has_finished(node):
     """It must not advise a new cluster, as this one has the clients' writes."""
     node.do(c.move_end("etcd", 50))
     assert "has ended the move" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
@@ -114,7 +114,7 @@ def test_a_move_needs_a_store_without_keys(storages):
     node.close()
 
 
-def test_a_lease_gets_its_whole_time_at_the_end(node):
+def test_lease_gets_its_full_ttl_when_the_move_finishes(node):
     """However long the move took. One with keys is never dropped."""
     node.do(c.move_leases("etcd", {LEASE: 2_000, 8: 2_000}), c.move_leases("etcd", {LEASE: 0, 8: 0}))
     node.do(*[c.tick(1, 1_000)] * 10)
@@ -130,7 +130,7 @@ def test_a_lease_gets_its_whole_time_at_the_end(node):
     assert not record(node, HELD.key)
 
 
-def test_a_moved_lease_is_for_all_who_may_write_its_keys(node):
+def test_moved_lease_is_shared_by_users_who_may_write_its_keys(node):
     """Any other lease stays its owner's."""
     names = [MovedName(name, write=[rule]) for name, rule in (("ann", "app/*"), ("bob", "app/*"), ("eve", "eve/*"))]
     number = node.do(c.move_names("etcd", names, 1), c.move_end("etcd", 50))[0].payload
@@ -145,7 +145,7 @@ def test_a_moved_lease_is_for_all_who_may_write_its_keys(node):
     assert by("bob", renew, c.put(b"app/b", b"", lease=LEASE), c.lease_revoke(LEASE)) == {Status.OK}
 
 
-def test_moved_names_replace_only_each_other(node):
+def test_moved_users_do_not_replace_local_users(node):
     """A name that an admin has made here is neither changed nor removed."""
     node.do(c.name_add("own", ["a*"]), c.move_names("etcd", [MovedName("ann"), MovedName("bob")], 1))
     assert statuses(node, c.move_names("etcd", [MovedName("own", admin=True)], 1)) == [Status.INVALID]
@@ -164,7 +164,7 @@ def test_a_restart_keeps_the_move_and_a_restore_ends_it(node):
         assert read_meta(txn).identity.move is None
 
 
-def test_a_watch_from_the_copied_revision_is_told_compacted():
+def test_watch_from_the_copied_revision_fails_as_compacted():
     """etcd had a change there, which the copy cannot show."""
 
     async def scenario():

@@ -25,7 +25,7 @@ def statuses(node: Node, *batch: bytes) -> list[int]:
     return [outcome.status for outcome in node.do(*batch)]
 
 
-def test_a_refusal_names_the_quota_and_its_use(begun: Node) -> None:
+def test_refusal_names_the_quota_and_its_usage(begun: Node) -> None:
     """Of nested quotas, the inner one that is full refuses, and the puts around the refused one are applied."""
     begun.do(c.quota_set(b"red/", bytes_max=20), c.quota_set(b"red/a/", keys_max=1))
     puts = [c.put(key, b"12345") for key in (b"red/a/1", b"red/a/2", b"red/b", b"blue", b"red0")]
@@ -93,7 +93,7 @@ def test_a_new_quota_counts_in_steps_and_refuses_nothing_meanwhile(begun: Node) 
     assert listed(begun) == [Quota(b"r/", 5, 23, 1, None, False)]
 
 
-def test_a_snapshot_with_another_use_is_refused(begun: Node) -> None:
+def test_snapshot_with_different_quota_usage_is_refused(begun: Node) -> None:
     """The use is part of the second digest, so members also compare it."""
     begun.do(c.quota_set(b"r/", keys_max=5), c.put(b"r/a", b""))
     begun.commit()

@@ -210,7 +210,7 @@ TRIMS_DURING_A_REFUSAL = [
 @given(long_lists(actions, 40), st.integers(2, 5), st.integers(60, 400))
 @example(TRIMS_DURING_A_REFUSAL, 2, 60)
 @examples(60)
-def test_no_refusal_of_any_kind_leaves_a_trace(storages: Storages, plan: list, keys: int, size: int) -> None:
+def test_refused_commands_change_no_state(storages: Storages, plan: list, keys: int, size: int) -> None:
     """Under tight limits, random commands that are refused or replayed change nothing."""
     sender = Sender(Model(keys_max=keys, bytes_max=size, tick_removes=2))
     with small_bounds(keys=keys, size=size), Node(storages) as node:

@@ -99,7 +99,7 @@ def test_the_scrub_runs_daily_and_an_overdue_one_is_a_finding(virtual, tmp_path)
         ([], 0, "serves"),
     ],
 )
-def test_a_damaged_member_stops_serving_only_if_another_is_whole(virtual, tmp_path, others, lacking, expected):
+def test_corrupt_member_stops_serving_only_if_another_is_intact(virtual, tmp_path, others, lacking, expected):
     """It has a critical finding in any case."""
 
     async def work():
@@ -112,7 +112,7 @@ def test_a_damaged_member_stops_serving_only_if_another_is_whole(virtual, tmp_pa
     assert virtual(work()) == expected
 
 
-def test_a_member_waits_for_its_turn_and_takes_its_store_back_without_a_source(virtual, tmp_path):
+def test_repair_waits_for_other_repairs_and_is_undone_without_a_source(virtual, tmp_path):
     """It asks for a copy only after the other repair has ended."""
 
     async def work():
@@ -129,7 +129,7 @@ def test_a_member_waits_for_its_turn_and_takes_its_store_back_without_a_source(v
     virtual(work())
 
 
-def test_a_copy_must_lie_within_the_log():
+def test_repair_snapshot_must_lie_within_the_log():
     """Entries of an earlier term count only once they are known to be committed."""
     log = SurvivingLog(True, 11, Position(30, 3), None, base=Position(10, 1))
     machine = StandInMachine(mock.Mock(), log, None)
@@ -144,7 +144,7 @@ def test_a_copy_must_lie_within_the_log():
     ("other", "advice"),
     [({"ready": True}, "upgrade 0"), (peer(passes=0), "0 has passed its scrub"), (peer(damage="too"), "restore")],
 )
-def test_a_restore_is_advised_only_if_no_member_may_be_whole(virtual, tmp_path, is_repairing, other, advice):
+def test_restore_is_advised_only_if_no_member_may_be_intact(virtual, tmp_path, is_repairing, other, advice):
     """A member of an older release may be, and so may one whose first scrub still runs."""
 
     async def work():
@@ -157,7 +157,7 @@ def test_a_restore_is_advised_only_if_no_member_may_be_whole(virtual, tmp_path, 
 
 
 @pytest.mark.parametrize("cause", ["bug", "snapshot", "scrub"])
-def test_rows_count_as_hidden_only_while_the_store_is_damaged(virtual, tmp_path, cause):
+def test_rows_count_as_hidden_only_while_the_store_is_corrupt(virtual, tmp_path, cause):
     """Not if another member has the same wrong counts, a snapshot has replaced the store, or a later scrub passes."""
 
     async def work():
@@ -178,7 +178,7 @@ def test_rows_count_as_hidden_only_while_the_store_is_damaged(virtual, tmp_path,
     virtual(work())
 
 
-def test_writes_wait_only_once_for_a_damaged_member_that_hangs(virtual):
+def test_writes_wait_only_once_for_a_corrupt_member_that_hangs(virtual):
     """Its bad key stays refused meanwhile, and passes once the member can read it."""
 
     async def work():

@@ -215,7 +215,7 @@ def test_older_revisions_can_be_read(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_a_watch_is_told_every_change_in_order(run: Run, start_node: Any) -> None:
+def test_watch_delivers_every_change_in_order(run: Run, start_node: Any) -> None:
     """A watch gets the changes of its range only, from its start revision on, without gaps."""
 
     async def work() -> None:

@@ -213,7 +213,7 @@ def scenario_length() -> tuple[int, int]:
 
 
 @pytest.mark.parametrize("choice", [None, 1, *(pytest.param(choice, marks=pytest.mark.long) for choice in (2, 3))])
-def test_a_crash_at_every_call_leaves_what_was_promised(choice: int | None) -> None:
+def test_crash_at_any_call_keeps_durable_entries(choice: int | None) -> None:
     """Wherever the power fails in the scenario, everything that was reported as durable survives."""
     start, end = scenario_length()
     assert end - start > 150
@@ -232,7 +232,7 @@ def test_a_crash_at_every_call_leaves_what_was_promised(choice: int | None) -> N
 
 
 @pytest.mark.parametrize("choice", [None, 1, pytest.param(2, marks=pytest.mark.long)])
-def test_a_crash_at_every_call_of_opening_leaves_what_was_promised(choice: int | None) -> None:
+def test_crash_during_open_keeps_durable_entries(choice: int | None) -> None:
     """A crash while a log is created or recovered changes nothing about what it holds."""
     for call in range(200):
         checked = Checked()
@@ -467,7 +467,7 @@ def wander(seed: int, steps: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_a_random_life_keeps_what_was_promised(seed: int) -> None:
+def test_random_operations_and_crashes_keep_durable_entries(seed: int) -> None:
     """Long runs with many crashes reach states that Hypothesis seldom does."""
     wander(seed, 150)
 

@@ -81,7 +81,7 @@ def test_every_missing_row_is_found(storages, raising):
                 assert find_damage(txn), (table, key)
 
 
-def test_format_6_has_no_checksums_but_its_damage_is_never_copied(storages):
+def test_format_6_corruption_is_detected_without_checksums(storages):
     """Release 0.1.4 can read the rows. The scrub finds a flipped bit, and a snapshot fails."""
     with filled(storages, c.format_6) as node:
         assert not any(has_checksum(row) for _table, _key, row in stored_rows(node))
@@ -93,7 +93,7 @@ def test_format_6_has_no_checksums_but_its_damage_is_never_copied(storages):
                         [*SnapshotSource(txn).chunks()]
 
 
-def test_a_bad_old_value_is_not_served(storages):
+def test_corrupt_old_value_is_not_served(storages):
     """Neither at its revision nor to a watch, while the newest one still is."""
     with filled(storages, c.format_7) as node:
         table, key, row = stored_rows(node, ["changes"])[1]
@@ -111,7 +111,7 @@ def test_a_plugin_can_decode_the_records_that_it_stores(storages):
 
 
 @pytest.mark.parametrize("kind", [Scrub, Census])
-def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch, kind):
+def test_writes_during_a_scrub_are_not_reported_as_corruption(storages, monkeypatch, kind):
     """Puts, deletes, leases and compactions land before and behind its cursor."""
     monkeypatch.setattr(scrub, "STEP_ROWS", 5)
     choice = random.Random(1)
@@ -135,7 +135,7 @@ def test_writes_between_the_steps_of_a_scrub_are_no_damage(storages, monkeypatch
 
 
 @pytest.mark.parametrize("sub", range(3))
-def test_a_bad_old_value_of_the_compacted_revision_does_not_stop_the_commit(storages, sub):
+def test_corrupt_value_at_the_compacted_revision_does_not_stop_the_commit(storages, sub):
     """Dropping it makes the store whole."""
     with filled(storages, c.format_7) as node:
         keys = [b"x", b"y", b"z"]
@@ -184,7 +184,7 @@ def test_revisions_that_an_import_skips_are_no_gap(storages):
             assert [change.revision for change in reads.changes(txn, 500).changes] == [501]
 
 
-def test_the_census_tells_a_hidden_row_from_a_bad_one(storages):
+def test_census_distinguishes_hidden_rows_from_corrupt_rows(storages):
     """A flipped bit in a key hides its row, as a loss does. One in the value does not."""
 
     def census_with(*change):
@@ -214,7 +214,7 @@ def test_the_census_tells_a_hidden_row_from_a_bad_one(storages):
     ],
     ids=range(5),
 )
-def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command):
+def test_write_is_refused_for_corrupt_rows_beside_its_key(storages, table, command):
     """It passes while the store is whole, and a write of another key passes afterwards."""
 
     def passes(data):
@@ -228,7 +228,7 @@ def test_a_write_is_refused_for_bad_rows_beside_its_key(storages, table, command
         assert (passes(command), passes(c.put(b"a", b""))) == (False, True)
 
 
-def test_half_an_entry_has_no_digests_to_compare(storages):
+def test_partly_applied_entry_has_no_digests_to_compare(storages):
     """Otherwise two members that stop at the same bad row would outvote the whole one."""
     with filled(storages, c.format_7) as node:
         machine, (table, key, row) = node.machine, stored_rows(node, ["kv"])[0]

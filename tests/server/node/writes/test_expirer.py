@@ -16,7 +16,7 @@ from raftkv_server.node.writes.leader_tasks import LeaseExpirer
 
 
 @pytest.mark.long
-def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virtual: Any) -> None:
+def test_all_expired_leases_are_removed(tmp_path: Any, tape: Any, virtual: Any) -> None:
     """This works for more leases than one batch, and for a lease with more keys than one command removes.
     Followers end none, and a renewed lease stays."""
 
@@ -53,7 +53,7 @@ def test_all_that_is_over_goes_however_much_it_is(tmp_path: Any, tape: Any, virt
 
 
 @pytest.mark.long
-def test_a_lease_waits_for_no_other_that_ends_slowly(tmp_path: Any, tape: Any, virtual: Any) -> None:
+def test_slow_expiry_does_not_delay_other_leases(tmp_path: Any, tape: Any, virtual: Any) -> None:
     """A slow lease delays only itself, and small ones share an entry: a lease weighs as much as its keys."""
 
     async def work() -> None:

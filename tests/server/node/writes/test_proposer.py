@@ -21,7 +21,7 @@ from tests.server.node.writes.proposer_bench import HISTORY, Bench, Sink, ticks
 Virtual = Callable[[Any], Any]
 
 
-def test_commands_of_one_tick_share_an_entry(virtual: Virtual) -> None:
+def test_commands_of_one_loop_iteration_share_an_entry(virtual: Virtual) -> None:
     """Whatever is queued in one tick of the loop becomes one entry, in order."""
 
     async def work() -> None:
@@ -56,7 +56,7 @@ def test_a_late_command_waits_no_round_trip(virtual: Virtual, trip_s: float, in_
     virtual(work())
 
 
-def test_the_window_makes_the_next_group_gather(virtual: Virtual) -> None:
+def test_commands_are_batched_while_the_window_is_full(virtual: Virtual) -> None:
     """While the window is full commands gather, and leave together when an entry is applied."""
 
     async def work() -> None:
@@ -72,7 +72,7 @@ def test_the_window_makes_the_next_group_gather(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_few_commands_gather_beside_many_in_flight(virtual: Virtual) -> None:
+def test_small_batch_waits_while_many_commands_are_in_flight(virtual: Virtual) -> None:
     """Under load, the next entry leaves once it is large enough, or when nothing else is in flight."""
 
     async def work() -> None:
@@ -160,7 +160,7 @@ def test_a_full_queue_refuses_at_once(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_an_entry_of_an_earlier_life_resolves_nobody(virtual: Virtual) -> None:
+def test_entry_of_an_earlier_incarnation_resolves_no_command(virtual: Virtual) -> None:
     """Sequence numbers begin again at each start, so an outcome counts only for its own incarnation."""
 
     async def work() -> None:
@@ -180,7 +180,7 @@ def test_an_entry_of_an_earlier_life_resolves_nobody(virtual: Virtual) -> None:
 
 
 @pytest.mark.parametrize("error", [NotApplied("a bad entry", retryable=False), NoSpace("node2 is full")])
-def test_what_the_engine_refused_was_not_applied(virtual: Virtual, error: NotApplied) -> None:
+def test_engine_refusal_is_reported_as_not_applied(virtual: Virtual, error: NotApplied) -> None:
     """An engine's NotApplied reaches every command of the entry unchanged."""
 
     async def work() -> None:
@@ -194,7 +194,7 @@ def test_what_the_engine_refused_was_not_applied(virtual: Virtual, error: NotApp
     virtual(work())
 
 
-def test_writes_wait_while_another_is_elected(virtual: Virtual) -> None:
+def test_writes_are_resubmitted_after_an_election(virtual: Virtual) -> None:
     """Commands that the engine certainly refused are submitted again, in the same order, and applied once."""
 
     async def work() -> None:
@@ -214,7 +214,7 @@ def test_writes_wait_while_another_is_elected(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_writes_wait_for_another_leader_no_longer_than_asked(virtual: Virtual) -> None:
+def test_wait_for_a_leader_ends_at_the_deadline(virtual: Virtual) -> None:
     """Each write ends at its own deadline with the engine's reason, or at once if the node stops."""
 
     async def work() -> None:
@@ -235,7 +235,7 @@ def test_writes_wait_for_another_leader_no_longer_than_asked(virtual: Virtual) -
     virtual(work())
 
 
-def test_an_engine_that_waits_for_a_leader_to_the_end_is_heard(virtual: Virtual) -> None:
+def test_engine_refusal_arrives_before_the_deadline(virtual: Virtual) -> None:
     """The engine's `not_applied` arrives before the deadline, at which the outcome would be unknown."""
 
     async def work() -> None:
@@ -250,7 +250,7 @@ def test_an_engine_that_waits_for_a_leader_to_the_end_is_heard(virtual: Virtual)
     virtual(work())
 
 
-def test_an_entry_that_took_a_lost_one_s_place_does_not_hide_it(virtual: Virtual) -> None:
+def test_lost_entry_is_detected_when_its_index_is_reused(virtual: Virtual) -> None:
     """The next leader may place another write at that index before the loss of the first is known."""
 
     async def work() -> None:
@@ -307,7 +307,7 @@ def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_later_term_ends_what_was_placed_in_an_earlier_one(virtual: Virtual) -> None:
+def test_later_term_resolves_entries_of_an_earlier_term(virtual: Virtual) -> None:
     """The new leader's log may never reach the entry's index, so the proposer does not wait for it. It does not
     matter whether the position is known before or after."""
 
@@ -339,7 +339,7 @@ def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) ->
     virtual(work())
 
 
-def test_an_unknown_outcome_is_still_told_by_apply(virtual: Virtual) -> None:
+def test_apply_resolves_an_outcome_that_the_engine_lost(virtual: Virtual) -> None:
     """The engine lost track of the entry, but apply sees it before the deadline, so the outcome is known."""
 
     async def work() -> None:
@@ -372,7 +372,7 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_short_timeout_shares_an_entry_only_with_close_ones(virtual: Virtual) -> None:
+def test_short_timeout_shares_an_entry_only_with_similar_timeouts(virtual: Virtual) -> None:
     """The engine has one timeout for an entry. The longest would let it send a write long after its client gave up,
     and the shortest would fail the writes of patient clients."""
 
@@ -386,7 +386,7 @@ def test_a_short_timeout_shares_an_entry_only_with_close_ones(virtual: Virtual) 
     virtual(work())
 
 
-def test_many_different_timeouts_leave_room_for_other_clients(virtual: Virtual) -> None:
+def test_many_different_timeouts_do_not_fill_the_window(virtual: Virtual) -> None:
     """With an entry for each half second, they would fill the window, and a renewal would wait many round trips."""
 
     async def work() -> None:
@@ -418,7 +418,7 @@ def test_a_long_timeout_keeps_no_other_command_waiting_for_a_leader(virtual: Vir
     virtual(work())
 
 
-def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
+def test_deadline_distinguishes_unknown_from_not_applied(virtual: Virtual) -> None:
     """A command in flight is unknown, and one never submitted is not applied. Others in its entry keep waiting."""
 
     async def work() -> None:
@@ -440,7 +440,7 @@ def test_the_deadline_ends_a_wait_truthfully(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_an_entry_nobody_waits_for_frees_its_place(virtual: Virtual) -> None:
+def test_abandoned_entry_frees_its_window_slot(virtual: Virtual) -> None:
     """After the last deadline of an entry the window has room again."""
 
     async def work() -> None:
@@ -471,7 +471,7 @@ def test_one_timer_serves_all_deadlines(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_below_an_installed_stream_the_outcome_is_unknown_at_once(virtual: Virtual) -> None:
+def test_outcome_below_an_installed_snapshot_is_unknown_at_once(virtual: Virtual) -> None:
     """The stream may or may not contain the entry, and waiting for the deadline would reveal nothing more."""
 
     async def work() -> None:
@@ -498,7 +498,7 @@ def test_below_an_installed_stream_the_outcome_is_unknown_at_once(virtual: Virtu
 class TestNobodyAnswered:
     """The leader does not answer, so the engine knows only the term in which the entry may enter the log."""
 
-    def test_it_comes(self, virtual: Virtual) -> None:
+    def test_entry_is_committed_by_the_next_leader(self, virtual: Virtual) -> None:
         """The leader replicated the entry before it died, and the next one commits it, however late."""
 
         async def work() -> None:
@@ -515,7 +515,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_it_is_lost(self, virtual: Virtual) -> None:
+    def test_entry_is_lost_once_a_later_term_is_applied(self, virtual: Virtual) -> None:
         """The entry is lost once any entry of a later term is applied; a new term alone proves nothing."""
 
         async def work() -> None:
@@ -533,7 +533,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_a_stream_hides_it(self, virtual: Virtual) -> None:
+    def test_snapshot_makes_the_outcome_unknown(self, virtual: Virtual) -> None:
         """Only a stream that came after the entry was submitted can contain it."""
 
         async def work() -> None:
@@ -552,7 +552,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_nothing_waits_behind_it(self, virtual: Virtual) -> None:
+    def test_entry_does_not_block_the_window(self, virtual: Virtual) -> None:
         """The window is free for others at once."""
 
         async def work() -> None:
@@ -599,7 +599,7 @@ def test_stop_ends_every_wait(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_drain_waits_for_what_is_under_way_and_takes_no_more(virtual: Virtual) -> None:
+def test_drain_finishes_accepted_commands_and_refuses_new_ones(virtual: Virtual) -> None:
     """A clean stop first lets every accepted command finish."""
 
     async def work() -> None:
@@ -639,7 +639,7 @@ def test_nothing_is_proposed_before_genesis(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_bug_in_the_engine_is_told(virtual: Virtual) -> None:
+def test_unexpected_engine_exception_stops_the_node(virtual: Virtual) -> None:
     """Any other exception from `submit` stops the node; the outcome stays open until the deadline."""
 
     async def work() -> None:
@@ -656,7 +656,7 @@ def test_a_bug_in_the_engine_is_told(virtual: Virtual) -> None:
 
 
 @pytest.mark.parametrize("commands", [1, 256])
-def test_the_nodes_own_commands_pass_a_full_queue(virtual: Virtual, commands: int) -> None:
+def test_internal_commands_bypass_a_full_queue(virtual: Virtual, commands: int) -> None:
     """Ticks, reports and compaction must go through under load, or the load would never end."""
 
     async def work() -> None:
@@ -673,7 +673,7 @@ def test_the_nodes_own_commands_pass_a_full_queue(virtual: Virtual, commands: in
 
 
 @pytest.mark.parametrize(("link_s", "next_commands"), [(0.01, 2), (1.0, 1)])
-def test_renewals_pass_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
+def test_renewals_overtake_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
     """Also in a full queue, and before other small ones. More large ones fly only if the first was quick."""
 
     async def work() -> None:
@@ -692,7 +692,7 @@ def test_renewals_pass_large_commands(virtual: Virtual, link_s: float, next_comm
     virtual(work())
 
 
-def test_small_commands_pass_large_ones_whatever_their_timeouts(virtual: Virtual) -> None:
+def test_small_commands_overtake_large_ones_whatever_their_timeouts(virtual: Virtual) -> None:
     async def work() -> None:
         bench, large = Bench(), bytes(1 << 20)
         bench.add(large, large)

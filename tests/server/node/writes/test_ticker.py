@@ -340,7 +340,7 @@ class Real:
     + [(0.05, "tick")] * 60
 )
 @examples(150)
-def test_no_lease_ends_early(tmp_path_factory: Any, plan: list[tuple[float, str]]) -> None:
+def test_no_lease_expires_early(tmp_path_factory: Any, plan: list[tuple[float, str]]) -> None:
     """This holds if ticks are delayed or lost, if their interval changes, and if the clock runs fast."""
 
     async def work() -> None:
