@@ -15,6 +15,7 @@ import fcntl
 import gc
 import json
 import os
+import re
 import signal
 import sys
 import tempfile
@@ -234,7 +235,7 @@ class Policy:
             self._skipped(report.nodeid, report.longrepr)
         elif report.when == "call":
             self.outcomes["passed"] += 1
-        self.ran.add(report.nodeid)
+        self.ran.add(re.sub(r"@\w+$", "", report.nodeid))  # `--dist loadgroup` appends the test's group
 
     def _skipped(self, nodeid: str, longrepr: Any) -> None:
         reason = (longrepr[2] if isinstance(longrepr, tuple) else str(longrepr)).removeprefix("Skipped: ")

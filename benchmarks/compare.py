@@ -9,7 +9,8 @@ keys of 256 bytes, and for lists 50,000 of 1 KiB. A ratio is the median of the r
 be faster than another by several per cent, so use five or more --starts for small differences: a ratio is then the
 geometric mean of the starts, with its 95 % confidence interval. `--before .` shows the noise.
 
-The rows "HTTP" need `wrk`. Go builds etcd, its client and the sidecar at the first run.
+The rows "HTTP" need `wrk`. Go builds etcd, its client and the sidecar at the first run. The features `backups`
+and `schemas` need the optional libraries that `make dev` installs.
 """
 
 from __future__ import annotations

@@ -53,8 +53,7 @@ def summary_faults(results: Sequence[Result], interpreters: Sequence[Interpreter
         if not _passed_on(interpreter.version, results):
             faults.append(f"Python {dotted(interpreter.version)} is installed, but passed no test")
     ran = {name for each in results for name in each.ran}
-    # `lowest` has an older pytest, which gives tests with long parameters other names.
-    deselected = {name for each in results if each.environment != "lowest" for name in each.deselected}
+    deselected = {name for each in results for name in each.deselected}
     never = sorted(deselected - ran) if everything else []
     faults += [f"no environment of the matrix runs {name}" for name in never]
     return faults

@@ -31,7 +31,7 @@ class Need(NamedTuple):
 
 
 class PluginUnderTest(NamedTuple):
-    """A plugin of this repository. Its `modules` can be imported exactly where it is installed."""
+    """A plugin of this repository. `modules` are its package and the libraries that only it needs."""
 
     directory: str
     modules: tuple[str, ...]
