@@ -1,4 +1,4 @@
-"""The view that `AsyncClient.view` returns, which a task keeps current."""
+"""A local cache of a key prefix for asyncio (`AsyncClient.view`), which a background task keeps up to date."""
 
 from __future__ import annotations
 

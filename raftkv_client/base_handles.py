@@ -73,7 +73,9 @@ class Handle(Generic[F]):
         return result
 
     def _remove(self, block: Block | None) -> list[Acquisition[F]]:
-        """Return the acquisitions to release at the end of a block, or without `block`, in a call of `release`."""
+        """Return the lock acquisitions to release when a `with` block exits, or for `release()` if `block` is
+        None.
+        """
         try:
             return self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
         except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed

@@ -82,7 +82,7 @@ class BaseView(Mapping[str, V]):
 
     @property
     def revision(self) -> int:
-        """The revision of the store that the view shows."""
+        """The store revision that the cached keys reflect."""
         return self.snapshot().revision
 
     @property
@@ -151,7 +151,10 @@ class BaseView(Mapping[str, V]):
         log.error("callback %r of the view of %r failed", callback, self._follower.prefix, exc_info=error)
 
     def _goal(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
-        """Return the condition that `wait_for` waits for. It raises RuntimeError if waiting cannot help."""
+        """Return a predicate that is true once the cache has caught up.
+
+        It raises RuntimeError if waiting cannot help.
+        """
         if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass it return_revision=True")
         if is_in_callback:

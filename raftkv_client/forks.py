@@ -1,4 +1,4 @@
-"""Helps views and leases to continue in a forked child, which has none of its parent's threads.
+"""Lets cached views and lease renewals continue in a forked child, which has none of its parent's threads.
 
 Servers written in C may fork without running Python's hooks. So a hook only makes a child act sooner: whatever
 belongs to one process also compares process ids.
@@ -19,7 +19,7 @@ from raftkv_client import system
 __all__ = ["call_after_fork", "is_uwsgi_master", "process_mutex", "shared_float", "start_daemon"]
 
 _UNUSED: Final[dict[int, list[memoryview[float]]]] = {}
-"""Shared floats that were not handed out yet, by the process that may do so."""
+"""Unallocated floats in shared memory, by the process that may allocate them."""
 _MUTEXES: Final[dict[int, threading.RLock]] = {}
 
 

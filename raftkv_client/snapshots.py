@@ -1,4 +1,4 @@
-"""The decoded keys of a prefix at one revision, and how a view makes the next such snapshot."""
+"""Immutable snapshots of the client's local cache of a key prefix (`View`), and drafts of the next snapshot."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ V = TypeVar("V")
 
 
 class Snapshot(Mapping[str, V]):
-    """The keys of a view at one revision, without their prefix. It never changes."""
+    """An immutable mapping of the cached keys, without their common prefix, to their values at one revision."""
 
     def __init__(
         self, revision: int, values: Mapping[str, V], stored: Mapping[str, bytes], errors: Mapping[str, Exception]
@@ -53,7 +53,7 @@ class Draft(Generic[V]):
         """The names that got another value, or lost theirs."""
 
     def put(self, name: str, value: bytes) -> None:
-        """Set a key. If its value cannot be decoded, it keeps the last one that could."""
+        """Set a key. If the new value cannot be decoded, record the error and keep the last valid value."""
         if self.stored.get(name) == value:
             return
         self.stored[name] = value

@@ -31,7 +31,7 @@ __all__ = [
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 CONNECTING: Final = (0, errno.EWOULDBLOCK if sys.platform == "win32" else errno.EINPROGRESS)
-"""What `connect_ex` returns for a non-blocking socket unless it has failed."""
+"""The return codes of `connect_ex` on a non-blocking socket that indicate no failure."""
 
 clock: Callable[[], float] = time.monotonic
 """A clock in seconds. It keeps running while the machine is suspended, if the system supports that."""

@@ -1,4 +1,4 @@
-"""The view that `Client.view` returns, which a thread keeps current."""
+"""A local cache of a key prefix (`Client.view`), which a background thread keeps up to date."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ fork.
 
 
 class _ThreadRole(threading.local):
-    """Marks a view's own thread. `current_thread()` would not do: its result changes when gevent patches late."""
+    """Marks the thread that updates a `View`.
+
+    `current_thread()` is unsuitable: its result changes when gevent patches late.
+    """
 
     is_follower = False
 

@@ -210,7 +210,7 @@ class CommandPlugin:
 
 @dataclass(frozen=True, slots=True)
 class ExtensionPlugin:
-    """Base of the service, sign-in, write-check and middleware descriptors.
+    """Base class of the descriptors for service, authentication, write-validation and middleware plugins.
 
     See `raftkv_core.interfaces.extensions`.
     """

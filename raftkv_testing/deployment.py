@@ -178,7 +178,7 @@ management_bind = "127.0.0.1:{self.management_port}"
         return pid
 
     def kill_all(self) -> None:
-        """Kill every process with kill -9; return when all have ended and closed their files."""
+        """Kill every process with kill -9; return when all have exited and closed their files."""
         killed = set(self.pids())  # some end with the supervisor, and cannot be found while they do
         if self.process is not None:  # first, so that it restarts nothing
             self.process.kill()
@@ -221,7 +221,7 @@ management_bind = "127.0.0.1:{self.management_port}"
                     yield pid, "engine"
                 else:
                     yield pid, "master" if os.getsid(pid) == pid else "worker"
-            except OSError:  # it has ended
+            except OSError:  # the process has exited
                 continue
 
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
@@ -305,8 +305,10 @@ management_bind = "127.0.0.1:{self.management_port}"
 
 
 def _has_ended(pid: int) -> bool:
-    """Return whether all threads of the process have ended, because the last one closes its files. Its parent may
-    still have to collect the exit status."""
+    """Return whether all threads of the process have exited, because the last one closes its files.
+
+    Its parent may still have to collect the exit status.
+    """
     with suppress(OSError):  # the process is gone
         for thread in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):  # the thread is gone

@@ -1,4 +1,4 @@
-"""What the contract suites of services, sign-ins and write checks share."""
+"""Shared code of the contract suites for service, authentication and write-validation plugins."""
 
 from __future__ import annotations
 

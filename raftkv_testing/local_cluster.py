@@ -114,7 +114,7 @@ class LocalCluster:
             self.client.remove_quota(quota.prefix)
 
     def _is_empty(self) -> bool:
-        """Remove some keys; return whether none is left."""
+        """Delete one batch of keys, and return whether the store is now empty."""
         connection = HTTPConnection(self.nodes[0].url.partition("://")[2])
         try:
             connection.request("DELETE", f"/v1/kv?all=true&limit={_DELETE_LIMIT}")
@@ -152,7 +152,7 @@ class _SupervisorProcess:
         assert self._process.stdin is not None
         with self._lock:
             self._unread += 1
-            with suppress(BrokenPipeError):  # reported by the answer
+            with suppress(BrokenPipeError):  # reported by the response
                 self._process.stdin.write(f"{command}\n")
                 self._process.stdin.flush()
             self.answer()

@@ -217,7 +217,7 @@ class MachineStore:
     def apply(self, command: bytes) -> Outcome:
         """Apply a command directly, without recording a request. Like a node, it first raises the store's limits if
         the command needs that."""
-        with suppress(BadCommand):  # apply answers it
+        with suppress(BadCommand):  # the state machine reports the error
             decoded = decode_command(split_principal(command)[1])
             if lacking := needed_by(decoded) & ~self._machine.state.sizes:
                 self.apply(commands.raise_limits(lacking))

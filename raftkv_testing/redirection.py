@@ -56,7 +56,10 @@ class Redirection:
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
-        """Refuse the calls of clients of RAFTKV_URL, and of those made at import. Blocks may be nested."""
+        """Block requests to real stores: from clients of RAFTKV_URL, and from clients created at import time.
+
+        Calls may be nested.
+        """
         if not self._targets:  # otherwise the variable names a fixture
             with suppress(ValueError, OSError):  # no client was made from it either
                 self._real |= _addresses(Nodes(os.environ.get("RAFTKV_URL") or DEFAULT_URL, "-", None, None))

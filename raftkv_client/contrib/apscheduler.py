@@ -42,7 +42,7 @@ from raftkv_client.values import Entry, Seconds
 __all__ = ["JobStore"]
 
 _RANDOM_ID: Final = re.compile("[0-9a-f]{12}4[0-9a-f]{19}")
-"""What APScheduler gives a job without an id."""
+"""Matches the random id that APScheduler assigns to a job without an id."""
 _TIME_SLICE_S: Final = 0.2
 """How long the leader may keep starting jobs before it releases the scheduler's lock for other threads."""
 _STARTED: Final[WeakSet[JobStore]] = WeakSet()
@@ -108,7 +108,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         with self._scheduler._jobstores_lock:  # a pause comes from any thread
             self._runs.step_down()
 
-    # ---------------------------------------------------------------- what the scheduler's loop calls
+    # ---------------------------------------------------------------- called by the scheduler's loop
 
     def get_due_jobs(self, now: datetime) -> Iterator[Job]:
         """Yield the due jobs that this process is to start."""
@@ -194,7 +194,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         self._woken.wait(seconds)
         self._woken.clear()
 
-    # ---------------------------------------------------------------- what any process calls
+    # ---------------------------------------------------------------- called by any process
 
     def _on_add(self, add: Callable[[Job, str, bool], None], job: Job, alias: str, replaces: bool) -> None:
         """Intercept a new job before the scheduler fills in its defaults, to give it a stable id."""

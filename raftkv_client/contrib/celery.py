@@ -133,7 +133,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             self._is_ticking = False
 
     def reserve(self, entry: Any) -> Any:
-        """Record a run. The task is sent only if that succeeds."""
+        """Record a scheduled task's run in the store. The task is sent to the broker only if that write succeeds."""
         if getattr(entry, "has_failed", False):
             self._is_recorded = False
             return entry

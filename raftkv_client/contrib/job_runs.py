@@ -26,7 +26,7 @@ from raftkv_client.values import Entry, Seconds
 __all__ = ["DueJob", "Runs", "encode", "next_run_s"]
 
 _SKIP_S: Final = 10.0
-"""How long a process leaves a job alone that it cannot run."""
+"""How long a process skips a job that it cannot run."""
 _OFFERS_MAX: Final = 1_000
 _NEVER: Final = b"inf\n"
 """The first line of the list of offered jobs, so that a leader of any release treats that key as a paused job."""
@@ -98,7 +98,7 @@ class Runs:
         return min(time() + POLL_INTERVAL_S, self._timetable.first()[0] if self._timetable else math.inf)
 
     def give_back(self, job: DueJob) -> None:
-        """Undo the record of a run that has not started, unless the job was changed since."""
+        """Make a job due again whose run was recorded but never started, unless the job has changed since."""
         try:
             with background_work():
                 self._client.put(job.replaced.key, job.replaced.value, if_revision=job.revision)
@@ -123,7 +123,7 @@ class Runs:
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
-            if name in self._unrunnable:  # nobody took the job; a revert or a delete may have removed the offer
+            if name in self._unrunnable:  # no worker took the job; a revert or a delete may have removed the offer
                 self._offered = None
             job = self._record(name, now)
             timetable.move(name, self._unrunnable.get(name, now_s + POLL_INTERVAL_S))

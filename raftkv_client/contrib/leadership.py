@@ -20,7 +20,7 @@ from raftkv_client.values import Seconds
 __all__ = ["POLL_INTERVAL_S", "Leadership", "log"]
 
 POLL_INTERVAL_S: Final = 1.0
-"""How often a candidate asks whether the election has a leader."""
+"""How often a candidate checks whether the election has a leader."""
 
 log: Final = logging.getLogger("raftkv_client")
 

@@ -141,8 +141,8 @@ class _Built(NamedTuple):
 class LiveSettings(Generic[S]):
     """Builds settings again whenever the keys of their `SettingsSource` change, each time from one revision.
 
-    `build` is the settings class, or a function that calls it. The first build raises what that raises. After it, an
-    invalid change keeps the last valid settings, and is logged.
+    `build` is the settings class, or a function that calls it. Exceptions from the first build propagate. Afterwards,
+    an invalid change keeps the last valid settings, and is logged.
     """
 
     def __init__(self, build: Callable[[], S]) -> None:

@@ -1,4 +1,4 @@
-"""Checks that compare members: quorum, lag, data, releases, and the addresses in each configuration."""
+"""Health checks that compare members: quorum, lag, data, releases, and the addresses in each configuration."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
 
 
 def _own_link(survey: Survey) -> Iterator[Finding]:
-    """One fault at the asked node is likelier than the same fault at all others."""
+    """One fault at the queried node is likelier than the same fault at all others."""
     if survey.has_asked_all and len(survey.voters) > 2 and len(survey.statuses) == 1 and not survey.away:
         summary = f"{survey.asked} gets no status from any connected member, so its own link is the likely fault"
         remedy = "Check its MTU and the firewall in front of its Raft port, and ask another member about the cluster"

@@ -1,4 +1,4 @@
-"""Checks of each node's own status: readiness, disk and listeners."""
+"""Health checks of each node's own status: readiness, disk and listeners."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SYNC_S_MAX: Final = 0.1
 WAITING_S_MAX: Final = 1.0
 """Both thresholds match the alert `RaftkvDiskSlow`."""
 SYNCS_MIN: Final = 20
-"""Fewer syncs say little about a disk."""
+"""The minimum number of fsyncs needed to judge a disk's latency."""
 
 
 def findings(survey: Survey) -> Iterator[Finding]:

@@ -11,7 +11,7 @@ from raftkv_client.health.survey import Finding, Status, Survey, listed
 __all__ = ["findings"]
 
 STARTING_S: Final = 30.0
-"""A node that has run for less may not have heard from its services yet."""
+"""The uptime below which a node's services may not have reported to it yet."""
 _KINDS: Final = {
     "service": ("{}_members", "service", ", so its work may stop while such a member leads"),
     "sign_in": ("sign_ins", "sign-in", ", so its tokens are refused there"),

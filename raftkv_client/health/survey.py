@@ -17,7 +17,7 @@ SEVERITIES: Final = ("critical", "warning", "note")
 
 
 class Finding(NamedTuple):
-    """One result of a check, in plain text."""
+    """One result of a cluster health check, in plain text."""
 
     check: str
     """The name of the check; docs/run/health.md lists them."""
@@ -26,7 +26,7 @@ class Finding(NamedTuple):
     summary: str
     remedy: str
     command: str = ""
-    """The command that belongs to the remedy. Words in capitals stand for what the user must choose."""
+    """The command line that applies the remedy. Words in capitals are placeholders."""
 
 
 class Survey(NamedTuple):
@@ -51,7 +51,7 @@ class Survey(NamedTuple):
 
     @property
     def answers(self) -> dict[str, Status]:
-        """The statuses that are not empty, in the order of their node ids."""
+        """The statuses of the members that responded, ordered by node id."""
         return {node_id: status for node_id, status in sorted(self.statuses.items()) if status}
 
     @property

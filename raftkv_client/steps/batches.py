@@ -73,7 +73,7 @@ class Pages:
         self.revision = 0
         self.has_begun = False
         self.epoch = ""
-        """The epoch of that revision; empty if the node did not say."""
+        """The epoch of that revision; empty if the node did not report it."""
         self._first: list[Entry] | None = None
 
     @property

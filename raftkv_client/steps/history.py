@@ -66,7 +66,10 @@ class RevertPlan(NamedTuple):
     """The number of transactions needed to write the changes."""
     missing_history: dict[str, int]
     """By how much an admin must first raise `history_revisions` and `history_bytes`; empty if the history is long
-    enough. Otherwise the first transactions would push `to` out of it, and the others could not follow."""
+    enough.
+
+    Otherwise the first transactions would push `to` out of it, and the remaining transactions would fail.
+    """
 
     def __bool__(self) -> bool:
         if not self.changes:

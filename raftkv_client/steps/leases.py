@@ -120,7 +120,7 @@ class Hold:
     def has_ended(self) -> bool:
         return clock() >= self._until[0]
 
-    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - nobody waits for a lease
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - granting a lease never blocks
         """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
         yield from self._claim(Call(request, self._read_grant, timeout=None))
@@ -273,7 +273,7 @@ class Claim(Hold):
 
     @property
     def fence(self) -> Compare:
-        """Return a transaction condition that is true only while this claim is held."""
+        """Return a transaction condition that is true only while the caller still holds this lock."""
         revision = self.token or 1  # 0 would match the missing key of a claim that was never granted
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision)
 
@@ -339,7 +339,7 @@ class Claim(Hold):
         nodes = self.operations.nodes
         until = clock() + wait
         while True:
-            # As long as no node has answered, the URL may be wrong.
+            # As long as no node has responded, the URL may be wrong.
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
             try:
                 yield from self._enqueue(min(left, WAIT_MAX_S))
@@ -401,7 +401,7 @@ class Claim(Hold):
         super().end()
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
-        """Release the claim, even one that may have been granted just as the caller gave up.
+        """Release the lock, even if it was granted just as the caller stopped waiting.
 
         Sending the same claim again either returns its lease, or removes it from the queue.
         """

@@ -42,7 +42,7 @@ class State(NamedTuple):
 
     snapshot: Snapshot[object]
     epoch: str
-    """Empty if the node did not say."""
+    """The store's epoch; empty if the node did not report it."""
     fresh_at: float
     """The snapshot has every write that was acknowledged before this time, by `clock`."""
     changed: frozenset[str]
@@ -81,7 +81,7 @@ class Follower(Generic[V]):
         self._must_list = False
         self._check_at = 0.0
         self._checks: deque[tuple[int, float]] = deque(maxlen=100)
-        """Revisions of the store that the copy has not reached yet, and when each was asked for."""
+        """Store revisions that the local cache has not reached yet, each with the time of its request."""
 
     @property
     def age(self) -> float:
@@ -92,7 +92,7 @@ class Follower(Generic[V]):
         return self.error is None and self.age <= self.interval + ANSWER_S
 
     def begin(self) -> Steps[None]:
-        """Read the keys for the first time. Raises RequestError."""
+        """Load the initial keys into the local cache. Raises RequestError."""
         until = clock() + self._operations.timeout
         while True:
             try:

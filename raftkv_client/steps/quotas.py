@@ -102,7 +102,7 @@ def require_room(
                 its[prefix, "keys"] += keys
                 its[prefix, "bytes"] += keys * len(key) + len(after or b"") - len(before or b"")
         growth.update(its)
-        for prefix, unit in +its:  # what does not grow always passes
+        for prefix, unit in +its:  # a write that does not increase usage always passes
             used, most = getattr(by_prefix[prefix], unit), getattr(by_prefix[prefix], f"{unit}_max")
             if most is not None and (over := used + growth[prefix, unit] - most) > lacking[prefix, unit]:
                 lacking[prefix, unit] = over

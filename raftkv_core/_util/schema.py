@@ -139,7 +139,7 @@ def convert_table(schema: type[msgspec.Struct], table: Mapping[str, Any], where:
 
 
 def choices(key: str, known: Mapping[str, Any]) -> str:
-    """Return the end of an error about an unknown key: the known ones and a suggestion."""
+    """Return the suffix of an error message about an unknown key: the valid keys and a suggestion."""
     return f"expected one of: {', '.join(known) or 'nothing'}.{did_you_mean(key, known)}"
 
 

@@ -93,7 +93,7 @@ def check_bound(bound: bytes) -> None:
 
 
 def check_wide_place(key: bytes, end: bytes | None) -> None:
-    """Check a single key, or a range that may be empty."""
+    """Validate a key, or with `end` the bounds of a range that may be empty. Raises InvalidRequest."""
     if end is None:
         check_key(key)
     else:
@@ -102,7 +102,7 @@ def check_wide_place(key: bytes, end: bytes | None) -> None:
 
 
 def check_place(key: bytes, end: bytes | None) -> None:
-    """Check a single key or a range."""
+    """Validate a key, or with `end` a key range. Raises InvalidRequest."""
     if end is None:
         check_key(key)
     else:

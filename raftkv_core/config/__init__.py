@@ -446,7 +446,9 @@ class Config(Struct, forbid_unknown_fields=True, kw_only=True):
     plugin_files: list[str] = msgspec.field(default_factory=list)
     """`[plugins] files`."""
     extensions: dict[str, list[Selected]] = msgspec.field(default_factory=dict)
-    """The selected services, sign-ins, write checks and middleware, by kind; a kind without any is absent."""
+    """The selected services, authentication plugins, write checks and middleware, by kind; a kind without any is
+    absent.
+    """
 
     def extensions_of(self, kind: str, registry: Registry) -> list[tuple[ExtensionPlugin, Any]]:
         """Return descriptor and settings of each selected plugin of one kind. Raises PluginError."""

@@ -44,7 +44,7 @@ class SignedIn(_UserAndExpiry):
     """If set, the credential can be exchanged for a token that lasts this much longer. Return the user of an expired
     credential too, as etcd's clients log in with it again; RaftKV refuses it for everything else."""
     issuer: str = ""
-    """One of `SignIn.trusted_issuers`, which an exchanged token records. Otherwise it records the sign-in's name."""
+    """One of `SignIn.trusted_issuers`, which an exchanged token records. Otherwise it records the plugin's name."""
 
     def __new__(
         cls, name: str, expires_s: float, *, person: str = "", exchange_s: float = 0, issuer: str = ""
@@ -64,7 +64,7 @@ class SignIn(ABC):
     trusted_issuers: tuple[str, ...] = ()
     """The credential issuers that this plugin trusts, set by `__init__`.
 
-    `raftkv doctor` reports exchanged tokens of an issuer that no sign-in trusts.
+    `raftkv doctor` reports exchanged tokens of an issuer that no authentication plugin trusts.
     """
 
     @abstractmethod

@@ -1,4 +1,4 @@
-"""A node on a machine: what is installed there, and the calls of `install.sh` that change it."""
+"""Inspects a node's installation on a remote host, and changes it by running `install.sh`."""
 
 from __future__ import annotations
 

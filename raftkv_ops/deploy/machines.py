@@ -198,7 +198,7 @@ def _record_founders(draft: Draft) -> None:
 def _obstacle(  # noqa: PLR0911 - one for each reason
     draft: Draft, host: Host, hosts: Sequence[Host], members: Sequence[str], start: Sequence[str]
 ) -> str:
-    """Return why a node must not be started."""
+    """Return the reason why starting this node would be unsafe, such as lost data; "" if there is none."""
     init, has_begun = f"raftkv init {draft.cluster.argument('')}", _has_begun(draft, host.id)
     has_leader = any(each.status.get("leader") for each in hosts)
     may_have_voted = host.id in members and (has_leader or host.may_join)
@@ -291,7 +291,7 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
     failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
     if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
         raise ConfigError("the check failed, so no node was stopped or changed")
-    for host in failed:  # the others have passed, so the fault is probably its host's, such as a full disk
+    for host in failed:  # the other hosts succeeded, so the cause is probably local, such as a full disk
         host.obstacle = "its check failed, as shown above"
     _record_secrets(history, hosts)
     draft.changes[_DEPLOYMENTS] = (draft.get(_DEPLOYMENTS) or b"") + deployment

@@ -98,7 +98,10 @@ class SecretHistory:
             self._add(name, checksums)
 
     def save(self) -> bytes:
-        """Put the history into the draft, and return the copy for the hosts, which is secret."""
+        """Stage the history of the secrets for writing to the cluster's folder, and return the copy for the hosts.
+
+        That copy includes the checksum key, so it must be kept secret.
+        """
         lines = self._draft.changes[_RECORD] = msgspec.json.Encoder().encode_lines(sorted(self._versions))
         return self._key + b"\n" + lines
 

@@ -64,7 +64,7 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
     with ExitStack() as stack:
         for host in hosts:
             stack.enter_context(closing(host.ssh))
-        asked_s = time.time()  # dead hosts keep the next line waiting long after the others have answered
+        asked_s = time.time()  # dead hosts keep the next line waiting long after live hosts have responded
         on_all(lambda host: _lock_and_inspect(draft, host), hosts)
         reached = [host for host in inside if not host.obstacle]
         if 2 * len(reached) <= len(inside):

@@ -1,4 +1,6 @@
-"""Decides whose data survives a take-over. `take_over.py` gathers the facts, and acts on the result.
+"""Chooses the node whose data survives a failover to a standby site.
+
+`take_over.py` gathers the facts, and acts on the result.
 
 A run records its choice on most hosts of the zone before it recovers that node. A later run must follow any choice
 that may have been recovered, or the zone would get two clusters.

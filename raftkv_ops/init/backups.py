@@ -103,8 +103,10 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:
-    """Return the files that record the `retired` public keys, and that list the `new` one in their place. Other
-    recipients stay."""
+    """Return the files for a rotation of the backup encryption key.
+
+    They record the `retired` public keys, and list the `new` key as a recipient instead. Other recipients stay.
+    """
     files = _retire(draft, retired)
     if listed := draft.options(CONFIGURATION).get(RECIPIENTS):
         recipients = [new, *(each for each in listed if each not in (new, *retired))]

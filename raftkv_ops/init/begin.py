@@ -89,7 +89,7 @@ def reopen_cluster(
     Only explicitly given options override the saved settings.
     """
     draft = Draft(cluster)
-    target_of(cluster).update(draft)  # what all the former nodes had goes into the shared file
+    target_of(cluster).update(draft)  # options that all former nodes had in common go into the shared file
     draft.print_notes()
     changed = {name: getattr(wanted, name) for name in given & {"consensus", "etcd", "http_port", "namespace"}}
     if bool(wanted.namespace) != bool(cluster.choices.namespace):

@@ -86,7 +86,10 @@ class Authority:
 
     @classmethod
     def load(cls, chain_file: Path, key_file: Path, passphrase: Callable[[], bytes]) -> Authority:
-        """Read an authority; `passphrase` is called if its key is encrypted. Raises ConfigError with the cause."""
+        """Load a certificate authority; `passphrase` is called if its key is encrypted.
+
+        Raises ConfigError with the cause.
+        """
         remedy = "; name the authority's key with --ca-key"
         return cls.parse(
             _read(chain_file), _read(key_file), str(chain_file), str(key_file), passphrase=passphrase, remedy=remedy
@@ -178,7 +181,7 @@ class Authority:
         return chain
 
     def is_fresh(self, chain_pem: bytes, hosts: Sequence[str], age_max: timedelta) -> bool:
-        """Return whether a certificate is this authority's, names just these hosts, and is younger than `age_max`."""
+        """Return whether a certificate was issued by this CA, for exactly these hosts, less than `age_max` ago."""
         certificate = x509.load_pem_x509_certificate(chain_pem)
         found = {each.value for each in certificate.extensions}
         due = certificate.not_valid_after_utc - NODE_LIFETIME + age_max

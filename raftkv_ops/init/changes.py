@@ -68,7 +68,7 @@ def add_node(
 
 
 def make_node(cluster: Cluster, authority: Authority, host: str, zone: str) -> tuple[str, Files]:
-    """Give a host a new node, and return its id and its files."""
+    """Add a node on `host` to the cluster's definition, and return its id and its generated files."""
     node_id = cluster.add(host)
     written = target_of(cluster).add(authority, node_id)
     if zone:

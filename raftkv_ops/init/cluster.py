@@ -178,7 +178,7 @@ class Cluster:
         return all(map(is_loopback, self.hosts.values()))
 
     def add(self, host: str) -> str:
-        """Give a host a new node id, and return it."""
+        """Assign a new node id to a host, and return the id."""
         node_id = f"node{max(map(_number, [*self.hosts, *self.removed]), default=0) + 1}"
         self.hosts[node_id] = host
         return node_id
@@ -188,7 +188,7 @@ class Cluster:
         self.extra_hosts = sorted({*self.extra_hosts, *map(parse_host, hosts)})
 
     def observes(self, node_id: str) -> bool | None:
-        """Return whether a node shall be an observer; None if the folder does not say."""
+        """Return whether a node is configured as an observer; None if the cluster's folder does not specify it."""
         return None if self.choices.observers is None else node_id in self.choices.observers
 
     def check_observers(self) -> None:
@@ -204,7 +204,7 @@ class Cluster:
         self.removed += node_ids
 
     def key(self, name: str) -> bytes:
-        """Return the key in a file, or a new one if the operator has deleted it."""
+        """Return the private key in a file, or generate a key if the operator has deleted the file."""
         return path.read_bytes() if (path := self.folder / name).exists() else new_key()
 
     def argument(self, name: str) -> str:

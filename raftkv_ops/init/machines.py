@@ -59,7 +59,7 @@ class Machines:
         return nodes
 
     def fill(self, restore: Restore) -> None:
-        """Restore the nodes that will run on this machine. `install.sh` does it for the others."""
+        """Restore the backup into the nodes that will run on this host. `install.sh` restores remote nodes."""
         for node_id in self._cluster.hosts if self._is_trial else ():
             restore.fill(self._cluster.folder / node_id / CONFIGURATION)
 

@@ -81,7 +81,7 @@ def differing(old: Options, new: Options) -> Options:
 def reordered_tables(old: Options, new: Options) -> list[Key]:
     """Return the tables in plugin options whose common entries were reordered.
 
-    Order can matter: in a sign-in plugin's `names`, the first match wins.
+    Order can matter: in an authentication plugin's `names`, the first match wins.
     """
     tables = dict.fromkeys(key[:-1] for key in new if len(key) > 3)
     return [table for table in tables if _entries(old, table, new) != _entries(new, table, old)]

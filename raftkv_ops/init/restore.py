@@ -77,7 +77,7 @@ class Restore:
         return digest.hexdigest()
 
     def fill(self, config_file: Path) -> None:
-        """Restore a node on this machine."""
+        """Restore the backup into the data directory of a node on this host."""
         registry = installed_plugins()
         config = load_config(config_file, environ={}, options={}, registry=registry).config
         with progress_bar(f"restoring {config.node.id}") as progress:

@@ -34,7 +34,7 @@ def trusted_authority(cluster: Cluster, ca: Path | None, ca_key: Path | None) ->
 
 
 def trusted_roots(cluster: Cluster, authority: Authority) -> bytes:
-    """Return the roots for the nodes to trust. Raises ConfigError if the members do not know the authority."""
+    """Return the root certificates for the nodes to trust. Raises ConfigError if the members do not know the CA."""
     try:
         roots = authority.updated_in(cluster.shared[ROOT])
     except ValueError:

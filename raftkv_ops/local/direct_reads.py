@@ -62,7 +62,7 @@ class DirectReads(InProcessTransport):
                 except StorageError:  # the route meets the same error, and reports it
                     return None
                 return (record and _to_entry(key, record),)
-        with suppress(RuntimeError):  # the node has ended
+        with suppress(RuntimeError):  # the node has stopped
             self._loop.call_soon_threadsafe(self._wanted.set)
         return None
 

@@ -165,13 +165,16 @@ def is_outdated(folder: StoreFolder, timeout_s: float = _PROBE_TIMEOUT_S) -> boo
 
 
 def retire_server(folder: StoreFolder, timeout_s: float) -> None:
-    """Have an outdated server free the folder, and wait for that. Raises like `dial`."""
+    """Request that an outdated background server release the store's directory, and wait until it has.
+
+    Raises the same errors as `dial`.
+    """
     _ask(folder, Purpose.RETIRE, timeout_s)
 
 
 def _ask(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> bytes:
     if sock := dial(folder, purpose, timeout_s):
-        with sock, suppress(OSError):  # the server has ended, or hangs
+        with sock, suppress(OSError):  # the server has exited, or hangs
             sock.settimeout(timeout_s)
             return sock.recv(1)
     return b""

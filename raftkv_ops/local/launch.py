@@ -19,7 +19,7 @@ from raftkv_ops.local.folder import StoreFolder
 __all__ = ["STARTED", "find_python", "is_closed_to_owner", "launch_server"]
 
 STARTED: Final = b"started\n"
-"""What a new server prints last, once it or another one listens."""
+"""The last line that a new server prints, once it or another server is listening."""
 
 _DETACH: Final = (
     "import os, subprocess as s, sys; kept = s.Popen(sys.argv[1:], stdin=0, stdout=1, stderr=2); os._exit(0)"
@@ -110,7 +110,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
 
 
 def _read_failure(process: subprocess.Popen[bytes]) -> str:
-    """Return why the server has ended, or "" once it has started. The pipe may then stay open in other processes."""
+    """Return why the server has exited, or "" once it has started. The pipe may then stay open in other processes."""
     last_line = b""
     with process:
         for line in process.stdout or ():

@@ -48,6 +48,6 @@ class MemoryLock:
         self.leave_to_parent()
 
     def leave_to_parent(self) -> None:
-        """Close the descriptors, and keep the files."""
+        """Close the lock descriptors without deleting the lock files, as a forked child must."""
         while self._held:
             os.close(self._held.popitem()[1])

@@ -23,8 +23,10 @@ class Session:
         self._line = b""
 
     def wait_until_open(self, timeout_s: float) -> bool:
-        """Return True if the server has the store open, and False if the server has ended. Raises TimeoutError, or
-        OSError with the server's reason."""
+        """Return True if the server has the store open, and False if the server has exited.
+
+        Raises TimeoutError, or OSError with the server's reason.
+        """
         self._sock.settimeout(timeout_s)
         try:
             while not self._line.endswith(b"\n"):
@@ -39,7 +41,7 @@ class Session:
 
     def close(self) -> None:
         """Close the session. If it was the last, wait until the server has closed the store."""
-        with self._sock, suppress(OSError):  # the server has ended
+        with self._sock, suppress(OSError):  # the server has exited
             self._sock.settimeout(_CLOSE_TIMEOUT_S)
             self._sock.shutdown(socket.SHUT_WR)
             try:

@@ -88,7 +88,7 @@ class FileStore:
 
     def timeout_error(self) -> TimeoutError:
         found_no_host = self._is_shared or not self._may_host or self._folder.other_owner()
-        if self._launch and found_no_host:  # the last host may have ended, and its pid be another program's by now
+        if self._launch and found_no_host:  # the last server may have exited, and its pid be another program's by now
             return TimeoutError("its server is still starting; allow a longer timeout")
         return TimeoutError(
             f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "

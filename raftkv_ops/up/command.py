@@ -301,7 +301,7 @@ def introduction(
 
 
 def _why_one(member: LocalMember, registry: Registry) -> str:
-    """Explain why there is one node and not three."""
+    """Explain why `raftkv up` starts one node instead of three."""
     if not (replicated := consensus_engines(registry)):
         return "One node, because no consensus engine that replicates is installed."
     if member.node.config.consensus.name in replicated:
@@ -313,7 +313,7 @@ def _why_one(member: LocalMember, registry: Registry) -> str:
 
 
 def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_console: bool) -> int:
-    """Run all nodes until they have ended; return the exit status."""
+    """Run all nodes until they have exited; return the exit status."""
     make_nonblocking(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
     with Signals() as signals:
         for member in members:

@@ -171,7 +171,7 @@ def _node_directories(root: Path) -> list[Path]:
     directories: list[Path] = []
     while (path := root / f"node{len(directories) + 1}").joinpath(_CONFIG).exists():
         directories.append(path)
-    if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave the secret alone
+    if not directories and path.exists() and _names(path) - {SECRET_FILE}:  # a crash may leave only the secret
         raise DataDirectoryError(
             f"{path} is not empty and holds no {_CONFIG}; move it away, or choose another --data-dir"
         )
@@ -301,7 +301,7 @@ def _move_ports(directories: list[Path], wanted: ClusterOptions, registry: Regis
 
 
 def _is_asked_for(key: str, wanted: ClusterOptions) -> bool:
-    """Return whether an option moves this address of an existing cluster."""
+    """Return whether the command-line options override the address setting `key` of an existing cluster."""
     if key == _ETCD or wanted.http_port is not None:
         return True
     return wanted.management_port is not None and key in {_MANAGEMENT, "node.join_addr"}

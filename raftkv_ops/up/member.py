@@ -100,7 +100,7 @@ class LocalMember:
 
     @property
     def ended(self) -> bool:
-        """Whether all of the node's processes have ended and it will not be restarted."""
+        """Whether all of the node's processes have exited and it will not be restarted."""
         return self._ended_at is not None and not self._will_restart
 
     @property
@@ -194,7 +194,7 @@ class LocalMember:
         return (what, detail) if what == "catching up" else ("waiting", reason)
 
     def close(self) -> None:
-        """Release the lock and the log. Call it after everything has ended."""
+        """Release the lock and close the log file. Call this after all of the node's processes have exited."""
         self._forget()
         self._launch.close()
         self._log.close()

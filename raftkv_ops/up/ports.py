@@ -56,7 +56,7 @@ def moved(node: Node, registry: Registry) -> str:
 
 
 def accepts(address: Address) -> bool:
-    """Return whether a process on this machine listens there now. Always true for a UNIX socket."""
+    """Return whether a local process is listening at the address. Always true for a UNIX socket."""
     if address.port == -1:
         return True
     try:

@@ -171,8 +171,9 @@ class Authenticator:
         A token takes precedence over the certificate's `subject`. The audit log records the client's `address`, and
         `raftkv top` shows it for anonymous callers.
 
-        Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in queries its
-        issuer, or this process looks for a newly exchanged token, it raises SignInPending.
+        Raises Unauthorized for a bad credential, and Unavailable while this node cannot confirm that its user list is
+        current. Raises SignInPending if the caller must wait and try again: an authentication plugin is still
+        querying its identity provider, or a newly issued token has not reached this process yet.
         """
         if self._anonymous_store is not None:
             return self._anonymous_store.at(address)

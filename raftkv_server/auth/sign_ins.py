@@ -63,7 +63,7 @@ class SignIns:
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
         self._store = store
         self._sign_ins = sign_ins
-        # A released sign-in need not be a subclass of SignIn.
+        # A plugin written for an earlier release need not subclass SignIn.
         self._issuers = {name: getattr(each, "trusted_issuers", ()) for name, each in sign_ins.items()}
         self._quiet_until = 0.0
         self._waiting = {

@@ -61,7 +61,7 @@ class VisibleRoles(NamedTuple):
     permissions: Mapping[str, Sequence[Permission]]
     """The permissions of each role."""
     own: Mapping[str, OwnPermissions] = MappingProxyType({})
-    """What each user may do apart from its roles."""
+    """Each user's direct permissions, excluding those from roles."""
 
 
 def _only_monitors(known: User) -> bool:

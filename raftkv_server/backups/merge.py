@@ -278,7 +278,7 @@ def _check(recount: Recount, meta: Meta) -> None:
 
 
 def _peek(chunks: Iterable[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Return a backup's first bytes (header and label), and an iterator that still yields the whole backup."""
+    """Return a backup's first bytes (header and timestamps), and an iterator that still yields the whole backup."""
     chunks, head = iter(chunks), b""
     while len(head) < LABEL_BYTES_MAX and (chunk := next(chunks, None)) is not None:
         head += chunk

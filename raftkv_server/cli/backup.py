@@ -120,7 +120,7 @@ def backup(
                     from raftkv_server.cli.download import download  # noqa: PLC0415 - only this needs the client
 
                     made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
-        except FileExistsError:  # another backup ended first
+        except FileExistsError:  # another backup finished first
             raise exists from None
         if to_output:  # only once it is complete
             with path.open("rb") as whole:

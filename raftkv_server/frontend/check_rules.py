@@ -42,15 +42,15 @@ class CheckRules:
     """Caches the stored rules of a worker's write-check plugins, and the key prefixes that they cover."""
 
     def __init__(self, store: Store, checks: Mapping[str, WriteCheck]) -> None:
-        """Raises PluginError for a check with unusable prefixes."""
+        """Raises PluginError if a write-validation plugin declares invalid key prefixes."""
         self._store = store
         self._checks = checks
         self._known: dict[str, list[tuple[bytes, int]]] = {}
-        """Key and revision of each rule, by the name of its check."""
+        """The key and revision of each rule, by plugin name."""
         self.keys = {name: _prefixes_of(name, check) for name, check in checks.items()}
-        """The prefixes of each check's own keys."""
+        """The key prefixes that each plugin validates."""
         self.broken: set[str] = set()
-        """The checks that failed to load their rules."""
+        """The plugins that failed to load their rules."""
         self._poll_timer: asyncio.TimerHandle | None = None
         self._reading: asyncio.Task[None] | None = None
         self._read_at = -inf if any(check.rules_prefix for check in checks.values()) else inf
@@ -86,7 +86,10 @@ class CheckRules:
         return self._reading
 
     def _after_reading(self, task: asyncio.Task[None]) -> None:
-        """Schedule another refresh while a check's rules are invalid, so that a fix clears the alert."""
+        """After a reload of the rules, schedule another if a write-validation plugin could not load its rules.
+
+        An idle worker would otherwise not notice that the rules were corrected, and the alert would stay.
+        """
         if self._poll_timer is not None:
             self._poll_timer.cancel()
         if not task.cancelled():

@@ -32,9 +32,9 @@ __all__ = ["RevertPart", "find_change", "plan_revert", "revert_command"]
 _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Maximum single-key compares in a revert transaction, leaving one for the compare of the whole range."""
 _ENCODING_BYTES: Final = 32
-"""Upper limit for what a compare or an operation takes besides its key, value and attributes."""
+"""Upper bound on the encoded size of a compare or an operation, excluding its key, value and attributes."""
 _CHANGE_BYTES: Final = CHANGE_OVERHEAD + CHANGE_HEAD.size
-"""What a change takes in the history, besides its key and what it replaces."""
+"""History bytes per change, excluding the key and the replaced value."""
 _REPLACING_BYTES: Final = 110
 """Upper bound on the extra history bytes if the key exists, besides the value and the attributes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)

@@ -1,4 +1,4 @@
-"""Runs the selected write checks before a worker's store proposes a command.
+"""Runs the configured write-validation plugins (write checks) before a worker proposes a command.
 
     store = SocketStore(config, layout, selected_checks(config, registry))
 
@@ -87,7 +87,7 @@ class WriteChecks:
         self.shown_rules = [each.rules_prefix.decode() for each in checks.values() if each.shows_rules]
 
     async def close(self) -> None:
-        """Close each check once. A node that is its own worker closes its store twice."""
+        """Close each validation plugin once. A node that is its own worker closes its store twice."""
         self._rules.close()
         while self._unclosed:
             await self._unclosed.pop(0).close()
@@ -103,7 +103,7 @@ class WriteChecks:
         return self.submit(Command(command[inner:], command[:inner]), timeout_s)
 
     async def submit(self, command: Command, timeout_s: float | None) -> Outcome:
-        """Check a command, and propose it."""
+        """Run the validation plugins on a command, and propose it if they accept it."""
         began, timeout_s = boottime(), self._timeout_s if timeout_s is None else timeout_s
         user, sent = user_of(split_user(command.head)[0]), command.head + command.data
         writes, rule_writes = self._writes_of(command)
@@ -131,7 +131,7 @@ class WriteChecks:
         return [*self._checks]
 
     def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
-        """Return the operations that checks may want to see, and those that may change each check's rules."""
+        """Return a command's writes that need validation, and by plugin name the writes that may change its rules."""
         command.check()
         writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
         for name, prefix in self._rule_prefixes.items():
@@ -169,7 +169,7 @@ class WriteChecks:
     # ---------------------------------------------------------------- rules
 
     async def _refuse_user(self, name: str, user: str) -> RequestError | None:
-        """Return an error unless `user` is an admin, who alone may change a check's rules.
+        """Return an error unless `user` is an admin: only admins may change the rules of a write-validation plugin.
 
         If the user loses that permission meanwhile, the state machine rejects the command.
         """

@@ -235,5 +235,7 @@ def _expiry(row: bytes) -> int:
 
 
 def _last_sequence(row: bytes) -> int:
-    """Return the last sequence number in a row; 0 if the row belongs to a single command."""
+    """Return the client's last sequence number from an idempotency record; 0 if the record is for a single
+    command.
+    """
     return int.from_bytes(row[20:28], "big") if row[18:20] == _SEQUENCE_HEAD else 0

@@ -26,7 +26,7 @@ class Command:
         self.operation, self.idempotency_key = parse_command(data)
 
     def check(self) -> None:
-        """Raise BadCommand for bad arguments, as the node would. A worker does so before plugins see them."""
+        """Validate the command's arguments as the node would, before plugins see them. Raises BadCommand."""
         try:
             self.operation.check()
         except InvalidRequest as error:

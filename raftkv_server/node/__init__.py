@@ -11,7 +11,7 @@ changed more than keys, or when enough was written that free space must be measu
 the rest.
 
 A read asks `barrier` for the index that makes it fresh enough, and then opens a read transaction itself, in the node
-or in a worker (`raftkv_server.reads`). While a node decides alone, workers know that index without asking
+or in a worker (`raftkv_server.reads`). While a node is the only voter, workers know that index without asking
 (`ipc/acknowledged.py`):
 
     server, store ─► barrier ─► consensus engine: which index is committed?
@@ -23,19 +23,19 @@ Read it in this order:
     assembly/              the parts, and how they are connected
     server, store          where requests arrive: from workers, and from transports in this process
     writes/                `admission`, `batches` and `proposer`, then the node's own commands (`leader_tasks`)
-    machine                entries coming back from the engine: applied and answered
+    machine                applies committed entries and delivers their outcomes
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
     damage/                the scrub, and the repair of a damaged store
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
-    removal                whether the others have removed this node
+    removal                whether the other members have removed this node
     catch_up               how far a member that is behind has come
     closed_time            letting leases age while a store inside a program is closed
     history_reach          how far back in time the history reaches, and who used it up
-    findings               what an operator must act on
+    findings               problems that an operator must act on
     quotas                 counting new quotas; the warning for full ones
-    restart_check          whether the node would come back after a restart
-    shared_options         what all members must have in common
+    restart_check          whether the node could restart and rejoin
+    shared_options         options that must be equal on all members
     health/                whether this member is healthy or impaired
     leadership             moving leadership away from an impaired member, and to the highest priority
     resolver               the addresses of members, also while DNS fails

@@ -54,7 +54,7 @@ class _Logged(NamedTuple):
     """The last Raft entry written to the audit log, so that a replay does not log it again."""
 
     history: str = ""
-    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int = 0  # type: ignore[assignment]  # hides tuple.index, which is unused here
     last_event: Event | None = None
     """Its last line in the file, if an earlier process wrote it."""
 
@@ -98,7 +98,7 @@ class AuditLog:
             self.lines_lost += len(events)
 
     def poll(self) -> None:
-        """After a failure, write how many lines are missing, as soon as that is possible."""
+        """After a failed write to the audit log, record the number of lost lines as soon as writing works again."""
         lines = self.lines_lost - self._lines_admitted
         if lines and self._append([{"event": "lines_lost", "lines": lines}]):
             self._lines_admitted = self.lines_lost
@@ -224,7 +224,9 @@ class AuditLog:
 
 
 def _after(line: Event, events: Iterator[Event]) -> Iterator[Event]:
-    """Blank the events up to the one that was logged as `line`."""
+    """Replace already logged audit events, up to and including `line`, with empty events; yield the rest
+    unchanged.
+    """
     for event in events:
         yield {}
         if event and event.items() <= line.items():

@@ -88,7 +88,8 @@ class ClosedTime:
         had_leases, self._has_leases = self._has_leases, bool(machine.state.leases)
         if self._has_failed or not (had_leases or self._has_leases):
             return
-        note = bytes(_NOTE.size)  # the clock stands still without leases, so a note would count that time as closed
+        # the lease clock does not advance without leases, so a record would count that time as downtime
+        note = bytes(_NOTE.size)
         if self._has_leases:
             note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
         try:

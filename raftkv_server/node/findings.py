@@ -2,8 +2,8 @@
 
 `raftkv doctor`, the console and the alert `RaftkvFinding` show every finding without knowing its check.
 
-    findings.watch(space.findings)           # a state: asked for with every status
-    findings.tell("backups", [failed])       # a state that another process knows: shown until it tells again
+    findings.watch(space.findings)           # a state: polled for every status
+    findings.tell("backups", [failed])       # a state that another process knows: shown until its next report
     findings.note(Finding("restarts", ...))  # an event: shown for a while
 """
 
@@ -41,7 +41,7 @@ class Findings:
         self._finders += finders
 
     def tell(self, source: str, findings: Sequence[Finding]) -> None:
-        """Replace the findings of `source`."""
+        """Replace the health problems that `source` reported earlier."""
         self._told[source] = findings
 
     def note(self, finding: Finding) -> None:

@@ -29,7 +29,7 @@ SAMPLES: Final = 20
 """Number of revisions sampled. Each sample reads a record or two on the event loop."""
 KEEP_S: Final = 5.0
 CHANGE_BYTES: Final = 150
-"""What a change takes in the history besides its key and the value that it replaces, at most."""
+"""Upper bound on the history bytes per change, excluding the key and the replaced value."""
 
 _GOLDEN: Final = 0.618033988749895
 """The golden ratio's multiples spread samples evenly, without aliasing with alternating writers."""

@@ -2,12 +2,12 @@
 
     GET /join?peerID=node4&peerAddress=10.0.0.4:8088&clusterID=
 
-Any member can be asked. It answers when this node has all data and is a member. Until then the request is
+Any member accepts the request. It responds when this node has all data and is a member. Until then the request is
 repeated every two seconds, because the members may still be starting, or an operator may yet fix the reason for a
-refusal. It is also repeated after a restart: the data directory is marked `joining` until the answer has come.
+refusal. It is also repeated after a restart: the data directory is marked `joining` until the response arrives.
 
-With `node.auto_join`, the node adds `replace=true`, to take the place of any member at its address. It is not ready
-before that member has left, and it stops asking if `raftkv begin` tells it to begin a cluster.
+With `node.auto_join`, the node adds `replace=true`, to replace any member at its address. It is not ready before that
+member has left, and it stops asking if `raftkv begin` tells it to bootstrap a cluster.
 """
 
 from __future__ import annotations
@@ -129,7 +129,8 @@ class Joiner:
     async def _ask(self, address: str) -> str:
         """Send one join request. Returns why the node was not added, or "" if it was."""
         try:
-            if len(self._node.join_addresses) > 1:  # one that hangs must not keep this node from the others
+            # an address that hangs must not keep this node from trying the rest
+            if len(self._node.join_addresses) > 1:
                 await asyncio.wait_for(_request(self._node, address, "/livez"), CONNECT_S)
             answer = await asyncio.wait_for(
                 _request(self._node, address, self._join_path(), *self._headers), ANSWER_S

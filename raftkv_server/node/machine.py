@@ -1,7 +1,8 @@
 """Connects the consensus engine to the state machine, its commits and the waiting clients.
 
-Applying an entry answers its proposers (`Proposer`), starts commits (`Committer`) and notifies the parts of the node
-that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is acknowledged.
+Applying an entry delivers its outcomes to the callers (`Proposer`), starts commits (`Committer`) and notifies the
+parts of the node that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is
+acknowledged.
 
 A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. Engines do
 not notice: for them the entry and those after it count as applied, and there is no `room` until they really are.
@@ -274,7 +275,7 @@ class NodeMachine:
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
         """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
 
-        The engine may go on applying entries meanwhile. Entries that arrive while the store is being switched are
+        The engine may continue applying entries meanwhile. Entries that arrive while the store is being switched are
         applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the disk
         has no space for it.
         """

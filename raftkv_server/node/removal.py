@@ -1,7 +1,7 @@
 """Finds out whether this node was removed from its cluster.
 
-A removed node gets no more entries, so its own log may never show that. While it knows no leader, it asks the others.
-With `auto_join`, all of them may have been replaced too; it then asks at `join_addr`.
+A removed node gets no more entries, so its own log may never show that. While it knows no leader, it queries the
+other members. With `auto_join`, all of them may have been replaced too; it then queries `join_addr`.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ class RemovalCheck:
         self._engine = engine
         self._clock = clock
         self._newer_members: list[str] = []
-        """The members at a peer that has applied all that this node knows of; empty if none has answered."""
+        """The members at a peer that has applied all that this node knows of; empty if none has responded."""
         self._serving_members: list[str] = []
-        """The members at `join_addr`, while no peer answers. They may be those of a restored or a new cluster."""
+        """The members at `join_addr`, while no peer responds. They may be those of a restored or a new cluster."""
 
     async def run(self, is_starved: Callable[[], bool]) -> None:
         """Check periodically, except while `is_starved`: the node hears from its leader but receives no entries,

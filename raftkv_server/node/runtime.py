@@ -7,7 +7,7 @@
         await runtime.serve_until_stopped(stop) # until the event is set; raises NodeFailed after a fault
 
 The start order is: storage, state machine and log; the node socket; consensus, which replays the log; transports that
-run in this process. A stop reverses it: it waits for commands in flight, hands over leadership and makes storage
+run in this process. A stop reverses it: it waits for commands in flight, transfers leadership and makes storage
 durable, so that the next start has nothing to replay. Before and after the repair of a damaged store, the parts are
 stopped and built anew (`damage/DESIGN.md`).
 """
@@ -398,7 +398,7 @@ class NodeRuntime:
     async def _abandon(self) -> None:
         """Close everything after a fault: acknowledge nothing more, and leave storage as it is.
 
-        Clients are answered first, because the part that failed may be slow to stop.
+        Pending client requests are failed first, because the part that failed may be slow to stop.
         """
         await self._stop_transports(0.0)
         if self._parts is not None:
@@ -448,7 +448,8 @@ class NodeRuntime:
 
     async def _cancel_tasks(self) -> None:
         """Cancel all tasks, repeatedly: before Python 3.12 `asyncio.wait_for` may lose a cancellation, so that its
-        task goes on."""
+        task keeps running.
+        """
         me = asyncio.current_task()
         while tasks := [task for task in self._tasks if task is not me and not task.done()]:
             for task in tasks:

@@ -135,7 +135,7 @@ class NodeServer:
         """Index and term visible in storage, and its generation. Every frame carries them."""
 
     async def start(self, path: Path, prepare: Callable[[], Path] | None = None) -> None:
-        """Start listening. The folder belongs to the owner alone, so others can never open the socket.
+        """Start listening on the node's UNIX socket, in a directory that only its owner can access.
 
         `prepare` returns a free path when the socket file has been removed, as happens when temporary folders are
         cleaned. Without it, a removed socket is not replaced.
@@ -334,7 +334,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._services.worker_gone()
 
     async def ended(self) -> None:
-        """Cancel the remaining calls, and return when they have ended."""
+        """Cancel the remaining calls, and return when they have finished."""
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
@@ -538,7 +538,7 @@ class _Window:
         self._more.set()
 
     async def take(self, size: int) -> None:
-        """Wait until the window is open, then use `size` bytes of it. A chunk may exceed what is left."""
+        """Wait for flow-control credit, then consume `size` bytes of it. A chunk may exceed the remaining credit."""
         while self._bytes <= 0:
             self._more.clear()
             await self._more.wait()

@@ -77,7 +77,7 @@ def _version(config: Config, registry: Registry, kind: str, name: str) -> str | 
 
 
 def write_checks(config: Config, registry: Registry) -> dict[str, str]:
-    """Return the selected write checks, each with the checksum that release 0.1.4 compares."""
+    """Return the configured write-validation plugins, each with the checksum that release 0.1.4 compares."""
     found = {}
     for selected in config.extensions.get("write_check", ()):
         row = registry.find("write_check", selected.name)
@@ -88,7 +88,7 @@ def write_checks(config: Config, registry: Registry) -> dict[str, str]:
 
 
 def unenforced_rules(config: Config, registry: Registry, machine: StateMachine) -> Iterator[Finding]:
-    """Find stored rules of a write check that is installed, but not selected."""
+    """Find stored validation rules whose plugin is installed but not enabled."""
     selected = {each.name for each in config.extensions.get("write_check", ())}
     for plugin in (row.descriptor for row in registry.rows if row.name not in selected):
         if isinstance(plugin, WriteCheckPlugin) and plugin.rules_prefix and machine.has_folder(plugin.rules_prefix):

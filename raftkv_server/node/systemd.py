@@ -1,4 +1,4 @@
-"""Tells systemd when the node has started: once it serves, or only waits for its peers."""
+"""Notifies systemd that the node has started, once it serves requests or is only waiting for its peers."""
 
 from __future__ import annotations
 

@@ -60,7 +60,7 @@ class UserPublisher:
         self._cut_off_s = cut_off_s
         self._complete_at = now() + RECONNECT_S if machine.history_id else -inf
         self._workers: dict[int, tuple[int, float]] = {}
-        """The number of the change that each worker enforces, and when it said so."""
+        """The version of the user list that each worker enforces, and when the worker reported it."""
         self._number = machine.users.number
         self._long_polls: set[asyncio.Future[None]] = set()
 
@@ -75,7 +75,7 @@ class UserPublisher:
             self._long_polls.add(asking)
             try:
                 await asyncio.wait([asking], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
-            except asyncio.CancelledError:  # the worker has ended
+            except asyncio.CancelledError:  # the worker has exited
                 self._workers.pop(follower, None)
                 raise
             finally:
@@ -111,7 +111,7 @@ class UserPublisher:
             await asyncio.sleep(CONFIRM_S)
 
     def _enforced(self) -> int:
-        """Return the number of the newest change that all workers of this node enforce."""
+        """Return the newest version of the user list that all workers of this node enforce."""
         now = self._now()
         if now < self._complete_at:
             return 0

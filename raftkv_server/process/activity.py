@@ -38,7 +38,7 @@ def read_activity(pid: int) -> Activity:
 
 
 def _state(folder: Path) -> bytes:
-    with suppress(OSError):  # the thread has ended
+    with suppress(OSError):  # the thread has exited
         return _read_stat(folder)[0]
     return b""
 

@@ -94,7 +94,7 @@ def wait_for_node() -> None:
 
 def is_stopped(child_pid: int) -> bool:
     """Return whether a signal such as SIGSTOP has stopped a child of this process."""
-    with suppress(ChildProcessError):  # it has just ended
+    with suppress(ChildProcessError):  # the child has just exited
         return os.waitid(os.P_PID, child_pid, os.WSTOPPED | os.WNOHANG | os.WNOWAIT) is not None
     return False
 

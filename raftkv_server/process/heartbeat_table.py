@@ -173,7 +173,7 @@ class HeartbeatTable:
             os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
 
     def _owner(self, row: int) -> int:
-        """Return the pid of the other process that has the row, or 0."""
+        """Return the pid of the other process that holds the lock on this row of the heartbeat table, or 0."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, row * _ROW.size, 1, 0)
         lock, *_range, pid = _FLOCK.unpack(fcntl.fcntl(self.descriptor, fcntl.F_GETLK, asked))
         return 0 if lock == fcntl.F_UNLCK else max(0, int(pid))

@@ -1,16 +1,18 @@
-"""Runs one node and its transports: starts them in order, watches them, and stops them in order.
+"""Starts, monitors and stops the node process and its transports, the processes that serve clients.
 
-start   First the node; when it is ready, the transports. Some of them already import meanwhile
+start   First the node; when it is ready, the transports. Some are launched early, to import their modules
         (`TransportPlugin.waits`).
 watch   A dead node is restarted, after a longer delay each time; transports keep running and report it as
         unavailable. A dead transport is restarted too. If the node refuses its configuration or data directory, or
         fails before it was ever ready, everything stops. The `Watchdog` kills processes that hang.
 stop    First the transports, so that no new requests arrive, then the node.
 
-Services start and stop with the transports, but are always restarted: their exit never stops anything.
+Services, the background processes of plugins, start and stop with the transports. They are always restarted: their
+exit never stops another process.
 
-After an upgrade has replaced the program's files, nothing is started that would load them: everything stops instead.
-Forks of transports and services load none, so they are still restarted.
+If an upgrade has replaced RaftKV's installed files, a restarted process would run a different release, so the
+supervisor stops everything instead. Transports and services that are forked from the supervisor reuse its loaded
+code, so they are still restarted.
 
 `NodeSupervisor` never blocks and has no thread. Its owner calls `step` when one of the `descriptors` is readable or
 `wake_at` has passed, so one loop can drive several nodes (`raftkv up` does). This module imports no plugin and no
@@ -94,12 +96,14 @@ class _Transport:
     delay: float = 0.0
     """Delay before the last restart."""
     has_served: bool = False
-    """The transport has served before, so its failure may be temporary. For example, its port is only free after the
-    last process of its predecessor has ended."""
+    """The transport has served before, so its failure may be temporary.
+
+    For example, its port is only free after the last process of its predecessor has exited.
+    """
     kind: str = "transport"
     """Either "transport" or "service"."""
     unreported: Sequence[str] = ()
-    """How a service's last process ended, if it could not report that itself; an argument for the next one."""
+    """How a service's previous process exited, if it could not report that itself. Passed to the next process."""
 
     @property
     def fields(self) -> dict[str, str]:
@@ -220,7 +224,7 @@ class NodeSupervisor:
             return
         self._close_ready_pipe()
         if not line or self.state not in (Phase.STARTING, Phase.RESTARTING):
-            return  # it ended, which `_check_node` handles, or it is being stopped
+            return  # the node exited, which `_check_node` handles, or it is being stopped
         self._restart_delay = 0.0
         self._wake_at = None
         self.log("info", "node ready", pid=self.node_pid)
@@ -233,7 +237,7 @@ class NodeSupervisor:
         if self._node is None or (code := self._node.poll()) is None:
             return
         has_hung = self._has_hung(self._node)
-        self._check_ready_pipe()  # it may have become ready just before it ended
+        self._check_ready_pipe()  # the node may have become ready just before it exited
         self._node = None
         self._close_ready_pipe()
         if self.state in (Phase.DRAINING, Phase.STOPPING):
@@ -284,8 +288,10 @@ class NodeSupervisor:
         return [transport.child for transport in self._transports if transport.child is not None]
 
     def _let_transports_import(self) -> None:
-        """Start the transports that can import while the node starts. Those that fail are retried when the node is
-        ready."""
+        """Start transport processes early, so that they import their modules while the node starts.
+
+        Any that fail are started again when the node is ready.
+        """
         pipe, self._waiting_pipe = os.pipe2(os.O_CLOEXEC)
         environ = {**self.launch.environ, WAIT_FD: str(pipe)}
         for transport in self._transports:
@@ -482,5 +488,5 @@ def _reap_adopted(own: Collection[int]) -> None:
         except ChildProcessError:
             return
         if ended is None or ended.si_pid in own:
-            return  # nothing ended, or a child of ours, which `step` handles
+            return  # no process exited, or a direct child did, which `step` handles
         os.waitpid(ended.si_pid, 0)

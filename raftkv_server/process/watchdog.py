@@ -76,7 +76,7 @@ class Watchdog:
         }
         killed = []
         for each in silent.values():
-            with suppress(FileNotFoundError, ProcessLookupError):  # it has ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # it has exited
                 if self._examine(each, now, is_starting=not each.beats or each.pid == starting):
                     killed.append(each.name)
         return killed

@@ -4,10 +4,10 @@
     metered_store   counts and charges one caller
     costs, tally    what a command costs; the counts
     allowance       a user's credit        ─ draws ─►   ledger    each user's rates and watches, over all workers
-                                           ─ asks ──►   waivers   what passes although the rate is used up
+                                           ─ asks ──►   waivers   requests exempt from the limit
     watch_count     a caller's watches
     meter           all callers            ─ tells ─►   ledger    the last seconds of each caller
     top             adds up the members    ◄─ status ─
 
-`messages` has what passes between the two sides.
+`messages` defines the messages between the two sides.
 """

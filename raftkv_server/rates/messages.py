@@ -94,7 +94,7 @@ class Accountant(Protocol):
         """
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:
-        """Report how many watches a user has or wants at this worker. Returns how many it has at the others."""
+        """Report a user's open and requested watches at this worker, and return its count at all other workers."""
 
     async def waive(self, command: bytes) -> Waiver:
         """Check whether a command is exempt from rate limits or is a retry.

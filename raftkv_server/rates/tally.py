@@ -1,4 +1,4 @@
-"""Counts what one caller uses in one worker, by prefix, in bounded memory."""
+"""Counts one user's traffic in one worker, by key prefix, in bounded memory."""
 
 from __future__ import annotations
 

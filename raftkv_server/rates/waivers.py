@@ -58,7 +58,8 @@ class Waivers:
     def _charge_for(self, name: str, command: DecodedCommand) -> int | None:
         leases = self._machine.leases
         match command.operation, command.idempotency_key:
-            case LeaseKeepalive(renewed), _:  # the others ride along: clients renew all their leases together
+            # the command's other leases are exempt too: clients renew all their leases together
+            case LeaseKeepalive(renewed), _:
                 ttls_s = {lease: leases.ttl_ms_of(lease, name) / 1_000 for lease in renewed}
                 free = sum(self._spend(lease, ttl_s / FREE_PER_TTL) for lease, ttl_s in ttls_s.items() if ttl_s)
                 return len(renewed) - free if free else None

@@ -78,7 +78,7 @@ async def open_stream(
 async def _confirm(barrier: _Barrier, status: _Status, *, stale: bool) -> Label:
     """Pass a read barrier, and return the backup's timestamps.
 
-    With `stale`, a failed barrier is tolerated, and the label records since when writes may be missing.
+    With `stale`, a failed barrier is tolerated, and the backup's timestamps record since when writes may be missing.
     """
     now_s = int(time.time())
     try:

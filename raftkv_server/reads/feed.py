@@ -401,7 +401,10 @@ class Feed:
             self._reading = None
 
     async def _deliver(self, spans: Sequence[RevisionSpan], revision: int) -> None:
-        """Deliver the changes of the spans, which end at `revision` or before. Raises Unavailable."""
+        """Read the changes in the given revision intervals, up to `revision`, and queue them for watches.
+
+        Raises Unavailable.
+        """
         pacer, needed = Pacer(), []
         for span in spans:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):

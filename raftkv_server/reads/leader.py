@@ -1,7 +1,7 @@
 """Notifies watches and other waits when their node has lost its leader.
 
-A node that is cut off from its peers still answers clients, but applies nothing, so its watches would look like "no
-change". The node follows its engine's reports with `LeaderTimer`, and pushes the state to each worker's monitor.
+A node that is cut off from its peers still responds to clients, but applies nothing, so its watches would look like
+"no change". The node follows its engine's reports with `LeaderTimer`, and pushes the state to each worker's monitor.
 
     with store.leader_monitor().guard():      # raises Unavailable (`no_leader`) once the node is cut off
         page = await anext(pages)

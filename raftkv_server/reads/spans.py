@@ -29,7 +29,7 @@ class RevisionSpan(NamedTuple):
 
 
 def spans_of(wanted: KeyRange, revisions: Sequence[int]) -> list[RevisionSpan]:
-    """Return the spans of a range that changed at these revisions, which are in order and may repeat."""
+    """Return revision intervals that cover a key range's changes. `revisions` is sorted, and may have duplicates."""
     newest = [*dict.fromkeys(revisions)][-SPANS_MAX:]
     return [
         RevisionSpan(wanted, revisions[0] - 1, newest[0]),
@@ -62,7 +62,7 @@ class RevisionSpans:
         self._by_range.pop(wanted, None)
 
     def take(self, revision: int) -> list[RevisionSpan]:
-        """Remove and return everything up to `revision`. A span that reaches beyond it is split."""
+        """Remove and return the revision intervals up to `revision`, splitting an interval that extends beyond it."""
         taken: list[RevisionSpan] = []
         by_range, self._by_range = self._by_range, {}
         for wanted, known in by_range.items():

@@ -174,7 +174,7 @@ _UNKNOWN: Final = _Field(_Shown(Audience.ADMINS), None)
 
 
 def visible_to(audience: Audience, status: _Object, fields: Mapping[str, _Field] = _FIELDS) -> dict[str, Any]:
-    """Return what an audience may see of a member's status, whatever release made it."""
+    """Return a member's status with only the fields that the audience may see. Accepts the status of any release."""
     visible = {}
     for name, value in status.items():
         field = fields.get(name, _UNKNOWN)

@@ -14,7 +14,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 __all__ = ["authority_end", "has_name", "is_for_both_ends", "is_for_members", "read_certificates"]
 
 _MALFORMED: Final = (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
-"""What the parser raises besides ValueError."""
+"""The exceptions besides ValueError that the parser raises for a malformed certificate."""
 
 
 def read_certificates(file: str) -> list[x509.Certificate]:

@@ -40,7 +40,8 @@ def load_into(context: SSLContext, files: TlsFiles, keys: TlsFiles) -> None:
                 f"{key} cannot be read: {error}; expected a PEM file that this user may read"
             ) from error
     try:
-        context.load_cert_chain(files.certificate, files.key, password="")  # without it, OpenSSL asks the terminal
+        # without it, OpenSSL prompts for a password
+        context.load_cert_chain(files.certificate, files.key, password="")
     except OSError as error:
         if getattr(error, "reason", "") in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
             raise ConfigError(

@@ -119,7 +119,9 @@ class TlsMonitor:
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield alarms for what has expired, expires soon or cannot be loaded, and warnings for other faults."""
+        """Yield alarms for certificates that have expired, expire soon or cannot be loaded; warnings for other
+        faults.
+        """
         remedy = "Replace the files; no restart is needed. If `raftkv init` made them, it also renews them"
         alarm = partial(
             Finding, "certificates", remedy=remedy, command="raftkv init FOLDER --renew", listed_in="alarms"

@@ -124,7 +124,7 @@ class Terms:
             self._older[: self._run_containing(base.index) + 1] = [base]
 
     def older(self, index: int) -> int:
-        """Return the term of an index below `since`."""
+        """Return the term of the entry at `index`, which must precede the newest term's first index (`since`)."""
         return self._older[self._run_containing(index)][1]
 
     def _run_containing(self, index: int) -> int:

@@ -44,7 +44,10 @@ class Pointer(NamedTuple):
 
 
 class PointerFile:
-    """Reads and replaces the pointer. `update` may be called from any thread."""
+    """Reads and replaces the file that records the log's epoch and first segment.
+
+    `update` may be called from any thread.
+    """
 
     def __init__(self, disk: Disk, directory: Path, pointer: Pointer) -> None:
         self._disk = disk
@@ -54,7 +57,7 @@ class PointerFile:
 
     @classmethod
     def load(cls, disk: Disk, directory: Path) -> PointerFile | None:
-        """Load the directory's pointer. Returns None if there is none."""
+        """Load the pointer file of a log directory. Returns None if it does not exist."""
         if POINTER_NAME not in disk.names(directory):
             return None
         path = directory / POINTER_NAME

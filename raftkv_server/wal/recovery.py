@@ -50,7 +50,7 @@ class Recovered(NamedTuple):
 
 
 def recover(disk: Disk, directory: Path, pointer: Pointer, segment_bytes: int, *, sync: bool) -> Recovered:
-    """Read the whole log, cut off what a crash left unfinished, and make the rest durable.
+    """Read the whole log, truncate any write that a crash left incomplete, and sync the rest.
 
     Raises LogDamaged, or DataDirectoryError for frames of another release's format.
     """

@@ -236,7 +236,7 @@ class ClusterMember:
             self._node.end()
 
     def _ended(self) -> None:
-        """Clean up after the process has ended for any reason."""
+        """Clean up after the process has exited for any reason."""
         self.running = False
         self.machine.die()
         self._stored = self.machine.stored

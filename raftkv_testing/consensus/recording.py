@@ -40,7 +40,7 @@ class Submission:
     error: Exception | None = None
     returned: bool = False
     applied: Position | None = None
-    """The position at which that machine applied the entry, which acknowledges it."""
+    """The position at which that state machine applied the entry, which acknowledges it."""
     acknowledged: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -178,7 +178,7 @@ class RecordingMachine:
         self.applied = stored.position
         self.commands = list(stored.commands)
         self.handed: list[Entry] = []
-        """All entries that this machine received, of every kind."""
+        """All entries that this state machine received, of every kind."""
         self.runs: list[int] = []
         """Number of entries in each call of `apply`."""
         self.roles: list[tuple[Role, int, str | None]] = []
@@ -216,7 +216,7 @@ class RecordingMachine:
 
     @property
     def dead(self) -> bool:
-        """The process has ended, or is about to because of a fault."""
+        """Whether the node's process has exited, or is about to because of a fatal error."""
         return self._ended or bool(self.faults)
 
     @property

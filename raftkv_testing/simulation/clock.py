@@ -2,7 +2,7 @@
 
     clock = SimulatedClock()
     clock.freeze()                  # SIGSTOP, or a suspended machine: nothing reaches the node any more
-    clock.thaw(suspended=True)      # it continues; CLOCK_MONOTONIC stood still meanwhile, CLOCK_BOOTTIME did not
+    clock.thaw(suspended=True)      # it continues; CLOCK_MONOTONIC was paused meanwhile, CLOCK_BOOTTIME did not
 
 Time comes from the running loop; on a `VirtualLoop` it is simulated. All events for a simulated node (from its clock,
 network or disk) pass through `when_running`, so a frozen node does nothing. An engine that uses the loop's own timers

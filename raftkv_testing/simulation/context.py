@@ -9,7 +9,7 @@
         await engine.start(machine)
         ...
         node.disk.fail("sync")                           # see disk.py
-        node.executor.stalled = True                     # its disk does not answer
+        node.executor.stalled = True                     # its disk does not respond
         node.clock.freeze()                              # see clock.py
         simulation.network.partition(["node1"], ["node2", "node3"])     # see network.py
         node.kill()                                      # kill -9
@@ -18,10 +18,10 @@
 
     run_virtual(scenario())
 
-Use `RecordingMachine` (recording.py) as the machine, unless you simulate a whole node. A single seeded random source
-determines network delays, disk latencies, the data that survives a power loss, and the engines' own randomness. The
-same seed therefore gives the same run on any machine, as long as the engine takes time, randomness, files, sockets
-and tasks only from its context. The contract suite `raftkv_testing.consensus` is built on this.
+Use `RecordingMachine` (recording.py) as the state machine, unless you simulate a whole node. A single seeded random
+source determines network delays, disk latencies, the data that survives a power loss, and the engines' own
+randomness. The same seed therefore gives the same run on any machine, as long as the engine takes time, randomness,
+files, sockets and tasks only from its context. The contract suite `raftkv_testing.consensus` is built on this.
 """
 
 from __future__ import annotations

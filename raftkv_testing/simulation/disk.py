@@ -226,7 +226,7 @@ class SimDisk:
         self._failures[operation] = times
 
     def kill(self) -> None:
-        """End the process but not the machine: no data is lost, and unsynced data stays unsynced."""
+        """Simulate a process crash without a power loss: no data is lost, and unsynced data stays unsynced."""
         self._restart()
 
     def power_loss(self, choice: random.Random | None = None) -> None:

@@ -223,7 +223,7 @@ class Endpoint:
         return await asyncio.wait_for(self._network.connect(self, address), timeout_s)
 
     def end(self, *, silently: bool = False) -> None:
-        """End the process. Its peers see resets, unless `silently`: the machine has lost its power."""
+        """Kill the simulated process. Its peers see connection resets, unless `silently` simulates a power loss."""
         self.dead = True
         self._network.end_life(self, silently=silently)
         for task in list(self._tasks):

@@ -43,12 +43,12 @@ class StoreMedium:
         self._unsynced: list[_Changes] = []
 
     def kill(self) -> None:
-        """End the process but not the machine."""
+        """Simulate a process crash without a power loss."""
         self.life += 1
         self.failing = False
 
     def power_loss(self, choice: random.Random | None = None) -> None:
-        """Restart the machine. `choice` determines how many of the unsynced commits survive."""
+        """Simulate a power loss. `choice` determines how many of the unsynced commits survive."""
         self.kill()
         kept = 0 if choice is None else choice.randint(0, len(self._unsynced))
         self._settle(kept)

@@ -3,7 +3,7 @@
     run_virtual(work())             # an hour of `asyncio.sleep` takes no real time
 
 Everything runs in one thread, in a reproducible order: this loop has no sockets, signals or threads.
-`run_in_executor` runs functions on the loop, at its next turn, in no time; with a `SimulatedThread` they take
+`run_in_executor` runs functions on the loop, at its next iteration, in no time; with a `SimulatedThread` they take
 simulated time.
 
 Instead of hanging, a test fails with an AssertionError if a wait can never end, if the loop never lets time pass, or

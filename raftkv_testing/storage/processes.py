@@ -47,7 +47,7 @@ class Child:
         self.kill()
 
     def receive(self) -> Any:
-        """Return the next JSON message, or None if the process has ended successfully. Fail if it has failed."""
+        """Return the next JSON message, or None if the process has exited successfully. Fail if it has failed."""
         assert self._process.stdout is not None
         assert self._process.stderr is not None
         line = self._process.stdout.readline()

@@ -154,7 +154,7 @@ class LifecycleContract(TransportKit):
             assert ENGINE not in imported, "a transport must not open a storage engine: it imported the node's"
 
     def test_what_it_calls_protected_is(self, served: Served) -> None:
-        """With these settings, a listener that claims to be `protected` serves nobody without a credential."""
+        """With these settings, a listener that claims to be `protected` serves no client without a credential."""
         if served.listener.protected:
             self._assert_refused(served)
 

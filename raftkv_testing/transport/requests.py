@@ -151,7 +151,7 @@ class ReadsContract(TransportKit):
     @needs("levels")
     @pytest.mark.parametrize("level", get_args(Level))
     def test_the_level_is_passed_on(self, served: Served, level: Level) -> None:
-        """The store is asked for the level that the client requested."""
+        """The transport passes the client's read consistency level on to the store."""
         got = served.client().get(b"k", level=level)
         asked = _last(served, "get")["level"]
         assert asked == level, f"the read level must be passed on: {level} was asked for, the store was asked {asked}"

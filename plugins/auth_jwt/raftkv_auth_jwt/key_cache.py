@@ -39,7 +39,10 @@ class KeyCache:
         self._early_fetch_at = -inf
 
     def find(self, kid: str | None) -> list[Key]:
-        """Return the keys that may have signed a token. Raises Unavailable while a fetch may still bring them."""
+        """Return the issuer's public keys that match a token's key id.
+
+        Raises Unavailable while they are being fetched.
+        """
         if self._keys is None:
             raise Unavailable("this node has not got the issuer's keys yet; retry", code="issuer_keys_missing")
         found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
@@ -53,7 +56,7 @@ class KeyCache:
         return []
 
     async def refresh(self) -> None:
-        """Keep the keys current until cancelled. Raises ConfigError if their source fails."""
+        """Reload the issuer's public keys until cancelled. Raises ConfigError if their source fails."""
         settings = self._settings
         while True:
             try:

@@ -23,7 +23,7 @@ JWKS_BYTES_MAX: Final = 1 << 20
 
 
 def read_keys(settings: IssuerSettings) -> list[Key]:
-    """Return the usable keys, which may be none. Raises ConfigError."""
+    """Load an issuer's usable public keys; the result may be empty. Raises ConfigError."""
     try:
         if settings.keys_file:
             return parse_keys(Path(settings.keys_file).read_bytes(), settings.algorithms)

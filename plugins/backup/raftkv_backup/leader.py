@@ -314,7 +314,7 @@ class Leader:
                 retries.reset()
 
     async def _inspect(self) -> None:
-        """Check that the target still has what was saved, and delete what has expired."""
+        """Check that the backup target still holds the uploaded backups, and delete the expired ones."""
         saved, full, status = self.saved, self.full, await self._store.status()
         voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
         others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]

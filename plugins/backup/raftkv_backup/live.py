@@ -69,7 +69,7 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
     }
     try:
         held = {*map(fingerprint, api.public_keys(key_file))} if recipients else set()
-    except ConfigError as error:  # the key may be locked away on purpose
+    except ConfigError as error:  # the decryption key may be kept offline on purpose
         yield Finding(
             "backup_key",
             "note",

@@ -81,8 +81,10 @@ class Retention:
 
 
 def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: float) -> list[str]:
-    """Return the names to delete, in an order that is safe to interrupt. They include the parts without a manifest
-    whose upload began before `abandoned_s`."""
+    """Return the names of the expired backup objects, in an order in which deletion is safe to interrupt.
+
+    They include parts without a manifest whose upload started before `abandoned_s`.
+    """
     kept = _kept(catalog, rules, now_s)
     cuts = [cut for cut in reversed(catalog.cuts) if cut not in kept]
     known, before = {cut.upload for cut in catalog.cuts}, upload_prefix(abandoned_s)

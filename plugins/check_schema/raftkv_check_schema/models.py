@@ -97,7 +97,7 @@ def _in_any_case(name: str) -> str:
 
 
 def _needs_python(node: dict[str, Any]) -> bool:
-    """Whether pydantic checks more of this value than its JSON Schema says."""
+    """Return whether pydantic validates this value in ways that its JSON Schema does not express."""
     kind = str(node.get("type"))
     if kind in ("date", "time", "datetime", "timedelta"):
         return bool(node.keys() & {"gt", "ge", "lt", "le", "now_op", "tz_constraint"})

@@ -1,4 +1,4 @@
-"""Registers the write check `schema` and its command."""
+"""Registers the write-validation plugin `schema` and its command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Validates in a child process (`validation.py`), which starts at the first use. README.md says why."""
+"""Runs JSON Schema validation in a subprocess (`validation.py`), started on first use; see README.md."""
 
 from __future__ import annotations
 
@@ -41,8 +41,12 @@ class Validator:
         self._process: asyncio.subprocess.Process | None = None
 
     async def fault(self, schema: bytes, value: bytes | None = None, rest: bytes = b"", caller: str = "") -> str:
-        """Return what is wrong with the schema or the value; "" if nothing is. Raises OSError if the process cannot
-        start or ends for another reason than its limits. `rest` is the key without the schema's prefix."""
+        """Validate `value` against a JSON Schema, and return the error message, or "" if it is valid.
+
+        Without a value, only the schema is validated. `rest` is the value's key, minus the prefix that the schema
+        covers. Raises OSError if the validation subprocess cannot start, or exits for a reason other than a resource
+        limit.
+        """
         request = _Request(schema, rest, value, asyncio.get_running_loop().create_future())
         self._waiting.setdefault(caller, deque()).append(request)
         if self._sending is None or self._sending.done():

@@ -1,4 +1,4 @@
-"""Consensus `pysyncobj`: RaftKV's own Raft in the node process, with PySyncObj's leader election; README.md says why.
+"""Consensus `pysyncobj`: RaftKV's own Raft in the node process, with PySyncObj's leader election; see README.md.
 
 A write, at the leader and at a peer (`engine` is `pysyncobj_consensus`):
 
@@ -8,15 +8,15 @@ A write, at the leader and at a peer (`engine` is `pysyncobj_consensus`):
         └─► machine.apply                                        committed once a majority has it
 
 A follower forwards entries to the leader (`forwards`). A read needs no entry: the leader notes its commit index, then
-waits until a majority has answered a round that began later:
+waits until a majority has acknowledged a heartbeat round that started later:
 
     reads.read_index ─► replicator.begin_round ─► … ─► rounds.agreed
 
 Read the modules in this order:
 
-    pysyncobj_consensus, node        start and stop, turns, applying entries; shared: waits, requests to peers
+    pysyncobj_consensus, node        start and stop, events, applying entries; shared: waits, requests to peers
     replication, raft, follower      replication of entries; its state; the leader's view of a peer
-    reads, rounds, forwards          reads, answered rounds; entries for the leader
+    reads, rounds, forwards          reads, heartbeat rounds; entries for the leader
 
 and then as needed:
 

@@ -58,7 +58,7 @@ class BootstrapCheck:
         self.directories = {identity.node_id: identity.directory_id} if identity.directory_id else {}
         """Data directory ids of the founding members, as far as they have responded."""
 
-    # ---------------------------------------------------------------- answering
+    # ---------------------------------------------------------------- responses to peers
 
     def standing(self) -> bytes:
         """Encode this node's response to a peer's pre-bootstrap query."""
@@ -69,7 +69,7 @@ class BootstrapCheck:
             return _encode(Standing(True, members, engine.membership.directories))
         return _encode(Standing(False, self._wanted, self.directories))
 
-    # ---------------------------------------------------------------- asking
+    # ---------------------------------------------------------------- requests to peers
 
     async def ask(self, members: Sequence[Member]) -> bool:
         """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""

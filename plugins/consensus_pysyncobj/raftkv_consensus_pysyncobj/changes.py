@@ -21,7 +21,7 @@ ADD: Final = "add"
 REMOVE: Final = "remove"
 TRANSFER: Final = "transfer"
 MOVED: Final = "moved"
-"""Code of a refusal that changed nothing because leadership has moved: ask the new leader."""
+"""Error code for a request that changed nothing because leadership has moved: retry at the new leader."""
 TRANSFER_TIMEOUT_S: Final = 5.0
 """Limit for another member to take over. No entries are appended meanwhile, so writes wait this long at most."""
 RETRY_INTERVAL_S: Final = 0.3
@@ -188,7 +188,10 @@ class Changes:
             raise _override_error(link.node_id, configured)
 
     async def _wait_for_catch_up(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
-        """Wait until a new member satisfies `has`; a member that disconnects gets some time to return."""
+        """Wait until the predicate `has` is true for a new member.
+
+        A member that disconnects gets time to reconnect.
+        """
         engine = self._engine
         while await engine.until(lambda: has() or not link.connected, deadline):
             if has():
@@ -213,8 +216,10 @@ class Changes:
         raise _address_error(node_id, link.address)
 
     async def _wait_until_settled(self, deadline: float) -> None:
-        """Wait until the newest membership and this leader's first entry are committed: until then the next leader
-        may know other members."""
+        """Wait until the latest membership change and this leader's first entry are committed.
+
+        Until then, the next leader might have a different membership.
+        """
         engine = self._engine
         raft, term = engine.raft, engine.raft.term
 
@@ -226,7 +231,7 @@ class Changes:
             raise Unavailable("an earlier change is not committed; retry")
 
     async def _commit(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
-        """Append a membership once the one before it is committed, and wait until it is applied."""
+        """Append a membership change once the previous change is committed, and wait until it is applied."""
         await self._wait_until_settled(deadline)
         engine = self._engine
         term = engine.raft.term

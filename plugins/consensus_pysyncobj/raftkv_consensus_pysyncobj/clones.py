@@ -30,8 +30,10 @@ class _Refusal(NamedTuple):
     """Where the member runs."""
     at: float
     is_repeated: bool
-    """Whether the process called again after the member was found. A single call may come from the member's previous
-    process, just before it ended."""
+    """Whether the suspected clone connected again after the real member was found.
+
+    A single connection may come from the member's previous process, just before it exited.
+    """
 
 
 class Clones:
@@ -45,7 +47,7 @@ class Clones:
         self._refusals: dict[bytes, _Refusal] = {}
 
     async def check(self, hello: Hello, challenged_at: float) -> str:
-        """Return the reason to refuse a caller as a clone, or ""."""
+        """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or ""."""
         link = self._wire.links.get(hello.node_id)
         if link is not None and (hello.node_id, hello.process) in self._marks.copies:  # `Marks.meet` refuses it
             self._note_refusal(hello, link.addresses[0], challenged_at)
@@ -73,7 +75,7 @@ class Clones:
             locating = self._locate(hello.node_id, hello.directory_id, addresses)
             _address, process = await self._wire.with_timeout(locating, CALL_BACK_S)
         except WireError:
-            return ""  # the member may only be far away
+            return ""  # the member may only have a high latency
         if process == hello.process:
             return ""
         return (

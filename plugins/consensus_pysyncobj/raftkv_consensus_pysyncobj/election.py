@@ -48,7 +48,10 @@ class Election(Protocol):
     on_change: Callable[[], None]
     """Called as soon as `term` or `leads` may have changed."""
     on_timeout: Callable[[], None]
-    """Called when no leader was heard for an election timeout. It should collect pre-votes, then call `campaign`."""
+    """Called after an election timeout without a message from a leader.
+
+    It should collect pre-votes, then call `campaign`.
+    """
     on_elected: Callable[[], None]
     """Called when this node has won. It must append one entry, the first of the term."""
 
@@ -78,7 +81,7 @@ class Election(Protocol):
         """Vote for the peer if Raft's rules allow it."""
 
     def on_vote(self, node_id: str, vote: Vote) -> None:
-        """Count a vote. The caller passes each member's vote once, and nobody else's."""
+        """Count a vote. The caller must filter out duplicate votes and votes of non-members."""
 
     def follow(self, node_id: str, term: int) -> None:
         """Accept a peer as the leader of `term`. From then on, `heard_at` tracks whether it is alive."""
@@ -97,7 +100,7 @@ class Election(Protocol):
 
 
 def _own_copy(name: str) -> Any:
-    """Import a private copy of a module, so that patching it affects nobody else in this process."""
+    """Import a private copy of a module, so that patching it affects no other importer in this process."""
     spec = importlib.util.find_spec(name)
     assert spec is not None
     assert spec.loader is not None

@@ -178,12 +178,15 @@ class Greeting:
         return directory
 
     def is_other(self, node_id: str, directory_id: str) -> bool:
-        """Whether a node has another data directory than the member with its id."""
+        """Return whether a node's data directory differs from the one recorded for the member with its id."""
         known = self.directory_of(node_id)
         return bool(known and directory_id and known != directory_id)
 
     def findings(self, refusals: Mapping[str, str]) -> Iterator[Finding]:
-        """Report the peers that have missed the reuse of this node's id. `refusals` are by the peer's id."""
+        """Yield a warning for each peer that rejects this node because it expects another data directory for its id.
+
+        `refusals` maps peer ids to handshake errors.
+        """
         me = self.context.identity.node_id
         if self.directory_of(me) != self.context.identity.directory_id:
             return  # it has lost its disk, and was not added again

@@ -81,7 +81,7 @@ class Marks:
         self._addresses: dict[str, str] = {}
         """The address at which each peer's process was dialled. The address that a peer advertises proves nothing."""
         self.copies: set[tuple[str, bytes]] = set()
-        """Processes, with their node ids, that contradicted this log and have not answered at a member's address."""
+        """Processes, with their node ids, that contradicted this log and have not responded at a member's address."""
         self._refusal = Refusal("", "", "")
         """Why this node no longer participates in the cluster."""
         self._forgotten: list[str] = []
@@ -292,7 +292,7 @@ class Marks:
             self._peers.hang_up(node_id)
 
     def refuse_divergence(self, leader: str, index: int) -> None:
-        """Stop, because the leader has another entry than the one that was committed here."""
+        """Stop the node, because the leader's entry at `index` differs from the entry that was committed here."""
         if self.dismiss_copy(leader):
             return
         self._refuse(

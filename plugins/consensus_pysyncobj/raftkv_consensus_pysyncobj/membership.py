@@ -36,8 +36,10 @@ class _Config(NamedTuple):
 
 
 class Membership:
-    """Every membership that truncating the log could restore. As in Raft, a change is in force once it is
-    appended."""
+    """The current cluster membership, and the earlier ones that a log truncation could restore.
+
+    As in Raft, a change takes effect once it is appended.
+    """
 
     def __init__(self) -> None:
         self._configs: list[_Config] = []
@@ -65,7 +67,7 @@ class Membership:
         return self._configs[-1].directories if self._configs else {}
 
     def begin(self, at: Position, stored: bytes) -> None:
-        """Start from the membership in the store alone."""
+        """Initialize the membership from the store, without the changes in the log."""
         self._configs = [_Config(at.index, *decode_members(stored))] if stored else []
 
     def note(self, entry: Entry) -> bool:
@@ -81,6 +83,6 @@ class Membership:
         return len(self._configs) < len(known)
 
     def applied(self, index: int) -> None:
-        """Forget older memberships: entries up to `index` can no longer be truncated."""
+        """Discard superseded memberships, since applied entries up to `index` can no longer be truncated."""
         while len(self._configs) > 1 and self._configs[1].index <= index:
             del self._configs[0]

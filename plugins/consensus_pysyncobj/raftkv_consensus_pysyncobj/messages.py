@@ -59,7 +59,7 @@ class Append(_Message, tag="append"):
 
 
 class Beat(_Message, tag="beat"):
-    """A heartbeat that says nothing about logs: for reads, and for a peer that is receiving a snapshot."""
+    """A heartbeat without log positions, sent to confirm reads and to a peer that is receiving a snapshot."""
 
     term: int
     round: int
@@ -131,7 +131,7 @@ class Forward(_Message, tag="forward"):
 
 
 class ReadIndex(_Message, tag="read"):
-    """Asks for the index that a read must see."""
+    """Requests the log index that must be applied before a read is served."""
 
     id: int
     lease: bool
@@ -152,8 +152,10 @@ class Change(_Message, tag="change"):
 
 
 class MembersAsked(_Message, tag="members"):
-    """Asks the leader for the members' status. With a negative id, `~id` of the request, it asks any member for its
-    node's description. That is no message of its own, because release 0.1.2 ends the connection at an unknown kind.
+    """Requests the members' status from the leader, or a node's description from any member.
+
+    A negative id, `~id` of the request, selects the description. It has no message type of its own, because release
+    0.1.2 closes the connection on an unknown type.
     """
 
     id: int

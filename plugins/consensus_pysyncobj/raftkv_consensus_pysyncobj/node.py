@@ -68,7 +68,7 @@ class RaftNode(ABC):
         self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
-        """Ids of requests. They start from the clock, so that a late answer to an earlier process matches none."""
+        """Ids of requests. They start from the clock, so that a late response to an earlier process matches none."""
         self._asked: dict[int, tuple[str, asyncio.Future[Answer | None]]] = {}
         self._waits: list[tuple[Callable[[], bool], float, asyncio.Future[bool]]] = []
         self._loop = asyncio.get_running_loop()
@@ -84,7 +84,7 @@ class RaftNode(ABC):
     def leads_in(self, term: int) -> bool:
         return self._role == "follower" and self.raft.leads and self.raft.term == term
 
-    # ---------------------------------------------------------------- turns
+    # ---------------------------------------------------------------- event processing
 
     @abstractmethod
     def wake(self) -> None:
@@ -213,8 +213,11 @@ class RaftNode(ABC):
             link.addresses = self.addresses(link.node_id)
 
     def report_alone(self) -> None:
-        """Report to the core whether this node is the only member. Also called before a new member catches up, as it
-        announces writes to its clients from then on."""
+        """Notify the core whether this node is the cluster's only member.
+
+        Also called before a new member catches up, because that member then starts to expose writes to its own
+        clients.
+        """
         raft, applied = self.raft, self.machine.applied.index
         alone = self.leads and not raft.followers and applied >= max(raft.term_start, self.membership.index)
         if alone != self._alone:

@@ -43,7 +43,7 @@ class WireError(Exception):
 
 
 class SpeaksTls(WireError):
-    """The other end began a TLS handshake in the place of a frame."""
+    """The peer started a TLS handshake where a plaintext frame was expected."""
 
 
 def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
@@ -144,7 +144,7 @@ class PeerConnection:
         return frame
 
     async def give_to(self, protocol: FrameProtocol[Any, Any]) -> None:
-        """Hand the connection over to `protocol`, which only reads, with the bytes that have arrived already."""
+        """Transfer the connection and its buffered input to `protocol`, which only reads."""
         protocol.connection_made(self.transport)
         protocol.data_received(bytes(self._unread))
         outer = protocol if self._tls is None else DecryptingProtocol(self._tls, protocol)

@@ -61,7 +61,7 @@ MARKS_INTERVAL_S: Final = 1.0
 """How often the high-water marks are saved, and sent by the leader."""
 OWN_CALL_INTERVAL_S: Final = 1.0
 HAND_OVER_TIMEOUT_S: Final = 2.0
-"""Limit for handing over leadership at a stop; after it the others elect a leader themselves."""
+"""Timeout for the leadership transfer at shutdown; after it, the other members hold an election."""
 
 
 class PySyncObjConsensus(RaftNode, Consensus):
@@ -124,7 +124,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         term = max(1, base.term)
         log.set_state(term, self.me)
         directories = self.bootstrap_check.directories
-        if base.index:  # every member writes this entry itself, so it holds only what all of them were given
+        if base.index:  # every member writes this entry itself, so it holds only configuration that all members share
             directories = {member.node_id: member.directory_id for member in members}
         state = encode_members({member.node_id: member.address for member in members}, directories)
         first = Entry(base.index + 1, term, EntryKind.CONFIG, state)
@@ -189,7 +189,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
         if transfer and self.leads and self.others():
-            with suppress(RequestError):  # without a successor, the others elect
+            with suppress(RequestError):  # without a successor, the other members hold an election
                 await self.changes.hand_over(None, min(HAND_OVER_TIMEOUT_S, deadline_s / 2))
         started = self._role != "starting"
         self._role = "stopped"
@@ -226,7 +226,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
     # ---------------------------------------------------------------- timers and events
 
     async def _ticks(self) -> None:
-        """Wake a follower when its election is due. An event may draw a new timeout, but none below the shortest."""
+        """Wake a follower when its election timeout expires.
+
+        An event may pick a new random timeout, but never one below the minimum.
+        """
         shortest_s = self.settings.election_min_ms / 1_000
         while True:
             if self.raft.leads:
@@ -348,7 +351,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if not self.machine.room:
                 await self.machine.wait_for_room()
             elif self.machine.applied.index != self._applied:
-                return  # applying failed, and the machine has called `fatal`
+                return  # applying failed, and the state machine has called `fatal`
             else:
                 self._check_waits()
                 await self.context.clock.sleep(0)
@@ -405,7 +408,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if self.raft.leads:
                 self._advance()
             elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._reported:
-                self.wake()  # other messages of this batch first: on a follower nobody waits for a majority
+                self.wake()  # handle the batch's other messages first: on a follower, no request waits for a majority
         except Exception as error:  # noqa: BLE001 - `failed` logs it
             self.replicator.failed(f"a message of {peer}", error)
 
@@ -443,7 +446,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.context.spawn(self._tick_within(self.settings.election_max_ms / 1_000), "early election")
 
     def _known(self, node_id: str, address: str) -> None:
-        """Connect back to a node that has proved that it knows the secret, unless its link works already."""
+        """Open a connection back to a peer that has authenticated with the cluster secret, unless one is open."""
         if self._role == "stopped":
             return
         self._advertised = {each: at for each, at in self._advertised.items() if each in self.wire.links}
@@ -541,10 +544,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
 
     def _explain_no_leader(self) -> str:
-        """Explain why no leader is known. A member that lost its disk learns here what to do."""
+        """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
         if awaited := self.marks.awaited():
             return f"it does not vote until it has met {', '.join(awaited)}"
-        # A failed handshake, whose error begins with the peer's id, says more than a closed port.
+        # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
         links = sorted(self.wire.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
         if not links and not self.membership.now:
             if refusal := self.wire.greeting.refusal:
@@ -559,7 +562,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def refuse_to_lead(self, reason: str) -> None:
         self.context.logger.warning("this node never leads again", reason=reason)
-        if self.started:  # during `raftkv recover` the log is only read, and nobody leads
+        if self.started:  # during `raftkv recover` the log is only read, and there is no leader
             self.replicator.may_lead = False
             self.wake()
 
@@ -572,7 +575,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def _leave(self) -> None:
         """Transfer leadership, as this node must not lead."""
         term = self.raft.term
-        with suppress(RequestError):  # without a successor, the others elect
+        with suppress(RequestError):  # without a successor, the other members hold an election
             await self.changes.hand_over(None, HAND_OVER_TIMEOUT_S)
         if self.leads_in(term):
             self.raft.election.step_down(term)

@@ -59,7 +59,7 @@ class Raft:
         self.on_cut(index)
 
     def begin_term(self) -> None:
-        """Forget what was known of the followers. Call it as a new leader, before appending the first entry."""
+        """Reset the followers' replication progress. A new leader calls this before it appends its first entry."""
         self.term_start = self._log.last_index + 1
         for node_id in list(self.followers):
             self._track(node_id, self.term_start)

@@ -16,7 +16,7 @@ from raftkv_core.interfaces.consensus import Level
 __all__ = ["answer_read", "read_index"]
 
 RETRY_INTERVAL_S: Final = 0.05
-"""Wait before asking the same leader again after a refusal, unless another one is elected earlier."""
+"""Backoff before retrying a refused request at the same leader. The election of a new leader cuts it short."""
 
 
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
@@ -69,7 +69,8 @@ async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: s
         return index
     if level == "lease" and rounds.has_lease():
         return index
-    engine.replicator.begin_read_round()  # begin at once: waiting for the next turn would delay the read
+    # begin at once: waiting for the next event loop iteration would delay the read
+    engine.replicator.begin_read_round()
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:

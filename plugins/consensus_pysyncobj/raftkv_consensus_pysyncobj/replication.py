@@ -5,7 +5,7 @@
 - Entries that are present already are skipped, so a log that agrees is never cut.
 - A peer's acknowledgement counts only up to where the leader's own log is synced, as the leader counts itself too.
 
-Puts often travel alone, so each further function call here adds some microseconds to a put.
+A message often carries a single put, so each further function call here adds some microseconds to a put.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ class Replicator(Votes):
         self._stopped = False
         self.terms_led = 0
         self.rounds_begun = 0
-        """Number of rounds begun since the start."""
+        """Number of replication rounds started since startup."""
         self.round_trips = 0
         self.round_trips_s = 0.0
         """Total time from the start of rounds to each follower's first response."""
@@ -168,8 +168,10 @@ class Replicator(Votes):
         self._once_synced(partial(self._acknowledge, peer, ack))
 
     def _compare(self, peer: str, append: Append) -> list[Entry] | None:
-        """Return the entries that are missing here, after cutting those that conflict; None if they cannot be
-        appended."""
+        """Truncate conflicting entries, and return the received entries that the log lacks.
+
+        Returns None if they cannot be appended.
+        """
         log, raft, prev, known = self._log, self.raft, append.prev_index, 0
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
@@ -407,8 +409,10 @@ class Replicator(Votes):
             self._changed()
 
     def count(self) -> None:
-        """Commit entries that are durable on a majority, this node included. A leader counts only from its own first
-        entry on; that one commits all entries before it."""
+        """Advance the commit index to the last entry that is durable on a majority, including this leader.
+
+        Only entries of the current term are counted; committing one also commits all earlier entries.
+        """
         raft, synced_index = self.raft, self._log.synced_index
         agreed = min(synced_index, quorum_value([each.acknowledged for each in raft.voters], synced_index))
         if agreed > raft.commit and agreed >= raft.term_start:

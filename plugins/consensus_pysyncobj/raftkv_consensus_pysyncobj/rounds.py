@@ -29,12 +29,12 @@ class Rounds:
         return quorum_value([voter.answered for voter in self._raft.voters], self._raft.round)
 
     def is_majority_with(self, peer: str) -> bool:
-        """Whether this node and that peer are a majority, so that the peer's own reads need no round."""
+        """Return whether this leader and the peer form a quorum, so that the peer's reads need no heartbeat round."""
         others = self._raft.voters
         return len(others) <= 2 and any(voter.node_id == peer for voter in others)
 
     def has_lease(self) -> bool:
-        """Whether no other leader can have been elected yet."""
+        """Return whether the leader's read lease is valid, meaning that no other leader can have been elected yet."""
         if self._given_up_in == self._raft.term:
             return False
         return not self._raft.voters or self._clock.boottime() < self.agreed() / ROUNDS_PER_SECOND + self._lease_s

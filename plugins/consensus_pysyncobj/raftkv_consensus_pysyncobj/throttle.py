@@ -1,7 +1,7 @@
 """Rate limit for members that are catching up, so that feeding them does not slow down the rest of the cluster.
 
-Nobody waits for a member to receive entries that are already committed, so those can be slow. Uncommitted entries are
-never held up, nor are members that the cluster needs for a majority (`Replicator.throttle_wait_s`). A member that
+No client waits for a member to receive entries that are already committed, so those can be slow. Uncommitted entries
+are never held up, nor are members that the cluster needs for a majority (`Replicator.throttle_wait_s`). A member that
 catches up gets `catch_up_rate_bytes` a second plus twice the rate of new writes, so it gains under any load.
 """
 
@@ -28,7 +28,10 @@ class _Account:
 
 
 class Throttle:
-    """The leader's rate limits, one for each member: two members seldom catch up at the same time."""
+    """Limits the rate at which the leader sends old entries to lagging members.
+
+    Each member has its own limit, as two members seldom catch up at the same time.
+    """
 
     def __init__(self, clock: Clock, rate_bytes: int, *, burst_s: float) -> None:
         """Unused allowance of up to `burst_s` carries over, as callers check only now and then."""
@@ -46,7 +49,7 @@ class Throttle:
         return max(0.0, account.free_at - self._clock.monotonic())
 
     def sent(self, peer: str, size_bytes: int) -> None:
-        """Charge a peer's account for `size_bytes` of old entries."""
+        """Subtract `size_bytes` of catch-up traffic from a peer's allowance."""
         burst_begin = self._clock.monotonic() - self._burst_s
         account = self.accounts.setdefault(peer, _Account(burst_begin))
         earned_bytes = min(account.earned_bytes, size_bytes)
@@ -54,7 +57,7 @@ class Throttle:
         account.free_at = max(account.free_at, burst_begin) + (size_bytes - earned_bytes) / self._rate_bytes
 
     def written(self, size_bytes: int) -> None:
-        """Add to every account for `size_bytes` of new writes."""
+        """Increase every peer's catch-up allowance in proportion to `size_bytes` of new writes."""
         burst_begin = self._clock.monotonic() - self._burst_s
         for peer, account in list(self.accounts.items()):
             if account.free_at < burst_begin:

@@ -1,6 +1,6 @@
 """Try new connections to the members, as this node would open them after a restart.
 
-They are of the kind "ask", which every release supports, and which replaces no link at either end.
+These connections are of the kind "ask", which every release supports and which replaces no existing connection.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class Votes(ABC):
         """Number of elections that this node has started."""
         self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
         self._takeover = False
-        """Whether the leader asked for this election."""
+        """Whether this election is part of a leadership transfer."""
         self._votes: set[str] = set()
         self._prevotes: set[str] = set()
         self._asked_term = 0
@@ -83,7 +83,7 @@ class Votes(ABC):
 
     @property
     def hears_leader(self) -> bool:
-        """Whether a leader was heard so recently that it may hold a lease."""
+        """Return whether a leader's last message is so recent that its read lease may still be valid."""
         return self._context.clock.boottime() < self._heard_at + self._election_min_s
 
     def _may_campaign(self) -> bool:
@@ -138,7 +138,7 @@ class Votes(ABC):
             return
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
-            # PySyncObj answers only once, and that answer may have been lost.
+            # PySyncObj responds only once, and that response may have been lost.
             self._send_synced(peer, Vote(request.term))
             return
         self._election.on_vote_request(peer, request)

@@ -85,7 +85,7 @@ class Link:
         self._lost()
 
     def leads_to_other(self, hello: Hello) -> bool:
-        """Whether the link is connected to another process than this caller, with the same data directory."""
+        """Return whether this link reaches the same member as the sender of `hello`, but in a different process."""
         is_same_member = (self.node_id, self.directory_id) == (hello.node_id, hello.directory_id)
         return self.connected and is_same_member and self.process != hello.process
 
@@ -132,8 +132,10 @@ class Link:
             await self._wire.context.clock.sleep(delay)
 
     async def _connect(self) -> PeerConnection:
-        """Try all addresses in their order. Raises the first error, but prefers the one that says that the peer
-        lost its disk."""
+        """Try the peer's addresses in order.
+
+        If all fail, raise the error that reports a lost disk, or else the first error.
+        """
         errors: list[Exception] = []
         for address in self.addresses:
             try:
@@ -208,8 +210,9 @@ class Wire:
         queue_bytes_max: int,
         tls: MemberTlsSettings = _NO_TLS,
     ) -> None:
-        """Reconnect when a peer's machine has answered nothing for `silence_s`, or when more than `queue_bytes_max`
-        wait to be sent."""
+        """Reconnect when a peer's host has not responded for `silence_s`, or when more than `queue_bytes_max` wait
+        to be sent.
+        """
         self.context = context
         self.queue_bytes_max = queue_bytes_max
         self._silence_s = silence_s
@@ -301,7 +304,7 @@ class Wire:
         return 0 if link is None or link.transport is None else int(link.transport.get_write_buffer_size())
 
     def check_directories(self) -> None:
-        """Disconnect nodes whose data directory is not the member's, after the members have changed."""
+        """After a membership change, disconnect peers whose data directory id differs from the recorded id."""
         for inbox in self._inboxes:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
                 inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
@@ -312,7 +315,9 @@ class Wire:
         self._linked.set()
 
     def _drop_other_processes(self, link: Link) -> None:
-        """Disconnect a member's other processes: an earlier one, or a clone, whose next call is refused."""
+        """Close the connections from a member's other processes: a predecessor, or a clone, which cannot
+        reconnect.
+        """
         for inbox in self._inboxes:
             if link.leads_to_other(inbox.hello):
                 inbox.end(ConnectionResetError())

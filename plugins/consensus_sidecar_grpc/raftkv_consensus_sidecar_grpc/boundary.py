@@ -167,7 +167,7 @@ class Boundary(StateMachineServicer):
     # ---------------------------------------------------------------- implementation of the calls
 
     async def _apply(self, machine: Machine, entries: Sequence[Entry]) -> pb.NodeState:
-        async with self._applying:  # an abandoned call may still wait for room
+        async with self._applying:  # an abandoned call may still wait for space in the write buffer
             missing = _missing_entries(machine, entries)
             while missing and not machine.room:
                 await machine.wait_for_room()
@@ -228,7 +228,7 @@ class Boundary(StateMachineServicer):
             self._context.logger.warning("a call of the sidecar failed", reason=str(error))
             raise CallFailed(str(error), grpc.StatusCode.INTERNAL) from error
         except Exception as error:
-            # A bug. gRPC would swallow it, and the machine may have stopped halfway through a change.
+            # A bug. gRPC would swallow it, and the state machine may have stopped halfway through a change.
             self._context.logger.exception("a call of the sidecar could not be served")
             reason = f"the engine failed on a call of the sidecar: {error!r}"
             machine.fatal(reason)

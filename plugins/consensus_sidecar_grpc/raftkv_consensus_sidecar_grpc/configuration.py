@@ -22,7 +22,7 @@ _TAIL_BYTES: Final = 64 << 20
 
 
 class Configuration:
-    """The configuration that all sidecars of one node share."""
+    """The configuration that a node passes to its sidecar process at every start."""
 
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         identity = context.identity
@@ -51,7 +51,7 @@ class Configuration:
             },
             "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
             "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
-            # Raft's heartbeats may be rarer than a short lease, which then lives on these messages alone.
+            # Raft's heartbeats may be rarer than a short lease, which only these messages then renew.
             "commit_timeout_ms": settings.commit_timeout_ms or min(25, settings.leader_lease_timeout_ms // 10),
         }
 

@@ -164,7 +164,7 @@ class FrameSocket(asyncio.Protocol):
         self.close()
 
     def begin(self, line: bytes) -> None:
-        """Write the line of configuration, before any frame."""
+        """Send the sidecar its configuration, as one line that precedes all frames."""
         assert self._transport is not None
         self._transport.write(line)
 

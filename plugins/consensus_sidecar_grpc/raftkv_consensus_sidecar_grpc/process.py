@@ -32,7 +32,7 @@ BAD_DISK: Final = 74
 
 LINE_BYTES_MAX: Final = 1 << 20
 LOG_DRAIN_TIMEOUT_S: Final = 1.0
-"""Time to read the rest of an ended process's log; another process may still hold the pipe open."""
+"""Timeout for reading the remaining log of an exited sidecar; another process may still hold the pipe open."""
 
 _REFUSAL_FIELDS: Final = {"a connection was refused": "reason", "failed to make requestVote RPC": "error"}
 """Log messages of a sidecar after a failed handshake with a member, and the field that holds the reason."""

@@ -166,7 +166,8 @@ class Session:
                 raise SidecarEnded(ended.result())
             return call.result()
         except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNAVAILABLE:  # the process may be ending: its exit status says why
+            # the process may be exiting: its exit status gives the reason
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
                 await asyncio.wait((ended,), timeout=LAST_ANSWER_S)
             if ended.done():
                 raise SidecarEnded(ended.result()) from error
@@ -184,6 +185,6 @@ class Session:
             call.cancel()
 
     async def close(self) -> None:
-        """Close the connections after the process has ended."""
+        """Close the connections after the sidecar has exited."""
         self._wire.close()
         await self._channel.close()

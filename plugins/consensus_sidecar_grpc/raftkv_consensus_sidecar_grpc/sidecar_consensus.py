@@ -12,7 +12,7 @@ Modules:
     boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
     gathering.py          larger batches for a follower without clients
     proposals.py          entries on their way to the leader
-    trial.py              what a new sidecar would make of the present files
+    trial.py              checks whether a new sidecar would accept the current files
     translate.py          conversion between messages and the core's types
     sidecar_consensus.py  the interface to the core
 
@@ -116,7 +116,7 @@ class SidecarConsensus(Consensus):
                 answer: pb.AskBeforeBootstrapResponse = await session.ask(
                     session.stub.AskBeforeBootstrap, request, None
                 )
-            except SidecarEnded as error:  # the other members may take hours to answer
+            except SidecarEnded as error:  # the other members may take hours to respond
                 await self.supervisor.begin_again(error)
             except CallFailed as error:
                 raise refusal(error) from error
@@ -455,6 +455,6 @@ class SidecarConsensus(Consensus):
 
 
 def _rounded(number: int) -> int:
-    """Round down by at most an eighth, so that a budget seldom changes."""
+    """Round down to four significant bits, so that small fluctuations do not change the result."""
     shift = max(0, number.bit_length() - 4)
     return number >> shift << shift

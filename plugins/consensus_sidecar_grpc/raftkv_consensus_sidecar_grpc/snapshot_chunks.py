@@ -58,7 +58,7 @@ async def install(
 
     # A separate task: once the snapshot is complete, a lost client must not interrupt the switch to the new store.
     installing = asyncio.ensure_future(machine.restore(fed()))
-    installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # perhaps nobody else reads it
+    installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
     begun(installing)
     try:
         left = await _header(requests)
@@ -94,7 +94,7 @@ async def _put(
     chunk: bytes | BaseException | None,
     installing: asyncio.Future[Position],
 ) -> None:
-    """Pass on a chunk. If the installation has ended already, raise its error."""
+    """Pass a chunk to the task that installs the snapshot. If that task has already finished, raise its error."""
     putting = asyncio.ensure_future(chunks.put(chunk))
     try:
         await asyncio.wait((putting, installing), return_when=asyncio.FIRST_COMPLETED)

@@ -60,7 +60,7 @@ class Supervisor:
         watch: Callable[[Session], Coroutine[Any, Any, None]],
         lost: Callable[[], None],
     ) -> None:
-        """`watch` runs for each started sidecar; `lost` is called when one has ended."""
+        """`watch` runs for each started sidecar; `lost` is called when one has exited."""
         self._context = context
         self._settings = settings
         self._boundary = boundary
@@ -134,7 +134,7 @@ class Supervisor:
         assert machine is not None
         await self._boundary.settled()
         reported = self._refusal
-        if reported is not None:  # before it could stand for election
+        if reported is not None:  # before it could campaign
             await self._refuse_to_lead(session, reported)
         await session.ask(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
@@ -143,8 +143,10 @@ class Supervisor:
         self._context.spawn(self._watch(session), "watch")
 
     def refuse_to_lead(self, reason: str) -> None:
-        """Keep this sidecar and its successors from leading. A sidecar that cannot be reached is killed; the next one
-        learns it before its start."""
+        """Prevent the sidecar from being leader, also after it restarts.
+
+        An unreachable sidecar is killed, and its replacement gets the instruction before it starts.
+        """
         self._refusal = reason
         session = self.serving
         if session is not None:
@@ -313,7 +315,7 @@ class Supervisor:
             self._context.logger.error("the sidecar did not stop well", status=ending.status, reason=ending.reason)
 
     async def _close(self) -> None:
-        """Clean up after the last sidecar."""
+        """Release the remaining resources after the sidecar has exited for the last time."""
         session, self._session = self._session, None
         if session is not None:
             if not session.is_over:
@@ -323,7 +325,7 @@ class Supervisor:
 
 
 def refusal(error: CallFailed) -> RaftkvError:
-    """Convert a failed call before the start into the error that stops the node."""
+    """Convert a sidecar RPC that failed during startup into the error that stops the node."""
     if isinstance(error, SidecarEnded):
         ending = error.ending
         if ending.status == BAD_CONFIGURATION:

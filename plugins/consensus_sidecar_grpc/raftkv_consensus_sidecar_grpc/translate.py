@@ -48,7 +48,7 @@ def position_to(position: Position) -> pb.Position:
 
 
 def entries_of(entries: Sequence[pb.Entry]) -> list[Entry]:
-    """Convert entries. `EntryKind` has the same numbers on both sides."""
+    """Convert log entries from protobuf to the core's type. `EntryKind` has the same numbers on both sides."""
     return [Entry(entry.index, entry.term, int(entry.kind), entry.data) for entry in entries]
 
 

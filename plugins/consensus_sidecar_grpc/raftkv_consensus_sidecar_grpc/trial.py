@@ -36,8 +36,11 @@ def check_files(program: Path, files: Mapping[str, str]) -> None:
 
 
 def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[str, str] | None:
-    """Return why connections to these addresses fail with this line of configuration, by node id; None if the
-    program cannot tell. Blocks. Raises ConfigError if a sidecar would refuse the line."""
+    """Test connections to other members with the sidecar configuration `line`, and return the errors by node id.
+
+    Returns None if the sidecar binary cannot run the test. Blocks. Raises ConfigError if a sidecar would reject the
+    configuration.
+    """
     verdict = _ask(program, {"config": msgspec.Raw(line), "members": members})
     if verdict is not None and verdict.refusal:
         raise ConfigError(f"the sidecar would refuse its configuration: {verdict.refusal}")

@@ -119,7 +119,7 @@ class Reserve:
             os.close(descriptor)
 
     def release(self) -> None:
-        """Remove the file to free the space."""
+        """Delete the file that reserves disk space, to make that space available."""
         self._path.unlink(missing_ok=True)
         self.held = False
 

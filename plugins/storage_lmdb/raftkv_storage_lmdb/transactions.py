@@ -265,7 +265,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         try:
             yield from walk(self._live(), db, start, end, reverse)
         except lmdb.Error as error:
-            self._live()  # raises if it has ended
+            self._live()  # raises if the transaction is closed
             raise to_storage_error(error, "reading") from error
 
     def put(self, table: str, key: bytes, value: bytes) -> None:

@@ -44,7 +44,7 @@ class HttpRoute:
     """
 
     def __post_init__(self) -> None:
-        """Raises ValueError for an invalid path or right."""
+        """Raises ValueError for an invalid path or permission."""
         if self.right not in ("admin", "metrics", "any"):
             raise ValueError(f"the permission of a route is admin, metrics or any, not {self.right!r}")
         if not _PATH.fullmatch(self.path) or self.path.startswith("/v1/"):

@@ -73,7 +73,7 @@ class Request(NamedTuple):
 
 
 def collect_rules(team: list[str] | None, read: list[str] | None, write: list[str] | None) -> dict[str, Any]:
-    """Return the `read` and `write` rules of the three options."""
+    """Convert the options `--team`, `--read` and `--write` to the `read` and `write` permissions of a request."""
     return {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
 
 

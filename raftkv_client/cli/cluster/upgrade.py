@@ -1,4 +1,4 @@
-"""`raftkv finish-upgrade`: raises the store's format, through the management listener of any node."""
+"""`raftkv finish-upgrade`: upgrades the store's data format, through the management listener of any node."""
 
 from __future__ import annotations
 

@@ -3,8 +3,9 @@
     contents = read(Path("app.yaml").read_bytes(), "app.yaml", None)
     data = write(contents.rows, Format.toml)
 
-Each format has a module with `read(text) -> Contents` and `write(rows) -> str`, which is imported on first use.
-With `typed`, the values of rows are JSON.
+Each format has a module with `read(text) -> Contents` and `write(rows) -> str`, which is imported on first use. By
+default, values are stored as plain text. With `typed` (the option `--typed`), each value is stored as JSON, so that
+numbers and booleans from a JSON, YAML or TOML file keep their types.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ class Contents:
         self.format = found
         self.rows = rows
         self.notes: list[str] = []
-        """What the user should know about how the file was read."""
+        """Notices for the user about how the file was interpreted."""
         self.revision = 0
         """The etcd revision at which the file was exported; 0 if unknown."""
         self.maybe_cut = ""
@@ -102,5 +102,5 @@ def key_name(key: bytes) -> str:
 
 
 def unix_lines(text: str) -> str:
-    """Unify line breaks, so that a value of several lines does not depend on the system that saved the file."""
+    """Normalize line breaks, so that a multi-line value does not depend on the system that saved the file."""
     return text.replace("\r\n", "\n").replace("\r", "\n")

@@ -138,7 +138,7 @@ def _decoded(field: Any) -> bytes | None:
 
 
 def warn_of_base64(text: str) -> str | None:
-    """Return a warning if NDJSON may be etcd's rows with fields removed or sorted. It may also mean what it says."""
+    """Return a warning if the NDJSON rows resemble an edited etcd export, whose keys and values are base64."""
     rows = [row for row in _first_objects(text) if "end" not in row]
     if not rows or list(rows[0])[:3] == ["key", "value", "create_revision"]:  # our own export
         return None

@@ -19,7 +19,7 @@ __all__ = ["Bare", "Number", "flatten", "indented", "nest"]
 
 _JSON_LITERAL: Final = re.compile(r"true|false|null|-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]+)?")
 _PORTABLE_LITERAL: Final = re.compile(r"true|false|-?[0-9]{1,15}(\.[0-9]+)?")
-"""What all three formats write alike, and any program reads without loss."""
+"""Matches literals that JSON, YAML and TOML write identically, and that any program reads without loss."""
 _JSON_TYPE: Final = {"content_type": "application/json"}
 
 

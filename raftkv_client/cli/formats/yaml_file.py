@@ -21,7 +21,7 @@ _TAG: Final = "tag:yaml.org,2002:"
 _BARE_TAGS: Final = ("int", "float", "bool", "null", "timestamp")
 _OTHER_TAGS: Final = ("str", "value", "merge", "map", "seq")
 _GROWTH_MAX: Final = 100
-"""How many times its size a file may grow by aliases: a few lines of them can stand for gigabytes."""
+"""The largest factor by which YAML aliases may expand a file: a few lines of aliases can expand to gigabytes."""
 _TYPED_ELSEWHERE: Final = re.compile(
     r"[-+]?(0[box][0-9a-f_]+|[0-9_]*(\.[0-9_]*)?(e[-+]?[0-9]+)?|\.inf|\.nan)|[yn]|[0-9]{4}-[0-9]+-[0-9].*",
     re.IGNORECASE,

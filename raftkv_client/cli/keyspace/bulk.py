@@ -205,7 +205,7 @@ def _breaks_json(write: syncing.Write) -> bool:
 
 
 def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool) -> None:
-    """Show a plan or apply it, and print the result."""
+    """Preview or apply the planned changes of an import, and print the result."""
     differences = plan.differences
     counts = {**count_differences(differences), "unchanged": plan.unchanged}
     summary = ", ".join(f"{count:,} {what}" for what, count in counts.items() if prune or what != "removed")

@@ -28,8 +28,10 @@ __all__ = ["delete"]
 
 _REPORT_EVERY: Final = 1_000
 _CHANGE_BYTES: Final = 48
-"""What a revert expects a restored key to take in the history, besides its length. The server counts 44, and rounds
-each part of about 1,000 keys up to 4 KiB."""
+"""Estimated history bytes for each key that a revert restores, excluding the key's length.
+
+The server counts 44, and rounds each part of about 1,000 keys up to 4 KiB.
+"""
 
 
 @client_command

@@ -35,7 +35,10 @@ def skip_revisions(db: CliClient, etcds_revision: int) -> None:
 
 
 def import_etcd(db: CliClient, parts: Iterable[bytes], *, continue_revisions: bool, as_json: bool) -> None:
-    """Check the whole file, then write what differs, and print the result. Raises BadFile."""
+    """Import the output of `etcdctl get -w json`, given as chunks in `parts`, and print a summary.
+
+    The whole file is validated first. Then only keys that differ from the store are written. Raises BadFile.
+    """
 
     def place(rows: list[Row]) -> dict[bytes, Row]:
         return syncing.place(Contents(Format.etcd, rows), b"", prune=False, allow_empty=False)

@@ -179,7 +179,7 @@ def txn(
     headers = {"content-type": "application/json", **write_headers(None, idempotency_key)}
     try:  # with a key, an empty transaction is a write: it uses the key up
         only_reads = not idempotency_key and transactions.only_reads(json.loads(body))
-    except (ValueError, RecursionError):  # the node says what is wrong with it
+    except (ValueError, RecursionError):  # the node reports the error
         only_reads = False
     with connect(if_missing=IfMissing.READ_EMPTY if only_reads else IfMissing.CREATE) as db:
         done = db.write("POST", "/v1/txn", body, headers, read=document, only_reads=only_reads)

@@ -56,7 +56,7 @@ class _Registration:
         self._thread = threading.Thread(target=self._keep_registered, daemon=True)
 
     def begin(self) -> None:
-        """Return once the key is set. Raises RequestError."""
+        """Return once the leased key has been written. Raises RequestError."""
         self._thread.start()
         self._has_begun.wait()
         if self._error is not None:

@@ -45,7 +45,7 @@ _KILL_INTERVAL_S = 0.05
 
 
 def main(channel: int, grace_s: float, has_terminal: bool, command: list[str]) -> int:
-    """Run the command. Returns its exit status, or 128 plus the number of the signal that ended it."""
+    """Run the command. Returns its exit status, or 128 plus the number of the signal that killed it."""
     os.set_inheritable(channel, False)
     ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -141,7 +141,7 @@ class _ProcessTree:
             self._is_stopping = True
         elif self._runs and number in PASSED_ON:
             self._pass_on(number, is_typed=is_typed)
-        elif number in STOPPING:  # the second one, or the command itself has already ended
+        elif number in STOPPING:  # the second signal, or the command has already exited
             if self._is_stopping:
                 self._kill_at = -math.inf
             self._is_stopping = True
@@ -181,7 +181,7 @@ def _descendants() -> dict[int, list[int]]:
         try:
             with open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
                 state, *numbers = file.read().rpartition(b")")[2].split()
-        except OSError:  # it has ended
+        except OSError:  # the process has exited
             continue
         fields = [ord(state), *map(int, numbers)]
         children.setdefault(fields[_PARENT], []).append((int(name), fields))
@@ -198,7 +198,7 @@ def _send(number: int, pids: Iterable[int]) -> None:
     for pid in pids:
         try:  # noqa: SIM105 - contextlib takes longer to import
             os.kill(pid, number)
-        except OSError:  # it has ended, or belongs to another user, and we can only wait
+        except OSError:  # the process has exited, or belongs to another user, and we can only wait
             pass
 
 

@@ -48,11 +48,11 @@ def run(
     lost: Flag | None = None,
     ttl: float = math.inf,
 ) -> int:
-    """Run a command. Returns its exit status, or 128 plus the number of the signal that ended it.
+    """Run a command. Returns its exit status, or 128 plus the number of the signal that killed it.
 
-    By then, all processes that it started have ended. Only a command that ends by itself may leave processes behind,
-    in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was ended
-    because of `lost`.
+    By then, all processes that it started have exited. Only a command that exits by itself may leave processes
+    behind, in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was
+    terminated because of `lost`.
 
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
     describe the lock that it needs. All its processes end before the time to live is over.
@@ -151,7 +151,7 @@ def _terminate_when_lost(
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else max(0.0, left_s)
     for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             end()
         if has_ended(wait_s):
             break
@@ -165,7 +165,7 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 def _read_all(reaping: socket.socket) -> bytes:
     """Read from the reaper process until it exits. Returns its error message if the command could not be started."""
     reason = b""
-    with suppress(ConnectionResetError):  # it ended before it read all signals
+    with suppress(ConnectionResetError):  # the process exited before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
             reason += part
     return reason

@@ -1,4 +1,4 @@
-"""Labels of backups: when a backup was made, and up to what time it contains all acknowledged writes.
+"""A backup's timestamps (its *label*): when it was made, and up to when it has all acknowledged writes.
 
     labelling = LabelWriter(Label(made_s, complete_s))
     file.write(labelling.feed(chunk))       # for each chunk of the node's snapshot
@@ -80,7 +80,10 @@ class LabelWriter:
         return data
 
     def _begin(self, data: bytes) -> bytes:
-        """Insert the label after the header, replacing one that the store was restored with."""
+        """Return the snapshot's first chunk with a row of backup timestamps inserted after the header.
+
+        A store that was restored from a backup still contains that backup's row, which is replaced.
+        """
         row = encode_label(read_header(data).history_id, self._label)
         label = ROW.pack(_META, len(LABEL_KEY), len(row)) + LABEL_KEY + row
         old = _label_row(data)
@@ -94,7 +97,7 @@ def encode_label(history_id: bytes, label: Label) -> bytes:
 
 
 def read_label(data: bytes) -> Label | None:
-    """Return the label of the backup that begins with `data`. Returns None if it has none, as in the first releases.
+    """Return the timestamps of the backup file that starts with `data`; None if it has none, as in early releases.
 
     Raises StreamInvalid.
     """

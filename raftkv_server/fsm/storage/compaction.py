@@ -1,12 +1,12 @@
-"""Decides how much history is kept, and removes the rest.
+"""Compaction: decides how many old revisions of the keys are kept, and deletes the older history from storage.
 
-The compacted revision C is part of apply, so it depends only on the commands and the replicated settings. Storage
-commits remove the rows at or below C later, a limited number each time. Nothing that apply computes depends on
-whether those rows still exist.
+The state machine advances the compacted revision while it applies commands, so that revision depends only on the log
+and the replicated settings. Later storage commits delete the history rows at or below it, a limited number each time.
+No command's result depends on whether those rows still exist.
 
-Each change of C itself leaves a stub, with its key and without a value, until C moves on. From these, a watch that
-starts exactly at C learns its deletes. Stubs are local: they are in no digest, no snapshot and no count of history
-bytes.
+Changes made exactly at the compacted revision are reduced to stubs (the key without the value), until the next
+compaction. A watch that starts at that revision needs the stubs to report its deletes. Stubs are local to a node:
+digests, snapshots and the history's byte count exclude them.
 """
 
 from __future__ import annotations

@@ -22,17 +22,17 @@ class EmptyRangeCache:
         self.ends: list[bytes] = []
 
     def past(self, key: bytes) -> bytes:
-        """Return the first key at or after `key` that is not in a gap."""
+        """Return the first key at or after `key` that is not in a range known to be empty."""
         index = bisect_right(self.starts, key) - 1
         return self.ends[index] if index >= 0 and key < self.ends[index] else key
 
     def next_start(self, key: bytes) -> bytes | None:
-        """Return the start of the next gap after `key`."""
+        """Return the start of the next known empty range after `key`."""
         index = bisect_right(self.starts, key)
         return self.starts[index] if index < len(self.starts) else None
 
     def add(self, start: bytes, end: bytes) -> None:
-        """Add the gap [start, end), which must not be empty. Adjacent gaps are merged."""
+        """Record that [start, end) contains no keys; `start` must be below `end`. Adjacent ranges are merged."""
         first, last = bisect_left(self.ends, start), bisect_right(self.starts, end)
         if first < last:
             start, end = min(start, self.starts[first]), max(end, self.ends[last - 1])
@@ -40,7 +40,7 @@ class EmptyRangeCache:
         self.ends[first:last] = [end]
 
     def fill(self, key: bytes) -> None:
-        """Take `key` out of its gap, because it may have a row now. The gap remains on both sides of it."""
+        """Split the known empty range around `key`, because that key may exist now."""
         index = bisect_right(self.starts, key) - 1
         if index < 0 or key >= self.ends[index]:
             return

@@ -176,8 +176,10 @@ class EpochIdentity:
 
 
 def encode_seal(next_history_id: bytes) -> bytes:
-    """Encode the row of a sealed store: the id of the epoch that `raftkv migrate` begins, which is the same on
-    every member."""
+    """Encode the record that marks a store as sealed (read-only) for a change of engine.
+
+    It holds the id of the epoch that `raftkv migrate` will start, which is the same on every member.
+    """
     return bytes((FORMAT, 0)) + next_history_id
 
 

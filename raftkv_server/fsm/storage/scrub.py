@@ -40,7 +40,7 @@ __all__ = ["UNREADABLE", "Scrub", "find_damage", "read_step"]
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 256 << 10
 UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowError)
-"""What the decoders raise for a corrupt row that has no checksum."""
+"""The exceptions that decoding raises for a corrupt row without a checksum."""
 _EXPIRY: Final = slice(10, 18)
 """Offset of the expiry time in the rows of leases and idempotency keys."""
 _ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)

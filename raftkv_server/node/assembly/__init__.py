@@ -60,9 +60,11 @@ class Assembly:
         begins_log: bool = False,
         triage: Triage | None = None,
     ) -> None:
-        """Open storage, machine and log. `make_engine` replaces the configured engine. Pass `begins_log` when another
-        engine takes over the store: the core's log then begins at the store's position, in its epoch. Only a
-        running node has a `triage`, and may open a directory whose store is set aside.
+        """Open storage, state machine and log.
+
+        `make_engine` replaces the configured engine. Pass `begins_log` when another engine takes over the store: the
+        core's log then begins at the store's position, in its epoch. Only a running node has a `triage`, and may open
+        a directory whose store is set aside.
 
         Raises ConfigError, DataDirectoryError or StorageError, after closing everything it opened.
         """

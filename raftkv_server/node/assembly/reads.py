@@ -78,7 +78,7 @@ class ReadParts:
         )
 
     def make_apply_barrier(self) -> ReadBarrier:
-        """Return a barrier that waits for apply, and not for storage."""
+        """Return a read barrier that waits until entries are applied, but not until storage has committed them."""
         return ReadBarrier(self._read_index, self._state.committer.when_applied)
 
     def metrics(self) -> dict[str, int | float]:

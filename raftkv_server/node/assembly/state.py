@@ -1,4 +1,4 @@
-"""Opens storage, and builds the state machine on it: the box "storage" of docs/design.md, and what writes to it."""
+"""Opens the storage engine and builds the state machine that writes to it ("storage" in docs/design.md)."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class StateParts:
         self._sender_limits: list[SenderLimits] = []
         self.begin_for_backup, self.begin_for_member = self._make_senders(), self._make_senders()
         self.maintenance_due = False
-        """A reader process ended, and may have left stale readers in storage."""
+        """A reader process exited, and may have left stale readers in storage."""
 
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
         config, data = self.env.config, self.env.data

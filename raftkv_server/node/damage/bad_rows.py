@@ -58,7 +58,10 @@ def rows_of(operation: TypedOperation) -> NamedRows:
 
 
 def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan: bool) -> bool:
-    """Return whether this member can read all the rows. Without `may_scan`, it can read no range."""
+    """Return whether this member can read all of `rows` without hitting corruption.
+
+    Without `may_scan`, key ranges count as unreadable.
+    """
     if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.hiding):
         return False
     left_bytes = READ_BYTES_MAX

@@ -1,9 +1,9 @@
 """The on-disk steps of a repair. Each step commits with one rename, so it is atomic across a crash.
 
-    DATA/damage       what was found
+    DATA/damage       a description of the corruption
     DATA/damaged/     the damaged store, while an empty one takes its place and is filled
     DATA/discarded/   the same, once the copy is whole
-    DATA/repaired     what the last repair mended; its time of change is the time of the repair
+    DATA/repaired     the corruption that was last repaired; its mtime is the time of the repair
 
 Call `set_aside`, `put_back` and `clear_store` only while storage is closed. All methods raise OSError.
 """

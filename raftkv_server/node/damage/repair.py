@@ -118,7 +118,10 @@ class Repair:
     # ---------------------------------------------------------------- with the damaged store
 
     async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
-        """Return whether to begin the repair. Otherwise refuse requests, but only while another member serves."""
+        """Return whether to start replacing the corrupt store with another member's data.
+
+        Otherwise this node refuses requests, but only while another member serves them.
+        """
         if not self.damage:
             return False
         if not self.config.node.self_repair:
@@ -242,7 +245,10 @@ class Repair:
 
 
 def _sources(others: Mapping[str, Status]) -> list[str]:
-    """Return the members that have data and passed their last scrub. They need no leader."""
+    """Return the members that can supply a repair: they have data and passed their last integrity scan.
+
+    They need no leader.
+    """
     return [
         name
         for name, status in others.items()

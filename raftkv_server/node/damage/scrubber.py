@@ -84,7 +84,7 @@ class Scrubber:
         self.request()
 
     def request(self) -> None:
-        """Scrub now, or once more if a scrub is running."""
+        """Start an integrity scan of the store now, or after the running scan."""
         if not self._triage.is_repairing:
             self._wanted.set()
 
@@ -145,7 +145,7 @@ class Scrubber:
             self._is_running = True
             try:
                 await self._scrub()
-            except (RaftkvError, OSError) as error:  # it says nothing about the rows
+            except (RaftkvError, OSError) as error:  # this error is no evidence of corrupt rows
                 self._logger.warning("the scrub failed", reason=str(error))
                 self._failure = str(error)
                 self._due_at = self._rested_at = self._clock.monotonic() + RETRY_INTERVAL_S

@@ -26,7 +26,7 @@ class StandInMachine:
     def __init__(
         self, empty: Machine, log: SurvivingLog, install: Callable[[AsyncIterator[bytes]], Awaitable[Position]]
     ) -> None:
-        """`install` fills the `empty` machine from a snapshot."""
+        """`install` fills the `empty` state machine from a snapshot."""
         assert log.base is not None
         self._empty = empty
         self._install = install
@@ -35,8 +35,10 @@ class StandInMachine:
         self.fatal = empty.fatal
 
     def continues(self, label: Position) -> bool:
-        """Return whether the log has the committed entry at `label`, and those after it. Without a leader nothing is
-        known to be committed here, but a log has all entries of its last term."""
+        """Return whether the log can be replayed on top of a snapshot at the position `label`.
+
+        Without a leader this node knows of no committed entries, but a log has all entries of its last term.
+        """
         is_in_last_term = label.term == self._last.term and label.index <= self._last.index
         return label.index >= self.durable.index and (label.index <= self.applied.index or is_in_last_term)
 

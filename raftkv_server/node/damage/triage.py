@@ -107,8 +107,11 @@ class Triage:
         return True
 
     def repairs_loss(self, error: BaseException | None) -> bool:
-        """Return whether the error shows a lost store that a repair can replace. Even a complete log lacks the data
-        that a cluster was restored from; but a new member that never had them must get them from the backup."""
+        """Return whether the error means that the store is lost and can be restored from another member.
+
+        Even a complete log lacks the data that a cluster was restored from. A new member that never had that data
+        must get it from the backup instead.
+        """
         data = self._data
         had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
         return (

@@ -29,10 +29,11 @@ ReadChange = Callable[[int, int], Change]
 def fast_path_pages(
     changes: Sequence[tuple[int, bytes]], places: Mapping[KeyRange, Sequence[int]], read: ReadChange
 ) -> dict[KeyRange, ChangesPage]:
-    """Return a page for each range, or none at all if they would be too large.
+    """Return the changes of each watched range, for delivery before the storage commit; {} if they are too large.
 
     `changes` are whole revisions, as revision and key in order. `places` has the positions of each range's
-    changes."""
+    changes.
+    """
     known: dict[int, Change] = {}
     size = 0
     for some in places.values():

@@ -1,12 +1,12 @@
 """Tracks the key ranges watched on this node, so that each change notifies only its watchers.
 
-A change to an unwatched key notifies nobody, and storage commits it at its own pace. Small changes to watched keys
-go to their watchers at once, as early pages (`watch_fast_path.py`); others are committed soon. Once storage shows a
-change, its watchers learn which of their ranges changed at which revisions.
+A change to an unwatched key notifies no watcher, and storage commits it at its own pace. Small changes to watched
+keys go to their watchers at once, as early pages (`watch_fast_path.py`); others are committed soon. Once storage
+shows a change, its watchers learn which of their ranges changed at which revisions.
 
 An early page raises the read floor first: the revision that stale reads on this node must see.
 
-A fault in here is logged and never ends the node. Watchers then read from storage what they may have missed.
+A fault in here is logged and never stops the node. Watchers then read from storage what they may have missed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Backup and restore: copies a running node's data to a file, and a file into an empty data directory.
 
-A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with a label
+A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with timestamps
 (`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new epoch (`raftkv_server.fsm.snapshots.epochs`), so
 nodes of the old epoch cannot join in, and no revision is used twice.
 """
@@ -84,7 +84,10 @@ def check_backup(source: Path, min_revision: int | None = None, *, short: bool =
 
 
 def read_backup(source: Path) -> Backup:
-    """Return the header and label of a backup. Raises OSError, or StreamInvalid if the file is no complete backup."""
+    """Return the header and timestamps of a backup.
+
+    Raises OSError, or StreamInvalid if the file is not a complete backup.
+    """
     with source.open("rb") as file:
         begin = file.read(LABEL_BYTES_MAX)
         if begin[16:20] == _BBOLT_MAGIC:
@@ -138,8 +141,8 @@ def restore(
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
     A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
-    log and its identity, by which the other members know it. Nor does a node with `auto_join` that has never got
-    any; at its next start it begins the cluster, alone. After any error (StreamInvalid, StorageError, OSError, or
+    log and its identity, by which the other members know it. Nor does a node with `auto_join` that has never got any;
+    at its next start it bootstraps a single-node cluster. After any error (StreamInvalid, StorageError, OSError, or
     StorageTooSmall before any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)

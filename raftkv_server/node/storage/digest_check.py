@@ -44,7 +44,7 @@ class _Difference(NamedTuple):
     """Members hold different data. `differing` names those outside the majority; without a majority, all that
     reported."""
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is unused here
     majority: bool
     differing: list[str]
 
@@ -172,7 +172,7 @@ class DigestCheck:
             await asyncio.gather(*(hear(each) for each in asked if each not in reported))
             members = self._members()
             heard = {each: reported[each] for each in members if each in reported}
-            # Of two that differ, neither is blamed before a third is heard. An alarm that names one says more.
+            # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
             if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
                 self._compare(position.index, heard, len(members))
                 self._compare_observer(position.index, own, heard, members)
@@ -205,7 +205,9 @@ class DigestCheck:
     def _compare_observer(
         self, index: int, own: Digests, heard: Mapping[str, Digests], voters: Sequence[str]
     ) -> None:
-        """Become faulty if this node has no vote, and a majority of the voters agrees on other digests."""
+        """On a non-voting node, mark the store as faulty if its digests differ from those of a majority of the
+        voters.
+        """
         if self._node_id not in voters and not self._differs:
             for commonest, count in Counter(heard.values()).most_common(1):
                 if count > len(voters) // 2 and commonest != own:

@@ -1,6 +1,6 @@
 """Notices a storage whose writer thread does not return, as after a lost disk request or a deadlock in a plugin.
 
-The event loop goes on meanwhile, so the process's heartbeat shows nothing.
+The event loop keeps running meanwhile, so the process's heartbeat does not reveal the hang.
 """
 
 from __future__ import annotations

@@ -28,7 +28,10 @@ class LogTrimmer:
         self._trimmed_index = self._trimmed_at_bytes = self._committed_index = 0
 
     def fit(self, directory_bytes: int) -> None:
-        """Keep the log in proportion to a small data directory. An entry may take a whole frame."""
+        """Scale the log's segment size and entry limit to the size of the data directory.
+
+        The limit assumes the worst case of one padded frame per entry.
+        """
         self.segment_bytes = growing_segment_bytes(self._settings, directory_bytes)
         self._entries_max = self.segment_bytes // FRAME_ALIGN
 

@@ -4,7 +4,7 @@ The snapshot is read from a pinned read transaction, which must stay on one thre
 reuse any page meanwhile, so its file grows with every commit. The receiver may be slow, though. So a separate thread
 reads a few chunks ahead. If it has to wait for the receiver, and the file has grown or `pin_max_s` has passed, it
 writes the rest to a spool file at full speed and releases the pin. The receiver is served from that file, also while
-it is being written. Without room for the file, the pin stays.
+it is being written. Without disk space for the file, the pin stays.
 
 A snapshot has no time limit. It fails if the receiver is slower than `RATE_BYTES_MIN`, or rather than take the space
 that writes need.

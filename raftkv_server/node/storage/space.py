@@ -124,7 +124,7 @@ class Reserves:
         return max(0, free)
 
     def follow(self, *, low: bool) -> None:
-        """Refill the reserves unless space is low. Existing reserves stay as they are."""
+        """Reserve emergency disk space for storage and the log again, unless space is low. Existing reserves stay."""
         if self._snapshot_file is not None:
             self._snapshot_file.is_space_low = low
         if not low:
@@ -157,9 +157,12 @@ class SpaceMonitor:
         committer: Committer,
     ) -> None:
         """`members` returns the current members; `statuses` also the nodes that are being added, and whether this
-        node reaches them. `directories` are the other places it writes to, such as its log. Unless storage
-        `is_durable`, they hold its snapshot file too. `low_bytes` is the threshold there, and `store_low_bytes` that
-        of storage. `committer` knows how much has been logged."""
+        node reaches them.
+
+        `directories` are the other directories it writes to, such as its log. Unless storage `is_durable`, they hold
+        its snapshot file too. `low_bytes` is the threshold there, and `store_low_bytes` that of storage. `committer`
+        knows how much has been logged.
+        """
         self._machine = machine
         self._storage = storage
         self._reports = OwnCommands(propose)
@@ -189,7 +192,7 @@ class SpaceMonitor:
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
-        """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
+        """A member has reported low space, or this one is low: call `growth_refused` before admitting growth."""
         self.removal_budget: int | None = None
         """The space that the removals of one entry may need, here and on every voter; None if all have plenty."""
         self._own_budget: int | None = None
@@ -201,7 +204,7 @@ class SpaceMonitor:
         self.file_bytes = 0
         self.free_bytes = 0
         self._lacking_bytes = 0
-        """How much must be freed until space is no longer low, in the place that lacks most."""
+        """The bytes to free until space is no longer low, at the location with the largest shortfall."""
         self._room_bytes = 0
         """How much the history may grow until space is low."""
 
@@ -235,8 +238,10 @@ class SpaceMonitor:
         return budget is not None and budget <= self.store_low_bytes // 2
 
     def _is_history_in_reserve(self) -> bool:
-        """Return whether the history takes space that the next removals need. Removing scattered keys frees no page,
-        so their history adds up."""
+        """Return whether old revisions occupy the space that the next deletes need.
+
+        Deleting scattered keys frees no page, so their history accumulates.
+        """
         return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self.is_exhausted()
 
     def history_alarm(self) -> str | None:
@@ -366,7 +371,8 @@ class SpaceMonitor:
             return
         reported = self._machine.members.get(self._node_id)
         formats = FORMATS_REPORTED + to_report(held_by(self._storage))
-        is_low = self.low and self._node_id in self._members()  # an observer's disk is no concern of the others
+        # an observer's full disk must not block the cluster's writes
+        is_low = self.low and self._node_id in self._members()
         if self._own_budget is not None and self._node_id in self._members():
             formats += encode_budget(self._own_budget)
         if self._reports.in_flight or (reported is not None and reported[:2] == (formats, is_low)):

@@ -84,7 +84,9 @@ class Admission:
         """
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None
-        """Called with each command whose label or person was taken off, because the store's format has none."""
+        """Called with each command whose audit metadata was stripped, because the store's format does not support
+        it.
+        """
         self.write_gate: WriteGate | None = None
         """Set while the store is corrupt."""
         self._proposer = proposer
@@ -130,7 +132,7 @@ class Admission:
             self._one_by_one(sink, token, commands, deadline)
 
     def refuse_if_sealed(self) -> None:
-        """Raise Refused if the store is sealed."""
+        """Raise Refused if the store is sealed, that is, read-only for a change of consensus engine."""
         if self._machine.is_sealed:
             raise Refused(SEALED, code="sealed")
 

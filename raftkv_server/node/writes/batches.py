@@ -38,7 +38,7 @@ class Sink(Protocol):
         """Deliver the outcomes of the batch's commands."""
 
     def failed(self, batch: Batch, error: RequestError) -> None:
-        """Report that all commands of the batch ended with `error`."""
+        """Report that all commands of the batch failed with `error`."""
 
 
 class FutureSink:
@@ -160,7 +160,7 @@ class Proposal:
         """Its commands may be proposed again if they were not applied."""
 
     def resolve(self, outcomes: list[Outcome]) -> None:
-        """Give every sink its outcomes; there is one for each command of the entry."""
+        """Deliver the applied entry's outcomes, one per command, to the callers that proposed them."""
         start = 0
         for batch in self.batches:
             end = start + len(batch.commands)

@@ -45,8 +45,11 @@ class ByteWindow:
         self._ended_at = 0.0
 
     def take_hopeless(self, queue: deque[Batch], now: float) -> list[Batch]:
-        """Take the large batches at the head of the queue that would expire in flight. Under lasting overload, every
-        batch arrives there shortly before its deadline, so the link would carry only writes that time out."""
+        """Remove and return the large batches at the head of the queue that would expire in flight.
+
+        Under sustained overload, every batch reaches the head shortly before its deadline, so the link would carry
+        only writes that time out.
+        """
         if not self.in_flight and now - self._ended_at > LATENCY_AGE_S_MAX:
             self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         hopeless = []  # never the last batch, whose latency keeps the estimate current

@@ -72,7 +72,7 @@ class Genesis:
         self.poll()
 
     def poll(self) -> None:
-        """Propose `genesis` if this node leads an empty store and no proposal is in flight."""
+        """Propose the command that initializes the store, if this node leads an empty store and none is in flight."""
         if self._term is None or self._in_flight or self._machine.history_id:
             return
         self._in_flight = True
@@ -144,7 +144,7 @@ class Ticker:
             self._is_lost = False
 
     def poll(self) -> None:
-        """Propose a tick if one is due."""
+        """Propose a command that advances the replicated clock, if one is due."""
         machine = self._machine
         if not self._leads or self._in_flight_ms is not None or not machine.accepts_commands:
             return
@@ -192,8 +192,8 @@ class Ticker:
 class LeaseExpirer:
     """Revokes expired leases on the leader. Call `poll` after entries that changed more than keys.
 
-    Each lease is ended by its own command, which names the expiry time that was seen: a lease renewed in between
-    survives. More commands follow once half of those in flight have ended, so none waits for the slowest.
+    Each lease is expired by its own command, which names the expiry time that was seen: a lease renewed in between
+    survives. More commands follow once half of those in flight have completed, so none waits for the slowest.
     """
 
     def __init__(

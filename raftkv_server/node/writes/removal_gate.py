@@ -68,7 +68,10 @@ class _SignallingSink:
 
 
 class _Group:
-    """The small removals since space was last measured. Their history adds up until a compaction follows them."""
+    """The small deletes admitted since free space was last measured.
+
+    Their history accumulates until the next compaction.
+    """
 
     def __init__(self) -> None:
         self.lock = asyncio.Lock()
@@ -132,7 +135,7 @@ class RemovalGate:
             task.add_done_callback(partial(self._end, batch))
 
     async def close(self) -> None:
-        """Refuse the removals that are still waiting."""
+        """Reject the deletes that are still waiting for space."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -188,7 +191,10 @@ class RemovalGate:
             raise _too_late() from None
 
     async def _join_group(self, group: _Group, batch: Batch, size_bytes: int) -> None:
-        """Add a small removal to the group. If that is full, wait for its result and start the next group."""
+        """Count a small delete against the group's space budget.
+
+        If the budget is used up, first wait for the earlier deletes to complete and free their space.
+        """
         async with group.lock:
             if group.last is not None and group.size_bytes + size_bytes > self._budget // 2:
                 await group.last.ended.wait()
@@ -217,7 +223,7 @@ class RemovalGate:
         return self._weigh(batch, budget)
 
     async def _wait_for_space(self, deadline: float) -> None:
-        """Wait until earlier removals have returned the space that they can, and measure it. Raises Unavailable."""
+        """Wait until the space of earlier deletes is reclaimed, and measure the free space. Raises Unavailable."""
         while True:
             await self._committer.visible(self._machine.applied.index)
             self._space.measure()

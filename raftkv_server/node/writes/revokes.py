@@ -44,7 +44,10 @@ class RevokeGate:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def add(self, batch: Batch, lease: int, principal_id: bytes) -> None:
-        """Pass a batch of one revoke to the proposer, at once or after checking its lease."""
+        """Propose a lease revoke, first upgrading the store's data format if this revoke requires it.
+
+        `batch` holds only the command that revokes `lease`, sent by the user `principal_id`.
+        """
         if not self._can_raise_format():
             self._proposer.add(batch)
             return
@@ -53,7 +56,8 @@ class RevokeGate:
         )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _task: self._proposer.add(batch))  # it refuses a late batch, or at a stop
+        # the proposer refuses the batch if it has expired or the node is stopping
+        task.add_done_callback(lambda _task: self._proposer.add(batch))
 
     async def close(self) -> None:
         """Cancel the pending lease checks. Stop the proposer first, so that it refuses the revokes."""

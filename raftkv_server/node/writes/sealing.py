@@ -63,7 +63,7 @@ class Sealing:
         self._draw_id = draw_id
 
     async def now(self) -> Sealed | None:
-        """Return the seal, or None if the store is not sealed."""
+        """Return the details of the seal that made the store read-only, or None if the store is not sealed."""
         machine = self._machine
         if not machine.is_sealed:
             return None
@@ -76,8 +76,10 @@ class Sealing:
         )
 
     async def seal(self, timeout_s: float) -> Sealed:
-        """Seal the store, retrying during an election. Raises NotApplied or OutcomeUnknown; the caller may then try
-        again."""
+        """Make the store read-only for a change of engine, retrying during an election.
+
+        Raises NotApplied or OutcomeUnknown; the caller may then try again.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while not self._machine.is_sealed:

@@ -32,7 +32,10 @@ _BY: Final = int(Op.BY)
 _IN_TURN: Final = int(Op.IN_TURN)
 _NIL: Final = 0xC0
 _LONGEST_HEAD: Final = b"\xc5" + KEY_BYTES_MAX.to_bytes(2, "big")
-"""What precedes the longest short key in msgpack. The heads of shorter keys sort before it, and all others after."""
+"""The msgpack header of the longest key within the default size limit.
+
+Headers of shorter keys sort before it, and all others after.
+"""
 
 
 class SizeGate:
@@ -84,8 +87,11 @@ class SizeGate:
 
 
 def has_short_key(put: bytes) -> bool:
-    """Return whether the key of an encoded put needs no raised limit. This reads only its head, which takes a
-    fraction of the time to decode it. Raises IndexError for some malformed commands."""
+    """Return whether the key of an encoded put is within the default size limit.
+
+    This reads only the key's header, which is much faster than decoding the command. Raises IndexError for some
+    malformed commands.
+    """
     at = PRINCIPAL_OFFSET + put[3] if put[1] == _BY else 0
     if put[at + 1] == _IN_TURN:
         at += INNER_OFFSET

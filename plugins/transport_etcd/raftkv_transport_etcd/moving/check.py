@@ -73,7 +73,10 @@ class Findings:
             say(f"differs: {line}")
 
     def confirm(self, *, accept: bool, remedy: str = "Pass --accept to go on with them") -> None:
-        """Raise ConfigError unless there is no finding, or the operator accepts them."""
+        """Have the operator confirm the incompatibilities found before a migration.
+
+        Raises ConfigError if declined.
+        """
         if not (self.obstacles or self.differences) or accept:
             return
         if not (sys.stdin.isatty() and typer.confirm("Accept these differences?", err=True)):

@@ -32,7 +32,7 @@ class Streams:
         self._counts: dict[int, int] = {}
 
     def find_open(self) -> str:
-        """Read the metrics, and say how many streams are open at which member; "" if none is."""
+        """Describe the open streams of each etcd member, according to its metrics; "" if there are none."""
         counts = self._read(self._given)
         others = {urlsplit(url) for each in self._members if each.ID not in counts for url in each.clientURLs}
         counts |= self._read({url for url in others - self._given if url.scheme in ("http", "https")})

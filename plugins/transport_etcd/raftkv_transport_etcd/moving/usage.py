@@ -1,4 +1,4 @@
-"""Finds signs that etcd's clients do what RaftKV would refuse: the v2 API, and large transactions."""
+"""Detects whether etcd's clients use features that RaftKV rejects: the v2 API, and large transactions."""
 
 from __future__ import annotations
 

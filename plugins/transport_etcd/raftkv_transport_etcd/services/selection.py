@@ -103,7 +103,7 @@ class Selection:
         return rows
 
     async def _scan(self) -> AsyncIterator[list[Row]]:
-        """Yield the rows that pass the filters, in the order of their keys."""
+        """Yield the rows that pass the range request's filters, in key order."""
         (pages, rows), self._begun = self._begun or (self._begin_scan(), []), None
         while rows or not pages.is_over:
             yield filtered(self._request, rows or await self._read(pages))

@@ -242,7 +242,10 @@ def response_to(request: pb.TxnRequest, payload: Any, header: pb.ResponseHeader)
 def _answer(
     response: pb.TxnResponse, request: pb.TxnRequest, payload: Any, steps: list[tuple[pb.ResponseHeader, bool]]
 ) -> None:
-    """Fill the response. Add each operation's header to `steps`, with whether it changed something."""
+    """Fill an etcd transaction response from the state machine's result.
+
+    Append each operation's header to `steps`, with a flag for whether the operation changed the store.
+    """
     response.succeeded, results = payload
     for each, result in zip(request.success if response.succeeded else request.failure, results, strict=True):
         answer = response.responses.add()

@@ -157,7 +157,10 @@ class WatchGroups:
                 del group.task  # a task cancelled before it starts would keep the group alive
 
     async def deliver(self, page: ChangesPage, watches: Iterable[Watch], pacer: Pacer) -> None:
-        """Send each watch the changes that it lacks. The page must not begin after the watch's revision."""
+        """Send each watch the events of `page` that it has not received yet.
+
+        The page must not start after the watch's revision.
+        """
         header = WatchResponse(header=self._node.header(page.revision)).SerializeToString()
         changes, now = page.changes, monotonic()
         first, last = (changes[0].revision, changes[-1].revision) if changes else (0, 0)
@@ -220,7 +223,7 @@ class WatchGroups:
             return
         except Exception as error:  # noqa: BLE001 - each watch reports it to its client
             self._unregister(store, span, group)
-            for watch in group.watches:  # after a compaction, a watch that is further ahead may go on
+            for watch in group.watches:  # after a compaction, a watch that is further ahead may continue
                 watch.leave(None if isinstance(error, Compacted) else error)
 
     def _unregister(self, store: LimitedStore, span: KeyRange, group: _Group) -> None:

@@ -188,7 +188,10 @@ class Reader:
         return str(self._parser.get_method(), "ascii")
 
     def make_last(self, within_s: float) -> None:
-        """Accept no further request, as the server stops. Still read the current body if it arrives `within_s`."""
+        """Accept no further request, as the server is stopping.
+
+        Finish reading the current body if it arrives in time.
+        """
         self._keep_alive = False
         self._is_stopping = True
         self.deadline = min(self.deadline or math.inf, self._loop.time() + within_s)

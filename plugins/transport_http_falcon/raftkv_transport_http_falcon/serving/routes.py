@@ -203,7 +203,7 @@ class Router:
         self._unknown = _Methods({method: Handler(self._missing, "any", changes=False, limits={}) for method in SAFE})
         self._unknown.otherwise = replace(self._unknown["GET"], changes=True)
         self._home = self._unknown
-        """What a browser gets at `/`."""
+        """The page that a browser gets at `/`."""
         for route in ROUTES:
             if route.listener == listener:
                 self.add(route, route.resource(service), route.methods)

@@ -43,5 +43,5 @@ def adjust(clients: list[Any], count: int, taken: Sequence[Any]) -> None:
 
 
 def choose(clients: Sequence[Any], taken: Sequence[Any]) -> Any:
-    """Return the socket with the fewest workers. `taken`: the sockets of all workers."""
+    """Return the listening socket that the fewest workers use. `taken` lists the sockets of all workers."""
     return min(clients, key=taken.count)
