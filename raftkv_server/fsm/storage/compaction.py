@@ -65,8 +65,8 @@ def total_before(get: Get, state: State, revision: int) -> int:
 class HistoryBound:
     """Computes how far to compact so that the history stays within its revision and size limits.
 
-    `floor` caches the total before some revision at or below C + 1. It gives an upper limit on the bytes kept, so
-    most commands need not read any row. The result never depends on it.
+    `floor` caches the total before some revision at or below the compacted revision + 1. It gives an upper limit on
+    the bytes kept, so most commands need not read any row. The result never depends on it.
     """
 
     def __init__(self, get: Get, state: State) -> None:
