@@ -340,7 +340,8 @@ class Holders:
         """Pause, resume, or kill and replace clients at random."""
         self._publish_nodes()
         for place, client in enumerate(self._clients):
-            assert client.poll() is None, (self._folder / "output.log").read_text()
+            log = self._folder / "output.log"
+            assert client.poll() is None, f"a client exited with status {client.returncode}: {log.read_text()}"
             what = self._choice.random()
             if client.pid in self._stopped:
                 if what < 0.2:
