@@ -1,8 +1,8 @@
 """Keeps the garbage collector's pauses short in processes that serve requests.
 
 A full collection visits every object of the process. With all the modules of a worker, that takes tens of
-milliseconds, during which no request is served. It caused most of the slowest hundredth of requests (p99 of reads
-with 64 connections on two cores: 50 ms with it, 20 ms without).
+milliseconds, during which no request is served. Full collections caused most of the slowest 1% of requests (p99 of
+reads with 64 connections on two cores: 50 ms with them, 20 ms without).
 
     tune_gc()      # once, after all long-lived objects exist
 """

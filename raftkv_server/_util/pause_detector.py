@@ -1,8 +1,8 @@
 """Detects that this process was paused: stopped, starved of CPU time, or on a suspended machine.
 
-Requests that it reads afterwards may be old: the client may have given up and written something newer through another
-node. So the node refuses writes for a moment, and clients that are still waiting send them again.
-A worker that replaces another was never paused, so it checks how long each connection waited (`frontend.accepting`).
+Requests that the process reads after a pause may be old: the client may have given up and written something newer
+through another node. So the node refuses writes for a moment, and clients that are still waiting send them again. A
+worker that replaces another was never paused, so it checks how long each connection waited (`frontend.accepting`).
 """
 
 from __future__ import annotations

@@ -151,9 +151,10 @@ class Administration:
     async def change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
         """Propose a change of users or roles, and wait up to 2 s for the reachable members to enforce it.
 
-        Returns the members that have not confirmed it.
+        Returns the ids of the members that have not yet reported that they enforce the change.
 
-        With `withdraws`, wait up to 30 s, also for unreachable members, because they may still serve reads.
+        Pass `withdraws` if the change takes access away. The wait then lasts up to 30 s and includes unreachable
+        members, because they may still serve reads.
         """
         number = raise_for_status(await self._propose(command)).payload
         try:

@@ -68,7 +68,7 @@ _PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT
 
 
 class _CheckedSnapshot:
-    """A backup stream that aborts when its reader loses the permission."""
+    """A snapshot being read for a backup, which aborts if the caller loses the `backup` permission."""
 
     def __init__(self, snapshot: Snapshot, check: Callable[[], None]) -> None:
         self._snapshot = snapshot
@@ -88,8 +88,9 @@ class _CheckedSnapshot:
 class LimitedStore:
     """A `Store` that raises Forbidden for anything beyond the caller's permissions, and Overloaded beyond its limits.
 
-    It is safe to keep: every method raises Unauthorized once the credential is revoked, and Unavailable while the
-    node cannot confirm its users. Reads are checked again before they return.
+    An instance may be kept across requests: every method raises Unauthorized once the credential is revoked, and
+    Unavailable while the node cannot verify that its user list is up to date. A read checks the permissions again
+    before it returns.
     """
 
     @renamed_arguments(follower="users")
@@ -229,7 +230,7 @@ class LimitedStore:
     async def wait_for_rate(self, what: Literal["reads", "writes"]) -> None:
         """Wait until the caller is within its rate limit, so that the next request is not rejected.
 
-        A stream calls this before each step.
+        The handler of a streaming request calls this before each read or write.
         """
         self._current_caller()
         await self._metered.wait_for_rate(what, self._current_caller)
@@ -481,9 +482,10 @@ class LimitedStore:
     async def _propose_as_reader(self, caller: Caller, command: bytes, timeout_s: float | None) -> Outcome:
         """Execute a read-only user's command as a query, without a log entry.
 
-        An attempt to cancel a write by consuming its idempotency key is rejected: success would claim that the write
-        was never applied, which only the state machine knows. A command with a sequence number succeeds, because
-        older clients also cancel read-only transactions.
+        A client cancels a write by sending an empty transaction that consumes the write's idempotency key. Such a
+        command is rejected here: success would imply that the write was never applied, which only the state machine
+        knows. The exception is a command with a sequence number, which succeeds because older clients also cancel
+        read-only transactions.
         """
         outcome = await self.query(command, timeout_s=timeout_s)
         if only_reads(command) or command.startswith(SEQUENCED_HEAD):

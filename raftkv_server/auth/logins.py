@@ -69,7 +69,8 @@ def _is_random(login: Token) -> bool:
 def _derive(name: str, secret: bytes, created_s: int, expires_s: int) -> bytes:
     """Derive a session token.
 
-    It is formatted like an exchanged token, so a process that does not know it yet refreshes its users.
+    The token has the same format as tokens issued in exchange for an external credential. A process that receives an
+    unknown token of that format refreshes its user cache.
     """
     [token] = derive_tokens(secret + name.encode(), created_s, expires_s, "", [0])
     return token

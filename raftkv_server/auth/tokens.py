@@ -1,8 +1,9 @@
 """The token format: `rkv_`, 256 random bits, and the expiry if there is one, as in `rkv_…_20300131T140500Z`.
 
-The store's date decides when a token expires. The one in its text lets people see it, and lets a listener tell a
-token that has expired from a mistyped one after the store has forgotten it. A token from an exchange ends with its
-person, in hexadecimal; the stored hash covers that too.
+The expiry recorded in the store is authoritative. The copy in the token's text is for people to read, and lets a
+listener tell an expired token from a mistyped one after the store has deleted it. A token issued in exchange for an
+external credential ends with the name of the person who got it, in hexadecimal. The stored hash covers that suffix
+too.
 """
 
 from __future__ import annotations

@@ -67,7 +67,8 @@ class VisibleRoles(NamedTuple):
 def _only_monitors(known: User) -> bool:
     """Whether a user has only the `metrics` permission.
 
-    Such a user needs no confirmation: it gets no data, and metrics matter most when there is no leader.
+    Such a user is accepted even while the cached user list may be out of date: the user can read no keys, and metrics
+    matter most when there is no leader.
     """
     return known.metrics and not (known.admin or known.backup or known.read or known.write or known.roles)
 
@@ -118,7 +119,8 @@ class UserCache:
     def caller(self, token: bytes, subject: str) -> Caller:
         """Authenticate by token, or by certificate subject if there is no token.
 
-        Raises Unauthorized, or Unavailable if this node cannot confirm its users.
+        Returns the user with its permissions. Raises Unauthorized for an unknown or expired credential. Raises
+        Unavailable if the cached user list may be out of date, because this node has no contact with a leader.
         """
         credential = digest_of(token) if token else subject
         name, expires_s = self._credentials.get(credential, ("", 0))
@@ -259,7 +261,8 @@ class UserCache:
     def _update(self, news: NamesNews) -> None:
         """Update the cache from the node's response.
 
-        A node that has just started may be behind this process, and confirms nothing.
+        A node that has just started may have an older user list than this cache. Its response then neither replaces
+        the cached list nor extends the list's validity.
         """
         until = self._trust.until if news.trusted_until == -inf else news.trusted_until
         if news.number > self.number:

@@ -119,8 +119,9 @@ class Follower:
 
         Afterwards `position` is the increment's end. Call this again at once: no changes are collected in between.
 
-        If nothing changed, it yields nothing, and only `position.complete_s` moves. It waits while the node is down
-        or has no quorum. Raises BackupGap. If it does not reach its end, drop its chunks and make a new `Follower`.
+        If nothing changed, no chunks are yielded, and only `position.complete_s` advances. The generator waits while
+        the node is down or has no quorum. Raises BackupGap. If the generator does not run to completion, discard the
+        chunks that it yielded and create a new `Follower`.
         """
         after = self.position
         assert after is not None, "a follower without a position begins with open_backup"

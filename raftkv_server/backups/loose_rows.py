@@ -12,7 +12,10 @@ __all__ = ["meta_from"]
 
 
 def meta_from(rows: Mapping[bytes, bytes]) -> Meta:
-    """Decode store metadata from a dictionary of `meta` rows. Raises StorageError for a newer format."""
+    """Decode store metadata from a dictionary of `meta` rows.
+
+    Raises StorageError if their data format version is too new for this release.
+    """
     return read_meta(_MetaRows(rows))
 
 

@@ -1,7 +1,8 @@
 """Merges a full backup and increments into one ordinary backup file.
 
 The increments go into a scratch database first, which sorts them on disk and keeps the last row of each key. The full
-backup then passes through once. The result must have the counters and digests that the store had at the last cut.
+backup is then read once and merged with those rows. The result must have the counters and digests that the store had
+at the end of the last increment.
 """
 
 from __future__ import annotations
@@ -58,14 +59,14 @@ _AFTER_ALL: Final = (KEYS_END, b"")
 def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], to: Path | BinaryIO) -> BackupPosition:
     """Merge a full backup and its increments into one backup file, and return the resulting position.
 
-    If no increment ends after the full backup, the file is a copy of that.
+    If no increment ends after the full backup, the file is a copy of the full backup.
 
     Pass the increments with a higher index than the full backup, in order. All of them are read first, then the full
-    backup; each once, in chunks of any length. Blocks. Memory stays flat; the directory of `to` needs space for the
-    increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a part is corrupt,
-    missing or of another epoch.
+    backup; each once, in chunks of any length. The call blocks. Memory use is constant; the directory of `to` needs
+    space for the increments too. `to` is written completely or not at all. Raises OSError, and StreamInvalid if a
+    part is corrupt, missing or from a different Raft log (epoch).
 
-    `to` may be an open temporary file instead, which is overwritten.
+    `to` may be an open temporary file instead of a path, which is overwritten.
     """
     folder, opened = (to.parent, saving(to)) if isinstance(to, Path) else (Path(gettempdir()), nullcontext(to))
     with open_scratch(folder) as scratch, opened as file:

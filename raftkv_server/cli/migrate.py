@@ -1,4 +1,4 @@
-"""`raftkv migrate`: switch a sealed cluster's node to another consensus engine, keeping its data."""
+"""`raftkv migrate`: switch a node to another consensus engine after `raftkv seal`, keeping its data."""
 
 from __future__ import annotations
 

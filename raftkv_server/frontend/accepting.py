@@ -61,10 +61,14 @@ class Acceptor:
         raises_file_limit: bool = True,
         make_room: Callable[[int], bool] = lambda _opening: False,
     ) -> None:
-        """`connect(is_stale)` creates the protocol of a connection, which keeps itself in `connections`.
+        """Create the acceptor.
 
-        A stale one has waited so long, as for a worker that was replaced, that its client may have given up: the
-        protocol must refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
+        `connect(is_stale)` must create the asyncio protocol for a new connection. The protocol adds itself to
+        `connections` and removes itself.
+
+        `is_stale` is true if the connection waited so long to be accepted, for example while a worker was replaced,
+        that the client may have given up. The protocol must then refuse the writes already waiting on the socket (see
+        `raftkv_server._util.pause_detector`).
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
         `make_room` is `Shares.make_room`. Raises ConfigError for unusable certificates.

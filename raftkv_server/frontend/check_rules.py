@@ -1,8 +1,9 @@
-"""A worker's cache of the rules that write-check plugins keep in the store.
+"""A worker's cache of the rules that write checks (plugins that validate writes) keep in the store.
 
-A worker trusts its copy for `TRUST_S` from the start of the linearizable read that made it, and a change of a rule is
-acknowledged only that long after it was applied. So every worker of every node enforces a rule once its change has
-returned, and no put has to read first. Puts renew the copy in time; an idle worker reads nothing.
+A worker trusts its copy for `TRUST_S` from the start of the linearizable read that fetched the copy, and a change of
+a rule is acknowledged only `TRUST_S` after the change was applied. So every worker of every node enforces a rule once
+its change has returned, and no put has to read first. Puts renew the copy before it expires; an idle worker reads
+nothing.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ The transport's first process holds the last usable certificate, and its workers
     refresh = hold_files(settings, [settings.token_file])    # before the first fork
     refresh()                                                # every few seconds
 
-So a new worker behaves like the one that it replaces: it serves with that certificate, and accepts no token of an
-unusable token file.
+So a new worker behaves like the one that it replaces: it serves with the last usable certificate, and accepts no
+token of an unusable token file.
 """
 
 from __future__ import annotations

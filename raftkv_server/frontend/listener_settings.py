@@ -147,7 +147,8 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
     def fit_to_cpu_limit(self) -> None:
         """Freeze the number of workers, as the CPU limit may change later.
 
-        If that limit leaves fewer workers, raise their `scaled_limits`, so that they accept as many clients in total.
+        If the CPU limit reduces the number of workers, raise the per-worker settings named in `scaled_limits`, so
+        that the workers together still accept as many clients.
         """
         unlimited_workers = self._unlimited_workers
         force_setattr(self, "workers", self.worker_count)  # a plugin's subclass may be frozen

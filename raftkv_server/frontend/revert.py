@@ -5,9 +5,9 @@
     if changed_key is None:
         await store.propose(await revert_command(store, part, idempotency_key))
 
-A *part* is as much as one transaction can take. It depends only on its start and the two revisions, so a retry builds
-the same command. Keys with leases are left alone, so their changes do not stop a revert: a heartbeat would otherwise
-defeat every one.
+A *part* is the portion of the range that one transaction can revert. It depends only on its start and the two
+revisions, so a retry builds the same command. Keys with leases are left alone, so their changes do not stop a revert:
+otherwise a key that is rewritten as a heartbeat would make every revert fail.
 """
 
 from __future__ import annotations
@@ -208,8 +208,8 @@ async def revert_command(store: Store, part: RevertPart, idempotency_key: bytes 
 def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
     """Build the revert transaction.
 
-    Its compares catch what happens after `find_change`: those of ranges find new and changed keys, and in a strict
-    transaction deleted ones. Otherwise compares of single keys must find those.
+    The transaction's compares detect writes made after `find_change` ran. Range compares detect new and changed keys,
+    and with `is_strict` also deleted keys. Without `is_strict`, single-key compares must detect the deletions.
 
     Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own.
     """

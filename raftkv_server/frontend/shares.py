@@ -1,7 +1,7 @@
 """Shares a worker's connections fairly among users, so that no user can lock the others out.
 
-While there is capacity, any user may take it. A full worker admits a new connection by closing one of the user who
-has the most. Admins are never disconnected or refused for their share.
+While there is capacity, any user may take it. A full worker admits a new connection by closing a connection of the
+user who has the most. Admins are never disconnected or refused for their share.
 """
 
 from __future__ import annotations

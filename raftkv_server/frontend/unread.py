@@ -1,8 +1,8 @@
 """Limits the memory for responses that the clients of one worker have not read yet.
 
 A slow client gets time to read (`write_timeout_s`), but all clients together may leave only `answers_bytes_max`
-unread. One large event goes to all its watchers before any of them can read. So that this closes no connection,
-responses with identical endings share their memory.
+unread. One large event goes to all its watchers before any of them can read. To keep such an event from exceeding the
+limit and closing connections, responses with identical endings share their memory.
 """
 
 from __future__ import annotations

@@ -46,8 +46,8 @@ class Applier(ApplyContext):
     ) -> Steps[Outcome] | None:
         """Execute the remaining commands of the log entry at `at`, appending their results to `outcomes`.
 
-        `form` is the entry's format. Stops at a long-running command and returns its generator, which the caller must
-        drive; otherwise returns None.
+        `form` is the entry's data format version. Stops at a long-running command and returns its generator, which
+        the caller must drive; otherwise returns None.
         """
         self.entry_format = form
         idempotency = self.idempotency if form >= _SEQUENCES_FORMAT else None
@@ -160,7 +160,10 @@ class Applier(ApplyContext):
         return outcome if isinstance(outcome, Outcome) else (yield from outcome)
 
     def _succeed(self, command: DecodedCommand, payload: Any) -> Outcome:
-        """Finish a successful command: advance the revision and format, and record the result for retries."""
+        """Finish a successful command, and return its outcome.
+
+        Advances the store's revision and data format version if necessary, and records the result for retries.
+        """
         state, op, form = self.state, command.operation.op, command.form
         if self.keys.changes:
             state.revision = self.keys.revision
@@ -177,7 +180,7 @@ class Applier(ApplyContext):
         return outcome
 
     def _refuse_after_seal(self, command: DecodedCommand) -> Outcome:
-        """Reject a command because the log is sealed.
+        """Reject a command because the log is sealed: closed to writes for a change of consensus engine.
 
         A retry of a command that was applied before still gets the original outcome.
         """

@@ -33,7 +33,7 @@ Yielding wakes all watchers, so one ordinary transaction stays below this number
 
 
 class MemberReport(NamedTuple):
-    """A member's replicated self-report: readable formats, low disk space and client URLs."""
+    """What a member reports about itself through the log: supported data formats, low disk space and client URLs."""
 
     formats: tuple[int, ...]
     """The formats that the member can read, followed by its storage's size limits: see `sizes.to_report`."""
@@ -51,7 +51,10 @@ class Check(NamedTuple):
 
 
 class FormatRaise(NamedTuple):
-    """Records an upgrade of the store format. `name` is the user who caused it; "" if there was no named user."""
+    """Records an upgrade of the store's data format version.
+
+    `name` is the user who caused it; "" if there was no named user.
+    """
 
     at: Position
     old: int
@@ -112,7 +115,7 @@ class ApplyContext:
         """Rows handled since the last pause, except within wide transactions, which count their own."""
 
     def refresh_epoch(self) -> None:
-        """Recompute the cached flags that say whether the store is initialized, sealed or being migrated."""
+        """Recompute the cached flags for whether the store is initialized, sealed (read-only) or being migrated."""
         self.history_id = self.identity.history_id
         """16 bytes, or b"" before genesis."""
         self.is_sealed = self.state.sealed_index > 0
@@ -129,7 +132,10 @@ class ApplyContext:
         return self.entry_format == 1
 
     def set_identity(self, identity: EpochIdentity) -> None:
-        """Store the cluster and epoch ids. The current command must not be rejected after this call."""
+        """Store the ids of the cluster and of its Raft log (epoch).
+
+        The current command must not be rejected after this call.
+        """
         self.identity = identity
         self.buffer.put("meta", IDENTITY_KEY, identity.encode())
         self.refresh_epoch()

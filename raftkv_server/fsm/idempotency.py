@@ -1,12 +1,12 @@
 """Stores the outcomes of commands by idempotency key, so that a retry gets the same result and is not applied again.
 
-A row of `dedupe` contains a hash of the command, its expiry and the result. Commands with sequence numbers
-(`commands/sequence_numbers.py`) share one row, under the client id from their keys. It also contains the last
-sequence number, before the result. Such a row is kept for one to two times the configured time, so that not every
-write has to move it in the expiry index.
+A row of the table `dedupe` contains a hash of the command, its expiry and the result. Commands with sequence numbers
+(`commands/sequence_numbers.py`) share one row, under the client id from their keys. The shared row also contains the
+last sequence number, before the result. Such a row is kept for one to two times the configured time, so that not
+every write has to move it in the expiry index.
 
-The keys of a user begin with its `Principal.scope`. A user may hold as many as are still free, so however many users
-fill their shares, there is capacity for another.
+A user's idempotency keys are prefixed with its `Principal.scope`. A user may hold only as many keys as the table
+still has free slots. So however many users reach their limit, capacity remains for another user.
 """
 
 from __future__ import annotations

@@ -159,8 +159,9 @@ class Leases:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
         for another user's lease.
 
-        Clients renew all their leases together. So among several, one counts as gone if the user may no longer write
-        its keys, or cannot take it over within its limit. The other leases are still renewed.
+        Clients renew all their leases together, so one lease must not fail the whole command. If `leases` has several
+        ids, the result is also 0 for a lease whose keys the user may no longer write, or that the user cannot take
+        over within its lease limit. The other leases are still renewed.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
@@ -204,7 +205,7 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether store format 5 would change the result of removing this lease as `principal`.
+        """Return whether upgrading to data format version 5 would change the result of `principal` removing `lease`.
 
         May be called while an entry is partly applied.
         """

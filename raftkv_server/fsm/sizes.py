@@ -1,9 +1,9 @@
 """Optional higher size limits for keys and values, which the `raise_limits` command enables.
 
-Members of a released format reject long keys and large values as malformed, and a storage engine need not hold them.
-So `state.sizes` says which of the two the store takes, and apply refuses a command that needs more, as those members
-do. The commands keep their bytes, so a retry is recognised. `node/writes/size_gate.py` raises the limits once all
-members can hold the data. They are never lowered.
+Members that run older releases reject long keys and large values as malformed, and a storage engine need not support
+them. So `state.sizes` records which of the two limits have been raised, and the state machine refuses a command that
+exceeds the current limits, as the older members do. The encoding of commands is unchanged, so a retry is recognised.
+`node/writes/size_gate.py` raises the limits once all members can hold the data. The limits are never lowered.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ def largest(sizes: int) -> dict[str, int]:
 def to_report(sizes: int) -> tuple[int, ...]:
     """Encode the supported size limits as numbers to append to the format list in a member's report.
 
-    Released members store any numbers there, but would reject an extra field.
+    Each member reports through the log which data format versions it reads. Older releases accept any numbers in that
+    list, but would reject a report with an extra field.
     """
     return tuple(limit.raised_bytes for size, limit in _LIMITS.items() if size & sizes)
 

@@ -243,7 +243,7 @@ class StateMachine(Applier):
         return self._digests
 
     def digests_at(self, history_id: bytes, position: Position) -> tuple[int, int] | None:
-        """Return the two state hashes if the store is exactly at this epoch and position; otherwise None."""
+        """Return the two state hashes if the store is exactly at `position` of the log `history_id`, or None."""
         if not self.is_between_entries or (history_id, position) != (self.history_id, self.applied):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
@@ -278,12 +278,12 @@ class StateMachine(Applier):
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
-        corrupt, belongs to another epoch or has a format that this release cannot read; nothing of that entry is
-        applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
-        storage.
+        corrupt, belongs to another Raft log (epoch) or has a data format version that this release cannot read;
+        nothing of that entry is applied. After a fault in the middle of an entry (a storage failure or a bug),
+        nothing more is written to storage.
 
-        If `may_pause` is set, check `steps` afterwards. If there are any, call `resume` until the entry is complete,
-        and pass the remaining entries again.
+        With `may_pause`, this method may return in the middle of a long entry, and `self.steps` is then not None. In
+        that case, call `resume` until the entry is complete, and pass the remaining entries again.
         """
         assert self.steps is None, "an entry is paused"
         self.work = self.wide.work = 0
@@ -368,8 +368,8 @@ class StateMachine(Applier):
     def _abort_entry(self, at: Position, error: Exception) -> NoReturn:
         """Block all further storage commits after an entry failed midway, and raise.
 
-        The write buffer holds half of the entry, while the position is still before it. If that reached storage, a
-        replay would apply it twice.
+        The write buffer holds half of the entry, while the applied position is still before the entry. If the buffer
+        were committed, a log replay would apply that half twice.
         """
         self._is_aborted = True
         if isinstance(error, RaftkvError):
@@ -379,8 +379,9 @@ class StateMachine(Applier):
     def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
         """Raise MachineFault for an entry from a different Raft log (epoch), unless it is a genesis command.
 
-        On a store with an epoch, a genesis alone in its entry is refused as a command: a leader that missed the
-        outcome of its first genesis proposes another, with a new epoch id.
+        Genesis is the command that starts an epoch. A leader that missed the outcome of its first genesis proposes
+        another, with a new epoch id. So if the store already has an epoch, an entry that holds only a genesis is no
+        fault: the command is merely refused.
         """
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):

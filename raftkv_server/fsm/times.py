@@ -66,8 +66,8 @@ class Times:
     def trim(self, base_revision: int) -> None:
         """Remove timestamps below the compacted revision.
 
-        Those from a backup stay until the new epoch, which began at `base_revision`, compacts its own history, so
-        that restored keys keep their times for as long.
+        `base_revision` is the revision at which the current Raft log (epoch) began. Timestamps restored from a backup
+        stay until compaction passes that revision, so that restored keys keep their times until then.
         """
         state = self._state
         if state.form >= TIMES_FORM and state.compacted > base_revision:

@@ -1,7 +1,8 @@
 """Users, tokens and roles as they are stored.
 
-All of them are one row of `meta`, which the node also sends to its workers. Ordinary keys would let clients of older
-members write them, and a new table would break released storage engines. The row is part of `digest_local`.
+All of them are one row of `meta`, which the node also sends to its workers. If they were ordinary keys, clients of
+members with older releases could overwrite them, and a new table would break released storage engines. The row is
+part of `digest_local`.
 """
 
 from __future__ import annotations
@@ -145,7 +146,10 @@ def decode_users(row: bytes) -> UserTable:
 
 
 def encode_users(number: int, users: Mapping[str, User], roles: Mapping[str, Role]) -> bytes:
-    """Encode all users and roles as one row. Without roles it has only the two parts that formats before 9 know."""
+    """Encode all users and roles as one row. `number` is the version of the user list.
+
+    If there are no roles, the row holds only `number` and the users, as in data format versions before 9.
+    """
     parts = [number, [(name, _fields_of(users[name])) for name in sorted(users)]]
     if roles:
         parts.append(sorted(roles.items()))

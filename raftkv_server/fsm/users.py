@@ -254,8 +254,8 @@ class Users:
         """Store changed users and roles, where None removes one. Returns the new version of the user list.
 
         Nothing may refuse the command after this. A change that `grows` is refused if there is no space for it. From
-        format 9 on, only a login may take the space that logins need, so that new users cannot lock existing users
-        out.
+        data format version 9 on, only a login may take the space that logins need, so that new users cannot lock
+        existing users out.
         """
         if role_changes:
             changes = {**changes, **self._update_holders(changes, role_changes)}

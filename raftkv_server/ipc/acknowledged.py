@@ -1,4 +1,4 @@
-"""Shares the node's last acknowledged log index and its read floor with its workers, through memory.
+"""Shares the node's last acknowledged log index and minimum stale-read revision with workers, through memory.
 
 A linearizable read sees everything that was acknowledged before it began. A member of a cluster has to query the
 other members for that index, because another member may lead by now. A sole voter knows the index, and writes it to
@@ -11,9 +11,10 @@ memory that its workers map:
 The memory outlives the node, with an index that may be out of date. So the worker checks its connection after reading
 the index: the connection ends before another node can start with the same data.
 
-The read floor is the revision that stale reads must see (`Store.raise_floor`). It still holds after the node has
-exited, because clients may know of that revision, but not for long after the next one has started: without a quorum
-or with a full disk, that one cannot apply the revision again, and then stale reads are all that it can offer.
+The *read floor* is the minimum revision that stale reads must see (`Store.raise_floor`). The floor still applies
+after the node process has exited, because clients may know of that revision. It expires soon after the next node
+process has started: without a quorum or with a full disk, the new process cannot apply the revision again, and stale
+reads are then all that it can serve.
 
 A read of one key need not wait for the floor if the key has not changed. So while keys are watched, the node marks
 each change in a hash table of revisions. Keys that share a slot only make each other wait.

@@ -276,7 +276,7 @@ class RowStore(Store, Accountant, Protocol):
     ) -> tuple[ReadInfo, list[bytes | None]]:
         """Return the newest encoded records of `keys`, from one snapshot; None for a key that does not exist.
 
-        The result is truncated to what fits into one response, but has at least the first.
+        The result is truncated to what fits into one response, but has at least the first key's record.
         """
 
     async def recall(self, command: bytes) -> Outcome | None:

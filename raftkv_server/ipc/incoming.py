@@ -40,7 +40,7 @@ class IncomingSnapshot:
                 yield item.data
 
     async def close(self) -> None:
-        """Close the stream, and cancel it on the node if it is incomplete."""
+        """Stop receiving the snapshot, and cancel the transfer on the node if it is incomplete."""
         self._forget(self._id)
         if not self._ended:
             self._ended = True

@@ -2,7 +2,7 @@
 
 A frame carries all messages that one side sends in one iteration of its event loop. A frame to the node is a list of
 messages. A frame to a worker begins with the position of the node's store, so that each response tells the worker
-when it must open a new generation:
+when it must reopen storage because the store was replaced (a new *generation*):
 
     worker → node   [message, …]
     node → worker   [index, term, generation, [message, …], standing if it has changed, leader state]
@@ -127,14 +127,14 @@ class Call(Struct, array_like=True, tag=4, frozen=True):
 
 
 class Credit(Struct, array_like=True, tag=5, frozen=True):
-    """Allows the node to send this many more bytes of stream `id`."""
+    """Flow control: allows the node to send `bytes` more bytes of the snapshot transfer `id`."""
 
     id: int
     bytes: int
 
 
 class Cancel(Struct, array_like=True, tag=6, frozen=True):
-    """Cancels a call or a stream whose caller is gone."""
+    """Cancels the call or snapshot transfer `id`, whose caller is gone."""
 
     id: int
 
@@ -214,7 +214,7 @@ class News(Struct, array_like=True, tag=6, frozen=True):
 
 
 class Chunk(Struct, array_like=True, tag=7, frozen=True):
-    """A chunk of stream `id`. The last one has `more` set to false and may be empty."""
+    """A chunk of the snapshot transfer `id`. The last chunk has `more` set to false and may be empty."""
 
     id: int
     data: bytes

@@ -4,9 +4,10 @@
     claim = await locks.claim("nightly", ttl_ms=10_000, wait_s=60.0, who=HolderInfo("host-7", "10.0.0.5"))
     claim.token, claim.lease        # the fencing token for the protected resource; the lease to keep alive
 
-A claim is a key below the prefix of its name. It has its own lease, and the key ends with the lease's id. The oldest
-claims are granted: one for a lock, every shared claim before the first exclusive one, or as many as a semaphore
-allows. Clients of etcd use the same layout, so they and RaftKV's clients exclude each other.
+A *claim* is one client's entry in a lock's queue, stored as a key below the lock's prefix. It has its own lease, and
+the key ends with the lease's id. The oldest claims are granted: one for a lock, every shared claim before the first
+exclusive one, or as many as a semaphore allows. Clients of etcd use the same layout, so they and RaftKV's clients
+exclude each other.
 
     claims.py   claim, hold, release, read
     layout.py   names, keys and values, and the command that makes a claim

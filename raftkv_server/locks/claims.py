@@ -102,17 +102,17 @@ class Claims:
         lease: int | None = None,
         comes_back: Callable[[BaseException], bool] = lambda _error: False,
     ) -> Claim:
-        """Acquire the lock `name`: queue a claim, and return it once it is granted.
+        """Acquire the lock `name`: add an entry (a claim) to its queue, and return the claim once it holds the lock.
 
-        The caller must then keep its lease alive, and release it. Stale reads on this node then see all that earlier
-        holders wrote.
+        The caller must then keep the claim's lease alive, and release the lock. Stale reads on this node then see all
+        that earlier holders wrote.
 
-        Raises Held if that takes longer than `wait_s`, and all errors of the store. After an error or a cancellation,
-        the claim is removed.
+        Raises Held if acquiring takes longer than `wait_s`, and all errors of the store. After an error or a
+        cancellation, the claim is removed.
 
         `lease` is the id for a new lease; by default it is random. A caller that retries with the same id continues
-        the claim that its first request left. `comes_back` returns whether the caller will do that after a given
-        error; the claim then keeps its queue position until its TTL expires.
+        the claim that its first request left. `comes_back` returns whether the caller will retry after a given error;
+        the claim then keeps its queue position until its TTL expires.
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
@@ -143,7 +143,7 @@ class Claims:
             raise
 
     async def release(self, name: str, lease: int) -> bool:
-        """Release the lock held or awaited with `lease`. Returns False if that claim no longer existed."""
+        """Release the lock held or awaited with `lease`. Returns False if the lease's lock key no longer existed."""
         key = prefix_of(self._kind, name) + b"%x" % lease
         outcome = raise_for_status(await self._store.propose(commands.delete(key)))
         return bool(outcome.payload[0])
@@ -169,7 +169,10 @@ class Claims:
     # ---------------------------------------------------------------- steps
 
     async def _check_free(self, name: str, prefix: bytes, who: HolderInfo, lease: int | None) -> None:
-        """Raise Held if the lock cannot be acquired at once. The retry of an existing claim is never rate-limited."""
+        """Raise Held if the lock cannot be acquired at once.
+
+        A retry whose `lease` is already in the lock's queue is never rate-limited.
+        """
         try:
             claims, _revision = await self._read(prefix, store=self._store)
         except Overloaded:
@@ -239,8 +242,8 @@ class Claims:
     async def _record_holder(self, claim: Claim, who: HolderInfo) -> Claim:
         """Write the holder and the acquisition time to the lock key.
 
-        This also proves that the claim still exists and belongs to this request. Under a full quota only the request
-        id changes, which takes no more space.
+        The write is conditional, so it also proves that the key still exists and belongs to this request. Under a
+        full quota only the request id changes, which takes no more space.
         """
         replace = msgspec.structs.replace
         is_there = commands.compare(claim.key, Target.VALUE, Operator.EQUAL, msgspec.json.encode(claim.who))
@@ -309,8 +312,9 @@ class Claims:
     async def _remove(self, key: bytes, request: str, ttl_ms: int, put: asyncio.Future[Outcome]) -> None:
         """Delete the lock key of a failed or cancelled acquire, even if its caller may no longer write it.
 
-        If the outcome of its put is unknown, this continues for the claim's time to live, because the put may still
-        be applied. If a later request has taken the claim over, perhaps at another node, it stays.
+        `put` is the write that creates the key. If its outcome is unknown, it may still be applied, so this method
+        keeps trying for `ttl_ms`. The key is not deleted if a later request has taken it over, perhaps on another
+        node.
         """
         await asyncio.wait([put])
         is_known = not isinstance(put.exception(), OutcomeUnknown)
@@ -339,7 +343,7 @@ class Claims:
 def claims_in(prefix: bytes, page: Range) -> list[Claim]:
     """Decode a lock's holders and waiters from a range read of its prefix, oldest first.
 
-    Raises Overloaded if the page could not hold all, and Refused if a key is not a claim.
+    Raises Overloaded if `page` is truncated, and Refused if a key below `prefix` is not a valid lock key.
     """
     if page.more:
         raise Overloaded(
@@ -376,7 +380,8 @@ def _count_blockers(claims: list[Claim], claim: Claim) -> int:
 def _blocking_claims(who: HolderInfo, older: list[Claim]) -> int:
     """Return how many of the `older` queue entries must leave before `who` gets the lock.
 
-    A shared claim also waits for exclusive ones that are still waiting, so readers cannot starve a writer.
+    A request for a shared lock also waits for older exclusive requests that are still queued, so readers cannot
+    starve a writer.
     """
     if who.shared:
         return sum(not claim.who.shared for claim in older)

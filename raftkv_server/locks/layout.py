@@ -144,7 +144,7 @@ def is_bare_claim(key: bytes, value: bytes, lease: int) -> bool:
 def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
     """Decode a lock's holder or waiter from its key and record.
 
-    Raises Refused if the key is not a claim, because then the holder cannot be determined.
+    Raises Refused if the key does not end with the id of its lease, because then the holder cannot be determined.
     """
     digits = key[len(prefix) :]
     if not record.lease or digits != b"%x" % record.lease:

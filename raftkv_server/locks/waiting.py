@@ -1,7 +1,8 @@
 """Lets any number of tasks wait for locks with a single watch.
 
-Each waiter tracks the deletions of older claims, and wakes only when it may have acquired the lock. So releasing a
-lock or a semaphore slot wakes one waiter, however many there are, and that waiter need not read the queue again.
+Each waiter tracks the deletions of the keys ahead of it in the lock's queue, and wakes only when it may have acquired
+the lock. So releasing a lock or a semaphore slot wakes one waiter, however many there are, and that waiter need not
+read the queue again.
 """
 
 from __future__ import annotations

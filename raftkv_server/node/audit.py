@@ -60,7 +60,10 @@ class _Logged(NamedTuple):
 
 
 class AuditLog:
-    """Appends audit events to `audit_file`. Without that option, it only logs format upgrades to the node's log."""
+    """Appends audit events to `audit_file`.
+
+    Without that option, it only logs upgrades of the store's data format version, to the node's log.
+    """
 
     def __init__(self, settings: SecuritySettings, machine: StateMachine, node_id: str, logger: Any) -> None:
         """Open the audit log. Raises ConfigError for an unusable file or key prefix."""
@@ -104,7 +107,10 @@ class AuditLog:
             self._lines_admitted = self.lines_lost
 
     def note_unlabelled(self, command: bytes, person: str) -> None:
-        """Remember the sender of a command whose format cannot carry it. Implements `Admission.on_unlabelled`."""
+        """Remember who sent `command`, for the audit log. Implements `Admission.on_unlabelled`.
+
+        Called if the store's data format version is too old to record the sender in the command itself.
+        """
         if self._path and self._may_log([command]):
             if len(self._unlabelled) >= UNLABELLED_MAX:
                 self._unlabelled.clear()
@@ -170,7 +176,9 @@ class AuditLog:
             yield
 
     def _log_raise(self, raised: FormatRaise, via: str) -> None:
-        """Log a store format upgrade, as a warning if it was not requested, since it prevents a downgrade.
+        """Log an upgrade of the store's data format version.
+
+        An upgrade that was not requested is logged as a warning, because it prevents a return to older releases.
 
         Implements `StateMachine.on_format_raised`.
         """

@@ -151,7 +151,9 @@ class CatchUpMonitor:
         return f"{node_id} runs release {said.version}, which cannot read this store's format {form}"
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
-        """Add a member through the engine, but raise Refused as soon as it turns out too old for the store: it
+        """Add `member` to the cluster through the consensus engine.
+
+        Raises Refused as soon as the member's release turns out to be too old for the store. Otherwise the member
         would be sent snapshots until the timeout, and reject each.
         """
         adding = asyncio.ensure_future(self._engine.add_member(member, timeout_s))

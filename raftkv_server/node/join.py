@@ -2,12 +2,13 @@
 
     GET /join?peerID=node4&peerAddress=10.0.0.4:8088&clusterID=
 
-Any member accepts the request. It responds when this node has all data and is a member. Until then the request is
-repeated every two seconds, because the members may still be starting, or an operator may yet fix the reason for a
-refusal. It is also repeated after a restart: the data directory is marked `joining` until the response arrives.
+Any member accepts the request. The member responds when this node has all data and is a member. Until then the
+request is repeated every two seconds, because the members may still be starting, or an operator may yet fix the
+reason for a refusal. It is also repeated after a restart: the data directory is marked `joining` until the response
+arrives.
 
-With `node.auto_join`, the node adds `replace=true`, to replace any member at its address. It is not ready before that
-member has left, and it stops asking if `raftkv begin` tells it to bootstrap a cluster.
+With `node.auto_join`, the node adds `replace=true`, to replace any member at its address. The node is not ready
+before that member has left, and it stops asking if `raftkv begin` tells it to bootstrap a cluster.
 """
 
 from __future__ import annotations

@@ -4,8 +4,9 @@ Applying an entry delivers its outcomes to the callers (`Proposer`), starts comm
 parts of the node that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is
 acknowledged.
 
-A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. Engines do
-not notice: for them the entry and those after it count as applied, and there is no `room` until they really are.
+A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. The
+consensus engine does not notice: it sees that entry and later ones as applied. Until they really are, `room` (the
+capacity for more entries) is zero.
 """
 
 from __future__ import annotations
@@ -56,8 +57,12 @@ class NodeMachine:
         fatal: Fatal,
         blame: Blame,
     ) -> None:
-        """`on_epoch(cluster id, epoch id)` makes both durable where the node keeps them. It is called before
-        anything of that epoch is committed to storage. `thread(name)` makes an executor with one thread."""
+        """Create the adapter between the consensus engine and the state machine.
+
+        `on_epoch(cluster_id, history_id)` must durably record the ids of the cluster and of its Raft log (epoch). It
+        is called before any entry of that log is committed to storage. `thread(name)` must return an executor with
+        one thread.
+        """
         self._machine = machine
         self._storage = storage
         self._committer = committer
@@ -277,7 +282,7 @@ class NodeMachine:
 
         The engine may continue applying entries meanwhile. Entries that arrive while the store is being switched are
         applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the disk
-        has no space for it.
+        has no space for the snapshot.
         """
         async with self._restoring:
             try:
@@ -342,8 +347,12 @@ class NodeMachine:
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:
-        """Replace the store. The order makes it crash-safe: first the log records the epoch, then the store has it,
-        then the engine resets the log. A start accepts a store that is ahead of its log in the same epoch."""
+        """Replace the store with the one filled from a snapshot.
+
+        The order of the steps makes this crash-safe. First the log records the snapshot's log id (epoch), then the
+        new store is activated, and then the engine resets the log. At startup, a node accepts a store that is ahead
+        of its log if both have the same epoch.
+        """
         self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
         try:
             await self._committer.pause()

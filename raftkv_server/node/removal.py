@@ -1,7 +1,8 @@
 """Finds out whether this node was removed from its cluster.
 
-A removed node gets no more entries, so its own log may never show that. While it knows no leader, it queries the
-other members. With `auto_join`, all of them may have been replaced too; it then queries `join_addr`.
+A removed node gets no more entries, so its own log may never show the removal. While it knows no leader, it queries
+the other members. With `auto_join`, all members that it knows may have been replaced too; it then queries
+`join_addr`.
 """
 
 from __future__ import annotations

@@ -278,8 +278,8 @@ class NodeRuntime:
         def is_member() -> bool:
             """Return whether this node is a committed member.
 
-            An entry that adds it can still be lost with its leader until it is applied. With `auto_join`, its
-            predecessor must have left too.
+            The log entry that adds this node counts only once it is applied; until then it can be lost if the leader
+            fails. With `auto_join`, the previous member at this node's address must also have been removed.
             """
             nonlocal named_by
             addresses = {

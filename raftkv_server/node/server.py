@@ -212,7 +212,8 @@ class NodeServer:
     def show(self, index: int, term: int, generation: int) -> bool:
         """Publish the log position visible in storage, and return whether the store was replaced.
 
-        In that case all workers are notified at once, because they must reopen it.
+        If the store was replaced (`generation` has changed), all workers are notified at once, because they must
+        reopen the store.
         """
         before, self.shown = self.shown, (index, term, generation)
         if generation == before[2]:
@@ -222,7 +223,7 @@ class NodeServer:
         return True
 
     def publish_standing(self, standing: Standing) -> None:
-        """Publish term, epoch and compacted revision to workers.
+        """Publish the term, the Raft log's id (epoch) and the compacted revision to workers.
 
         A new term or epoch is sent at once, other changes with the next frame.
         """

@@ -197,7 +197,7 @@ class NodeStatus:
         return status.reason
 
     def _older_members(self, form: int = TIMES_FORM) -> list[str]:
-        """Return the members that have reported that they cannot read store format `form`."""
+        """Return the members that have reported that they cannot read data format version `form`."""
         reports = self.machine.members
         return [
             member for member in member_ids(self.engine) if member in reports and form not in reports[member].formats

@@ -22,7 +22,10 @@ __all__ = ["UserPublisher"]
 LONG_POLL_S: Final = 1.0
 """How long a worker's request waits for a change. The response also extends the validity of the worker's copy."""
 POLL_INTERVAL_S: Final = 0.05
-"""The same wait while the node cannot confirm its users, so that workers admit them soon after it can."""
+"""The long-poll wait while the node's user list may be out of date.
+
+It is short, so that workers accept users again soon after the list is known to be current.
+"""
 CONFIRM_S: Final = 0.005
 """Interval at which a change checks for confirmations."""
 FORGET_S: Final = 30.0

@@ -202,10 +202,13 @@ def _reset_signals(mask: Collection[int]) -> None:
 
 
 def _set_proc_strings(command: Sequence[str] = (), environ: Mapping[str, str] | None = None) -> object:
-    """Make /proc show this command line and environment, for as long as the result is kept: tools find a node's
-    processes by them. Without arguments, only try whether the kernel allows that. Raises OSError.
+    """Make /proc show `command` and `environ` for this process, because tools find a node's processes by them.
 
-    setproctitle would overwrite the environment to make room, and cannot add to it."""
+    Returns the buffer that holds the strings, which the caller must keep alive. Without arguments, this only tests
+    whether the kernel allows the change. Raises OSError.
+
+    setproctitle would overwrite the environment to make room, and cannot add to it.
+    """
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
     stat = [0, 0, 0, 0, *map(int, fields[1:])]  # numbered as in proc(5)
     arguments = b"".join(os.fsencode(each) + b"\0" for each in command)

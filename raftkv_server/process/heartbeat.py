@@ -83,8 +83,9 @@ async def keep_beating(
 def _join_while_loop_runs(table: HeartbeatTable, ended: threading.Event) -> None:
     """Register with the watchdog only for as long as the current event loop keeps running.
 
-    A plugin's own program may run its loop only during requests. It deregisters when the watchdog signals it for a
-    stack dump. Only the main thread can set that handler, so a loop in any other thread is polled until `ended`.
+    A plugin's own program may run its event loop only during requests. Such a process deregisters when the watchdog
+    signals it for a stack dump. Only the main thread can install the signal handler, so a loop in any other thread is
+    polled instead, until `ended` is set.
     """
     loop, is_main = asyncio.get_running_loop(), threading.current_thread() is threading.main_thread()
 

@@ -3,8 +3,8 @@
     logger.error("the sidecar ended", check="crashes")              # with `logging`: extra={"check": "crashes"}
     report("overload", "clients were refused")                      # without a line in the log
 
-Every logged traceback counts too, as the check `errors`. The first incidents of a check are notes, because the node
-has coped with them; the third in ten minutes is a warning.
+Every logged traceback counts too, as the check `errors`. The first incidents of a check have the severity `note`,
+because the node has coped with them; the third in ten minutes is a warning.
 
 Incidents travel through a pipe that the supervisor makes and all processes inherit. Unlike the node's socket, it also
 serves the supervisor and a transport's first process, and it keeps what they write while the node is down. Unlike a

@@ -1,6 +1,6 @@
 """Notices that an upgrade has replaced the program's files under a running node.
 
-A process that starts after that would load some or all of the new release, beside processes of the old one.
+A process that starts after the upgrade would load some or all of the new release, beside processes of the old one.
 """
 
 from __future__ import annotations

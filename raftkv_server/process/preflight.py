@@ -1,8 +1,8 @@
 """Checks whether a node could start from its files as they are now, for `raftkv config check` and the doctor.
 
-A running node does that in a process of its own, `python -m raftkv_server.process.preflight FILE`, which imports the
-plugins that the file selects and that are installed now. It prints a `Verdict`. That takes about a second, so the
-node first compares `fingerprint` with that of the last check, or of its start.
+A running node runs the check in a subprocess, `python -m raftkv_server.process.preflight FILE`, which imports the
+plugins that the file selects and that are installed now. The subprocess prints a `Verdict`. The check takes about a
+second, so the node first compares `fingerprint` with that of the last check, or of its start.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ class Origin(msgspec.Struct, frozen=True):
         return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES), is_from_init)
 
     def findings(self, config: Config) -> Iterator[Finding]:
-        """Yield a note if a production cluster (one from `raftkv init`) has no backups configured."""
+        """Yield an informational finding if a production cluster (one from `raftkv init`) has no backups
+        configured.
+        """
         if self.is_from_init and all(each.name != "backup" for each in config.extensions.get("service", ())):
             remedy = (
                 "If all machines are lost, so is the data. Unless you back it up in another way, give it a target"

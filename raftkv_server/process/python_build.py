@@ -1,7 +1,7 @@
 """The running Python, and whether it is an optimised build (compiled with profile-guided optimisation).
 
-As a program, this module exits with 0 if so. It uses only the standard library, so that `tools/venv.sh` can check
-interpreters without packages: `python3 -I raftkv_server/process/python_build.py`.
+As a program, this module exits with 0 if the build is optimised. It uses only the standard library, so that
+`tools/venv.sh` can check interpreters without packages: `python3 -I raftkv_server/process/python_build.py`.
 """
 
 from __future__ import annotations
@@ -32,9 +32,11 @@ def this_python() -> PythonBuild:
 def _is_optimised() -> bool:
     """Return whether this Python was built with profile-guided optimisation, judging by its build options.
 
-    Most optimised builds were configured as such: those of the official images, uv and conda. `make profile-opt` does
-    the same without that option, and leaves the profile's flag among the compiler's. Debian and Ubuntu build that
-    way, then clear every record of that flag, so that extension modules are not compiled with it.
+    Most optimised builds, such as those of the official images, uv and conda, were configured with
+    `--enable-optimizations`. A build made with `make profile-opt` lacks that option, but its compiler flags include
+    the value of `PGO_PROF_USE_FLAG`. Debian and Ubuntu also use `make profile-opt`, but then clear every record of
+    that flag, so that extension modules are not compiled with it. Their builds are recognised by an empty
+    `PGO_PROF_USE_FLAG` while `PGO_PROF_GEN_FLAG` is set.
     """
     noted = {name: str(value) for name, value in sysconfig.get_config_vars().items()}
     if "--enable-optimizations" in noted.get("CONFIG_ARGS", ""):

@@ -1,7 +1,7 @@
 """Kills the processes of a node that hang. Their parents reap and replace them, like any process that dies.
 
-A process hangs if it has neither sent a heartbeat nor done I/O for `node.hang_timeout_s`. Only the time counts in
-which it slept or computed: not that in which it waited for a CPU, nor that in which the supervisor was paused too. It
+A process hangs if it has neither sent a heartbeat nor done I/O for `node.hang_timeout_s`. Only time that the process
+spent sleeping or computing counts, not time in which it waited for a CPU or the supervisor was paused too. A process
 also hangs if it reports a stuck thread for that long.
 """
 

@@ -1,6 +1,6 @@
 """The reads, writes and watches of one caller: counted for `raftkv top`, and held to its limits if it has any.
 
-Most callers have none. Their puts and gets are only added up, and now and then one is sampled for its prefix.
+Most callers have no limits. Their puts and gets are only added up, and now and then one is sampled for its prefix.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ _Status = Callable[[], Awaitable[dict[str, Any]]]
 
 
 class BackupStream:
-    """An open backup stream of known length."""
+    """An open backup of known length, which is read in chunks."""
 
     def __init__(self, first: bytes, rest: AsyncIterator[bytes]) -> None:
         self._first = first

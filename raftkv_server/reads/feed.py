@@ -1,10 +1,10 @@
 """Delivers changes to the watches of one process.
 
 The node reports which watched ranges changed at which revisions (`node.reads.watch_registry`). The feed reads these
-changes once and passes each to the watches of its key; other watches are not woken, and no compaction concerns them.
-Watches of the same range get the same page object, so a transport can encode it once. A watch reads storage itself
-until it has caught up, and again if it fell too far behind the feed. Most changes arrive sooner, as early pages that
-the node sends ahead of storage (`node.reads.watch_fast_path`), and the feed does not read those again.
+changes once and passes each to the watches of its key; other watches are not woken, and a compaction does not cancel
+them. Watches of the same range get the same page object, so a transport can encode it once. A watch reads storage
+itself until it has caught up, and again if it fell too far behind the feed. Most changes arrive sooner, in pages that
+the node sends before the storage commit (`node.reads.watch_fast_path`), and the feed does not read those again.
 
     feed = Feed(subscribe, notifier.hurry)
     feed.changes = store.changes
@@ -228,9 +228,10 @@ class Feed:
         return watch
 
     def _queue_recent(self, watch: WatchPosition, wanted: KeyRange) -> None:
-        """Queue the recent fast-path pages that the watch lacks as one page, up to the first gap.
+        """Queue, as one page, the recent changes in the range `wanted` that `watch` lacks, up to the first gap.
 
-        Without this, a watch of a busy range that once fell back to storage would stay there.
+        These changes came over the fast path: the node sent them before committing them to storage. Without this
+        step, a watch of a busy range that once fell back to reading storage would never return to the fast path.
         """
         reached = max(watch.after, watch.queued)
         if reached >= self._ahead or not watch.is_live:

@@ -1,8 +1,9 @@
 """Runs long reads in threads, each in its own transaction, and only while a caller waits for them.
 
 A scan cannot be stopped from outside, so its transaction checks regularly whether the result is still wanted. Reads
-of whole ranges, whose time grows with the range, have their own thread, so that pages never wait behind them.
-While that thread is busy, such a read first runs as a page, and joins the queue only if its range proves to be large.
+of whole ranges, whose time grows with the range, have their own thread, so that pages never wait behind them. While
+that thread is busy, such a read is first tried in a thread for pages, and joins the queue only if its range proves to
+be large.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class SlowReads:
     ) -> tuple[ResultT, State]:
         """Run `function` in a thread, on a read transaction that has reached `index`.
 
-        Returns its result and the state read.
+        Returns the result of `function`, and the store state that the transaction saw.
 
         `deadline` is in event loop time. Raises the errors of `function`, Overloaded if the read timed out before it
         began, and Unavailable if it timed out while running.

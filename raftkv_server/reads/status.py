@@ -1,7 +1,7 @@
 """The fields of a node's status, each with its type and with who may see it.
 
-`node/status.py` fills them in. `visible_to` shows a field only to its audience, so one that is not listed here, as
-from a member of a later release, reaches only admins.
+`node/status.py` fills them in. `visible_to` shows a field only to its audience, so a field that is not listed here,
+as from a member of a later release, reaches only admins.
 """
 
 from __future__ import annotations

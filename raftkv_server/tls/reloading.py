@@ -27,8 +27,8 @@ class Reloading(Generic[T]):
     def current(self) -> T:
         """Return the loaded value, reloading it if the files have changed.
 
-        While they are unusable, for example half replaced, return the last usable one. Reads the files, which takes
-        far less time than a TLS handshake.
+        While the files are unusable, for example half replaced, return the last usable value. Every call reads the
+        files, which takes far less time than a TLS handshake.
         """
         contents = self._read()
         if contents != self._contents:

@@ -101,7 +101,10 @@ class Header(NamedTuple):
 
     @property
     def room_after(self) -> bool:
-        """Whether the file durably had room for another frame. Releases up to 0.1.4 neither set nor read this."""
+        """Whether the segment file had durable space for another frame after this frame.
+
+        Releases up to 0.1.4 neither set nor read this flag.
+        """
         return bool(self.flags & _ROOM_AFTER)
 
 

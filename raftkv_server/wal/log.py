@@ -64,7 +64,7 @@ class DurableLog(Contents):
 
         With `sync=False` writes are not synced: a killed process loses nothing, but a power loss may lose any number
         of the newest entries. `cache_bytes` of entries are kept in memory, and `reserve_bytes` of disk space are held
-        back (see `release_reserve`). A group that takes longer than `stall_s` counts as a failure.
+        back (see `release_reserve`). A group commit that takes longer than `stall_s` counts as a failure.
 
         Raises LogDamaged if synced data cannot be read back, DirectoryFull if there is no space for the first writes,
         and DataDirectoryError if the directory cannot be used or has the format of another release.
@@ -168,8 +168,11 @@ class DurableLog(Contents):
             self._writer.trim(first)
 
     def reset(self, base: Position, history_id: bytes | None = None) -> None:
-        """Begin a new log after `base`, in another epoch if `history_id` is given. After a crash before it is
-        durable, the old log and the old epoch are still there."""
+        """Discard all entries, and begin a new log after the position `base`.
+
+        If `history_id` is given, it replaces the cluster-wide id of the log (the epoch). A crash before the reset is
+        durable leaves the old entries and the old id.
+        """
         self._begin(base)
         if history_id is not None:
             self.history_id = history_id
@@ -178,7 +181,9 @@ class DurableLog(Contents):
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
-        """Set the epoch that the log belongs to. Blocks until that is durable, which takes about 1 ms.
+        """Record `history_id`, the cluster-wide id of this Raft log (the epoch).
+
+        Blocks until the id is durable, which takes about 1 ms.
 
         Raises DataDirectoryError if it cannot be written, after calling `on_failed`.
         """
@@ -248,7 +253,7 @@ class DurableLog(Contents):
         return self._reserve.missing_bytes
 
     def restore_reserve(self) -> bool:
-        """Reserve the disk space again. Blocks. Returns whether there was enough."""
+        """Reallocate the disk space that `release_reserve` freed. Blocks. Returns whether enough space was free."""
         return self._reserve.hold()
 
     def figures(self) -> dict[str, int | float]:

@@ -1,8 +1,8 @@
-"""The log's pointer file, which records the log id, the first segment and the epoch.
+"""The log's pointer file, which records the local log id, the first segment and the cluster-wide log id (epoch).
 
 It is always replaced as a whole (write a new file, sync, rename), so a crash leaves either the old one or the new
-one. So a reset or a trim happens at one moment: segments below `first` are then no longer part of the log, whether or
-not they have been removed, and segments with another log id contain no valid frames.
+one. So a reset or a trim is atomic: segments below `first` are then no longer part of the log, whether or not they
+have been removed, and segments with another log id contain no valid frames.
 """
 
 from __future__ import annotations
@@ -35,8 +35,11 @@ REPLACE: Final = (
 
 
 class Pointer(NamedTuple):
-    """The contents of the pointer file. `history_id` is b"" until an epoch begins; `first` is the number of the
-    log's first segment."""
+    """The contents of the log's pointer file.
+
+    `history_id` is the cluster-wide id of the Raft log (the epoch), or b"" until that is known. `first` is the number
+    of the log's first segment.
+    """
 
     log_id: bytes
     history_id: bytes
@@ -44,7 +47,7 @@ class Pointer(NamedTuple):
 
 
 class PointerFile:
-    """Reads and replaces the file that records the log's epoch and first segment.
+    """Reads and replaces the file that records the log's cluster-wide id (epoch) and first segment.
 
     `update` may be called from any thread.
     """

@@ -14,7 +14,7 @@ RESERVE_NAME: Final = "reserve"
 
 
 class Reserve:
-    """The reserve file. `held_bytes` is 0 if there was no space for it."""
+    """A file that holds back disk space for when the disk is full. `held_bytes` is 0 if it could not be allocated."""
 
     def __init__(self, disk: Disk, directory: Path, size: int) -> None:
         self.held_bytes = 0

@@ -1,8 +1,8 @@
 """Does all disk work of an open log, one step at a time, as jobs of the executor.
 
 Entries passed by the event loop gather here while the writer is busy, so that one sync covers all of them. Entries
-that are truncated before they were written are never written. Tickets number the calls from the loop, so that a
-ticket can state up to where everything is durable.
+that are truncated before they were written are never written. Each call from the event loop gets a sequence number (a
+*ticket*), so the writer can report up to which call everything is durable.
 
 The writer chooses its next step itself, so that one sync follows another without waiting for the event loop. When
 there is nothing to write, it creates and fills the next segment. After the first failure it stops: nobody knows what

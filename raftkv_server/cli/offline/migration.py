@@ -2,15 +2,16 @@
 
     migrate(config_for, "sidecar", registry, logger, confirm)      # on every node, before any is started
 
-Nothing changes after a seal, so every member that applied it holds exactly the same data. On each member, this resets
-the position to the seal's and starts the new engine there, with the epoch that the seal names and the same members.
-Indexes, revisions and kept history continue.
+A *seal* is the log entry, written by `raftkv seal`, after which all writes are rejected. So every member that applied
+the seal holds exactly the same data. On each member, the migration resets the applied position to that of the seal,
+and starts the new engine at that position with the same members. The id of the new Raft log (epoch) comes from the
+seal. Indexes, revisions and retained history continue.
 
 Only the store can tell whether the seal was applied, never the log: an entry that is only in the log may not be
 committed, and a node that migrated because of it would be on its own.
 
-A crash before the `migrating` mark leaves a node of the old engine. After it, no node can start on the directory
-until `migrate` completes the change.
+After a crash before the data directory is marked `migrating`, the node still uses the old engine. Once the directory
+is marked, no node can start on it until `migrate` completes the change.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ _REPLACE: Final = "replace this node (a new node id and an empty data directory)
 
 @dataclass(frozen=True)
 class SealedNode:
-    """Summary of a sealed node's data before a change of engine. All but `node_id` is equal on every member."""
+    """Summary of a node's data after `raftkv seal` has stopped all writes for a change of engine.
+
+    All fields but `node_id` are equal on every member.
+    """
 
     node_id: str
     cluster_name: str
@@ -187,6 +191,9 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
 
 
 def _continue_epoch(history_id: str, txn: WriteTransaction) -> None:
-    """Unseal the store under the new epoch id `history_id`, unless an earlier attempt has done so."""
+    """Make the sealed (read-only) store writable again, under the new Raft log id `history_id`.
+
+    Does nothing if an earlier attempt has done so.
+    """
     if read_meta(txn).identity.history_id.hex() != history_id:
         continue_after_seal(txn)

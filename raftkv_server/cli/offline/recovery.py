@@ -2,10 +2,10 @@
 
     recover(config, registry, logger, confirm)     # on a stopped node; then start it
 
-It first applies every entry of the surviving log, committed or not, because acknowledged writes may be among them.
-Then the store begins a new epoch (`fsm.snapshots.epochs`), so that no node of the old one can join and no revision
-is reused. Finally, the engine is bootstrapped with this node alone. After a crash in between, no node can start on
-the directory until `recover` has completed.
+Recovery first applies every entry of the surviving log, committed or not, because acknowledged writes may be among
+them. Then the store begins a Raft log with a new id (an epoch, see `fsm.snapshots.epochs`), so that no node of the
+old cluster can join and no revision is reused. Finally, the engine is bootstrapped with this node alone. After a
+crash in between, no node can start on the directory until `recover` has completed.
 """
 
 from __future__ import annotations

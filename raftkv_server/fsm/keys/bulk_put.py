@@ -1,8 +1,8 @@
 """Applies transactions of many plain puts, which are used to load data.
 
-`bulk_put` gives exactly the same bytes as applying one put after another, but does most steps for all keys at
-once. Only existing keys need individual steps. Every member applies the transaction, so a cluster of three saves half
-of the time three times.
+`bulk_put` stores exactly the same bytes as applying one put after another, but does most steps for all keys at once.
+Only keys that already exist need individual steps. This halves the time to apply such a transaction, on every member
+of the cluster.
 """
 
 from __future__ import annotations

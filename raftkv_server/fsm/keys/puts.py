@@ -1,9 +1,9 @@
 """Fast path for consecutive plain puts. Nearly all commands are plain puts: they set a key and do nothing else.
 
 `apply_put_run` gives exactly the same bytes as calling `Applier.execute` for each command, but skips steps that a
-plain put never needs. Only a quota can refuse it, before anything is written, so no undo information is kept. Every
-member applies every write, so a cluster of three saves the work three times. A compare-and-set whose condition holds
-counts as a plain put.
+plain put never needs. Only a quota can refuse a plain put, before anything is written, so no undo information is
+kept. Every member applies every write, so every member benefits. A compare-and-set whose condition holds counts as a
+plain put.
 """
 
 from __future__ import annotations
@@ -73,8 +73,9 @@ def apply_put_run(  # noqa: PLR0917 - a single call for a run
 ) -> list[Outcome]:
     """Fast path: apply consecutive puts without options, starting at `commands[start]`.
 
-    Stops at the first other command, or at a put that a quota rejects. Returns their outcomes. `idempotency` is None
-    if the format has no sequence numbers, and `principals` empty if it has no users.
+    Stops at the first command of another kind, or at a put that a quota rejects. Returns the outcomes of the applied
+    puts. `idempotency` is None if the entry's data format version predates sequence numbers, and `principals` is
+    empty if that version predates users.
     """
     conditional: list[int] = []
     puts = _plain_puts(commands, start, buffer, state, settings, idempotency, principals, conditional)
@@ -191,8 +192,11 @@ def _put_keys(  # noqa: PLR0917 - a single call for many keys
 
 
 def remove_tombstone(buffer: WriteBuffer, tkey: bytes, compacted: int) -> tuple[int, int]:
-    """Remove a key's tombstone and return the change that it pointed to. A change at or below the compacted revision
-    counts as absent, because it may already be trimmed."""
+    """Remove the tombstone of a deleted key, and return the (revision, sub-revision) of the deletion.
+
+    `tkey` is the key as stored in the table. Returns `NO_CHANGE` if the key has no tombstone, or if the deletion is
+    at or below the revision `compacted`, because its history row may already be gone.
+    """
     row = buffer.get("tombstones", tkey)
     if row is None:
         return NO_CHANGE

@@ -3,9 +3,9 @@
 `begin_new_epoch` is for restores and for recovery from a lost majority. It keeps everything that clients stored:
 keys, leases, settings, idempotency keys (the data contains their writes, so a retry must still find them), and the
 clock by which those expire. It drops everything that belonged to the old epoch: the position, the epoch's id, the
-engine's state, the members' reports, and the changes, which are compacted. The next `genesis` starts at a revision
-far above that of the data, so that no revision seen in the lost part of the old epoch is used again. Every member
-compares the data that it begins with (`commands.Base`).
+engine's state, the members' reports, and the changes, which are compacted. The next `genesis` (the command that
+starts an epoch) starts at a revision far above that of the data, so that no revision seen in the lost part of the old
+epoch is used again. Every member compares the data that it begins with (`commands.Base`).
 
 `continue_after_seal` is for a change of engine. All members hold exactly the same data then, so everything stays,
 including the changes, and indexes and revisions continue. Only the old engine's state and the epoch's id are
@@ -56,9 +56,9 @@ _SUCCESSION_FORMAT: Final = 8
 def base_revision(revision: int, identity: EpochIdentity, now_s: float) -> int:
     """Return the starting revision for a cluster bootstrapped on data at `revision`: above all ever used.
 
-    A store with data but no epoch was restored, or its cluster was abandoned. The same data may have been restored
-    before, so the new revisions begin by the clock, with more revisions per second than a cluster can write. Short
-    revisions allow for fewer writes.
+    A store that has data but no Raft log id (epoch) was restored, or its cluster was abandoned. The same data may
+    have been restored before, so the starting revision is derived from the Unix time `now_s`, at more revisions per
+    second than a cluster can write. With `--short-revisions`, that rate is lower, and so allows for fewer writes.
     """
     if not revision:
         return 0
@@ -74,9 +74,10 @@ def begin_new_epoch(
 ) -> None:
     """Detach the store from its old Raft log: reset position, ids and members in `txn`, which the caller commits.
 
-    The new epoch begins above `min_revision`, which must be the same on every member. With `short`, it begins at
-    `SHORT_BASE_MAX` at the latest, if this member proposes its `genesis`. With `succeeds`, it names the old epoch as
-    given up; a restore does not, as it may be a drill.
+    Revisions in the new log (epoch) begin above `min_revision`, which must be the same on every member. With `short`,
+    they begin no higher than `SHORT_BASE_MAX`, provided that this member proposes the log's first command, `genesis`.
+    With `succeeds`, the store records the old epoch as abandoned. A restore does not pass `succeeds`, because it may
+    be only a drill.
     """
     meta = read_meta(txn)
     state = meta.state
@@ -101,9 +102,10 @@ def begin_new_epoch(
 
 
 def continue_after_seal(txn: WriteTransaction) -> None:
-    """Unseal the store for a new consensus engine, under the epoch id in its seal. The caller commits `txn`.
+    """Make a store writable again after `raftkv seal`, for a new consensus engine. The caller commits `txn`.
 
-    The store continues at the seal's position, because later entries changed nothing.
+    The store adopts the Raft log id (epoch) that the seal command named. Its applied position is reset to that
+    command's position, because later entries changed nothing.
     """
     meta = read_meta(txn)
     state, identity = meta.state, meta.identity

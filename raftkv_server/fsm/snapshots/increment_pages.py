@@ -1,8 +1,9 @@
 """Reads the pages of an incremental backup from the store. Stateless: each request carries its cursor.
 
-The history only says which keys changed; their rows are the newest ones. Pages come from different views, but a key
-that changes again is in a later page. So once a page reaches the end of the history, all pages together are exactly
-the state of its view, and the increment may be finished (*cut*) there.
+The revision history is only used to find which keys changed; a page carries the newest rows of those keys. Each page
+comes from a different read transaction, but a key that changes again reappears in a later page. So once a page
+reaches the end of the history, all pages together give exactly the state that its transaction saw, and the increment
+may be finished (*cut*) after that page.
 """
 
 from __future__ import annotations
@@ -72,7 +73,11 @@ class PageRequest(msgspec.Struct, array_like=True):
 
 
 class Page(msgspec.Struct, array_like=True):
-    """One page of an incremental backup. It has no rows if the epoch has changed or the cursor is compacted."""
+    """One page of an incremental backup: the response to a `PageRequest`.
+
+    The page has no rows if the backup cannot continue: either the revision at the request's cursor was compacted, or
+    the store has begun a new Raft log (epoch), as it does after a restore.
+    """
 
     epoch: str
     compacted: int
@@ -95,7 +100,10 @@ decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
 
 
 def contents_of(meta: Meta) -> list[int]:
-    """Return a fingerprint that, within one epoch, changes whenever keys or unversioned rows change."""
+    """Return a fingerprint that changes whenever keys or unversioned rows, such as users and settings, change.
+
+    Fingerprints are comparable only within one Raft log (epoch).
+    """
     state = meta.state
     return [meta.digest, state.local_digest, state.form, state.sizes, state.sealed_index]
 

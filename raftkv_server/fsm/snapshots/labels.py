@@ -5,8 +5,9 @@
     file.write(labelling.finish())
 
 A label is a row of `meta`. Its key sorts before the others of that table, so it is the first row of the file. A
-release without labels restores it like any other `meta` row and ignores it. A later backup of that store contains it
-again. So a label names its epoch, and is ignored in backups of other epochs.
+release without labels restores it like any other `meta` row and ignores it. A later backup of that store contains the
+outdated label again. So a label includes the id of the store's Raft log (epoch), and is ignored in backups of other
+epochs.
 """
 
 from __future__ import annotations

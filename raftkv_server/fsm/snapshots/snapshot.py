@@ -225,9 +225,10 @@ class SnapshotInstaller:
     total.
 
     Use it in a single thread, because the store's write transaction requires that. It never waits for data: the
-    caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. Without changes
-    the store is incomplete, and only usable for `begin_new_epoch`. If the snapshot allows larger keys or values than
-    the storage supports (`held_sizes`), StorageTooSmall is raised before the first key is written.
+    caller feeds each chunk as it arrives. Raises StorageError, and StreamInvalid for any mismatch. If the revision
+    history is left out, the store is incomplete, and only usable for `begin_new_epoch`. If the snapshot allows larger
+    keys or values than the storage supports (`held_sizes`), StorageTooSmall is raised before the first key is
+    written.
     """
 
     def __init__(
@@ -347,7 +348,7 @@ class SnapshotReader:
 def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
     """Parse rows from offset `at`, and return them with the offset after the last.
 
-    Stops before one that is incomplete, invalid, out of order or of another table. This loop runs for each row of a
+    Stops before a row that is incomplete, invalid, out of order or of another table. This loop runs for each row of a
     store, so it uses only local variables.
     """
     rows: _Rows = []

@@ -2,7 +2,7 @@
 
 Incremental backups find their changes by comparing ids, which are hashes of their contents. So that one change is one
 small row, the user list is split by user, and leases lose their expiry, which every keep-alive moves. A lease that
-belongs to one key is not among them: it changes only with its key.
+belongs to one key is not one of these rows: it changes only with its key.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Assesses the extent of corruption in a store. The scrub stops at the first corrupt row; this scan continues.
+"""Assesses the extent of corruption in a store.
+
+The regular integrity check (`Scrub`) stops at the first corrupt row; this scan continues.
 
 A *bad* row fails each read that meets it. A *hidden* row is not met at all, so a reader would take it for missing.
-Use a `Census` like a `Scrub`, but on the engine's own views, in which rows still have their checksums.
+Use a `Census` like a `Scrub`, but on the storage engine's raw read transactions, in which rows still have their
+checksums.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Scans the history and proves that no change is missing.
 
-A checksum cannot: corruption may lead a scan past whole rows.
+Row checksums cannot prove this, because corruption may make a scan skip whole rows.
 
-Above the compacted revision, each revision has changes, and each change states the bytes of all before it. A restore
-or an import that skips revisions also compacts them, so an intact store has no gap there.
+Above the compacted revision, each revision has changes, and each change records the total size of all earlier
+changes. A restore or an import that skips revisions also compacts them, so an intact store has no gap above the
+compacted revision.
 """
 
 from __future__ import annotations

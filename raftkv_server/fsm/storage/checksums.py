@@ -3,9 +3,9 @@
     storage = CheckedStorage(engine)        # the node's storage
     reader = CheckedReader(engine_reader)   # that of a worker
 
-From format 7 on, a stored row is `CHECKSUM_MARK`, the xxh3-64 of its key and content, and the content. Older rows
-begin with their format, a small number, and pass unchecked. No code above this layer sees a checksum, so digests,
-snapshots and sizes are the same with and without them.
+From data format version 7 on, a stored row is `CHECKSUM_MARK`, the xxh3-64 of its key and content, and the content.
+Older rows begin with their format, a small number, and pass unchecked. No code above this layer sees a checksum, so
+digests, snapshots and sizes are the same with and without them.
 """
 
 from __future__ import annotations
@@ -163,7 +163,10 @@ class _PartialRead(ReadTransaction):
 
 
 class _CheckedWrite(CheckedRead, WriteTransaction):
-    """A write transaction that adds row checksums once the state row has format 7. Write that row first."""
+    """A write transaction that adds row checksums if the store has data format version 7 or later.
+
+    The version is taken from the `state` row of the `meta` table, so write that row first.
+    """
 
     _txn: WriteTransaction
 

@@ -65,8 +65,9 @@ def total_before(get: Get, state: State, revision: int) -> int:
 class HistoryBound:
     """Computes how far to compact so that the history stays within its revision and size limits.
 
-    `floor` caches the total before some revision at or below the compacted revision + 1. It gives an upper limit on
-    the bytes kept, so most commands need not read any row. The result never depends on it.
+    `floor` caches the total bytes of history written before some revision at or below the compacted revision + 1.
+    That gives an upper bound on the size of the retained history, so most commands need not read any row. The result
+    never depends on the cached value.
     """
 
     def __init__(self, get: Get, state: State) -> None:
@@ -102,10 +103,10 @@ class HistoryBound:
 
 
 def without_forgotten_preimages(rows: dict[bytes, bytes | None], compacted: int) -> dict[bytes, bytes | None]:
-    """Remove the replaced records from pending changes at or below `compacted`.
+    """Return the pending history `rows`, without the previous records of changes at or below `compacted`.
 
-    They can no longer be read, and a full store may have no space for them, even until it is trimmed. `rows` must be
-    ordered by revision.
+    Clients can no longer read those records, and a full store may have no space to hold them even temporarily. `rows`
+    must be ordered by revision.
     """
     end = change_key(compacted + 1, 0)
     if next(iter(rows)) >= end:

@@ -56,8 +56,8 @@ def _first_step(
 ) -> tuple[bytes | None, tuple[int, int]]:
     """Find where to start walking a key's history: a record (None if deleted) and the change that wrote it.
 
-    That is the newest version, unless the key changed at `before` or soon after. So paging through a busy key does
-    not step over all later versions.
+    The walk starts at the key's newest version, unless the key changed at revision `before` or soon after. So paging
+    through a busy key does not step over all later versions.
     """
     if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
         for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):

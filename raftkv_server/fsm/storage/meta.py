@@ -1,7 +1,8 @@
 """The store's metadata in the `meta` table: position, counters, digests, identity and settings.
 
 Each storage transaction writes `State` as one row, so it always matches the data. The identity, the settings and the
-engine's state change rarely and have their own rows. A sealed store also has a row that names the next epoch.
+engine's state change rarely and have their own rows. A store that is sealed (read-only for a change of consensus
+engine) also has a row with the id of its next Raft log (epoch).
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class State:
 
     @property
     def sealed(self) -> Position:
-        """The position at which the Raft log was sealed; (0, 0) if it is not sealed."""
+        """The log position at which `raftkv seal` stopped all writes; (0, 0) if the store is not sealed."""
         return Position(self.sealed_index, self.sealed_term)
 
     @property
@@ -145,7 +146,7 @@ class MoveState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EpochIdentity:
-    """Identifies the cluster and its current Raft log (the epoch). Ids have 16 bytes, or are b"" before genesis."""
+    """Identifies the cluster and its current Raft log (the epoch). Ids have 16 bytes, or are b"" before bootstrap."""
 
     cluster_id: bytes = b""
     history_id: bytes = b""
@@ -178,7 +179,8 @@ class EpochIdentity:
 def encode_seal(next_history_id: bytes) -> bytes:
     """Encode the record that marks a store as sealed (read-only) for a change of engine.
 
-    It holds the id of the epoch that `raftkv migrate` will start, which is the same on every member.
+    `next_history_id` is the id of the Raft log (epoch) that `raftkv migrate` will start, which is the same on every
+    member.
     """
     return bytes((FORMAT, 0)) + next_history_id
 

@@ -220,8 +220,9 @@ def changes(
 def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
     """Return whether the changes after revision `after` are cheap to read.
 
-    That requires few revisions, none with many changes, and no large replaced values. The page reads those whole,
-    whatever their keys, to verify their checksums.
+    They are cheap if they span at most `revisions_max` revisions, no revision has many changes, and no large value
+    was replaced. `changes` reads every replaced value in full, even outside the requested range, to verify its
+    checksum.
     """
     state = read_state(txn)
     newest = state.revision
@@ -239,8 +240,10 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
     """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
 
-    A store that was filled from a snapshot lacks these rows, and older releases removed them. They began with the
-    first, so that one proves that all are there. The base revision of an epoch has no changes."""
+    A store that was filled from a snapshot lacks these rows, and older releases deleted them. Those releases deleted
+    a revision's first row first, so if that row exists, all rows do. The revision at which a Raft log (epoch) started
+    has no changes.
+    """
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)

@@ -1,7 +1,7 @@
 """Recomputes a store's counters and digests from its rows.
 
 The store updates these numbers with every entry, possibly for years, and nodes compare their data by them. So they
-are verified by each scrub, and at both ends of each snapshot.
+are verified by each integrity check (scrub), and by the sender and the receiver of each snapshot.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@
             scrub.step(txn)         # between two commits; before each commit, call `follow_commit`
     scrub.damage                    # "" if the store is intact
 
-Each step may use a newer view, so a scrub pins no pages. The sums cover the rows behind the cursor, and
-`follow_commit` corrects them for those that a commit replaces. At the end they are the sums of the newest view.
+Each step may use a newer read transaction, so this check (a *scrub*) does not keep storage from reusing pages. Its
+running counters and digests cover the rows scanned so far, and `follow_commit` corrects them when a commit replaces
+such rows. At the end, they describe the store as the newest transaction sees it.
 """
 
 from __future__ import annotations

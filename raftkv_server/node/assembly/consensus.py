@@ -174,12 +174,14 @@ class ConsensusParts:
 
     @property
     def is_new(self) -> bool:
-        """Whether the node has never had data: no epoch, and nothing applied."""
+        """Whether the node has never had data: its store has no Raft log id (epoch), and no entry was applied."""
         return not (self._machine.history_id or self._machine.applied.index or self._state.triage.is_repairing)
 
     async def bootstrap_if_configured(self) -> None:
-        """Bootstrap a cluster if the configuration or `raftkv begin` asks for it, the store has no epoch, and the
-        engine agrees."""
+        """Bootstrap a cluster if the configuration or `raftkv begin` asks for it.
+
+        Does nothing unless the node has never had data and the consensus engine agrees.
+        """
         node = self._env.config.node
         if self.is_new and (node.bootstrap or (node.auto_join and await self._may_begin())):
             await self._bootstrap()
@@ -313,7 +315,10 @@ class ConsensusParts:
             self.engine.set_log_budget(log_budget(config.log, store_bytes=store_bytes, spare_bytes=spare))
 
     def adopt_epoch(self, cluster_id: bytes, history_id: bytes) -> None:
-        """Record a new or joined epoch's ids in the data directory and the log, before storage commits them."""
+        """Record the ids of the cluster and the Raft log (epoch) that this node has started or joined.
+
+        The ids are written to the data directory and the log before storage commits them.
+        """
         self._env.data.adopt_cluster_id(cluster_id.hex())
         if self._log is not None:
             known = self._log.history_id

@@ -118,8 +118,9 @@ class ReadParts:
         return self._consensus.engine.read_index(level, timeout_s)
 
     def _users_confirmed_at(self) -> float | None:
-        """Return when this node's user list was last confirmed current; None before log replay, or if data is
-        faulty.
+        """Return when this node's user list was last known to be up to date.
+
+        Returns None before the log is replayed, or if the node's data is corrupt or differs from the majority's.
         """
         if (
             self._consensus.started

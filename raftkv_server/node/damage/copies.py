@@ -1,7 +1,7 @@
-"""Peer requests over `Consensus.ask_member`: scrubs, snapshot chunks, row readability, digests and health.
+"""Peer requests over `Consensus.ask_member`: integrity checks, snapshot chunks, row readability, digests, health.
 
-Never send these to release 0.1.4, which does not know the message. Release 0.1.5 rejects all but the first two, and
-releases up to 0.1.7 reject the last.
+Never send these to release 0.1.4, which does not know the message. Release 0.1.5 rejects all but the requests for
+integrity checks (scrubs) and snapshot chunks, and releases up to 0.1.7 reject the health request.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ _REQUESTS: Final[msgspec.msgpack.Decoder[_Request]] = msgspec.msgpack.Decoder(_R
 
 
 async def request_scrub(engine: Consensus, node_id: str) -> None:
-    """Request that a member start an integrity scrub. Raises Unavailable."""
+    """Request that the member `node_id` start checking its store for corruption. Raises Unavailable."""
     await _ask(engine, node_id, _Scrub(), TIMEOUT_S)
 
 
@@ -131,7 +131,10 @@ async def _ask(engine: Consensus, node_id: str, request: _Request, timeout_s: fl
 
 
 class MemberService:
-    """Handles peer requests for scrubs, snapshots, rows, digests and health. Sends one snapshot at a time."""
+    """Handles peer requests for integrity checks, snapshots, rows, digests and health.
+
+    Sends one snapshot at a time.
+    """
 
     def __init__(
         self,

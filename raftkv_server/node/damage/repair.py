@@ -247,7 +247,7 @@ class Repair:
 def _sources(others: Mapping[str, Status]) -> list[str]:
     """Return the members that can supply a repair: they have data and passed their last integrity scan.
 
-    They need no leader.
+    A member qualifies even if it knows no leader.
     """
     return [
         name

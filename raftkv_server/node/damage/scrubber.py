@@ -89,7 +89,7 @@ class Scrubber:
             self._wanted.set()
 
     def suspect(self) -> None:
-        """Schedule an urgent scrub, after an event that suggests corruption."""
+        """Schedule an urgent integrity check of the store, after an event that suggests corruption."""
         self._is_suspected = True
 
     def keep_store(self, *, is_bug: bool) -> None:
@@ -117,7 +117,7 @@ class Scrubber:
             self.request()
 
     def status(self) -> ScrubStatus:
-        """Return the scrub's status. `Repair` fills in `repair` and `repaired_s`."""
+        """Return the status of the integrity check. `Repair` fills in the fields `repair` and `repaired_s`."""
         return {
             "state": "running" if self._is_running or self._wanted.is_set() else "idle",
             "ended_s": self._ended_s,

@@ -2,7 +2,8 @@
 
 A round asks the engine for a read index and then waits until storage shows it. Concurrent readers share a round, but
 only one that starts after they arrive: an older read index could miss a write that was acknowledged in between.
-Rounds run one after another, which makes them few. Only if all are slow, as between distant members, do they overlap.
+Rounds run one after another, so that many readers share each. Only if all rounds are slow, as between distant
+members, do they overlap.
 
     index = await barrier.reach("linearizable", timeout_s)
     ... begin a read transaction: it sees `index` ...

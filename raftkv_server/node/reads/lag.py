@@ -1,8 +1,8 @@
 """Finds out whether this node has applied everything its cluster has committed.
 
 A follower learns of commits only up to the end of its own log, so after an absence it does not know which entries it
-lacks. The leader does: it returns the index that a linearizable read would wait for. A node that keeps up reaches
-that index quickly.
+lacks. So the follower queries the leader, which returns the index that a linearizable read would wait for. A node
+that keeps up reaches that index quickly.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Builds watch events directly from apply, so that watchers get them before the storage commit.
 
-This is only a fast path: `WatchRegistry` reports every change again once it is visible in storage. Each such early
-page carries the revision of its range's previous change, so a watch accepts the page only if there is no gap, and any
-page may be omitted. Large or numerous changes are omitted, because workers read them more cheaply than the node can
-send them.
+This is only a fast path: `WatchRegistry` reports every change again once it is visible in storage. Each batch of
+events sent before the commit (an *early page*) carries the revision of its range's previous change, so a watch
+accepts the page only if there is no gap, and any page may be omitted. Large or numerous changes are omitted, because
+workers read them more cheaply than the node can send them.
 """
 
 from __future__ import annotations

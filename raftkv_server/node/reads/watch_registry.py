@@ -4,7 +4,8 @@ A change to an unwatched key notifies no watcher, and storage commits it at its 
 keys go to their watchers at once, as early pages (`watch_fast_path.py`); others are committed soon. Once storage
 shows a change, its watchers learn which of their ranges changed at which revisions.
 
-An early page raises the read floor first: the revision that stale reads on this node must see.
+Before events are sent ahead of the storage commit, the *read floor* is raised: the minimum revision that stale reads
+on this node must see.
 
 A fault in here is logged and never stops the node. Watchers then read from storage what they may have missed.
 """
@@ -111,8 +112,10 @@ class WatchRegistry:
     def subscribe(
         self, watcher: Watcher, begin: Sequence[KeyRange], end: Sequence[KeyRange], wants_progress: bool
     ) -> None:
-        """Remove the ranges `end` from those of `watcher`, add the ranges `begin`, and confirm it. With
-        `wants_progress`, the newest revision is reported to it soon."""
+        """Unsubscribe `watcher` from the key ranges in `end`, subscribe it to those in `begin`, and acknowledge.
+
+        With `wants_progress`, the newest revision is reported to the watcher soon.
+        """
         subscriber = self._subscribers.setdefault(watcher, _Subscriber(self._visible_revision))
         if (
             subscriber.due and subscriber.reported < self._visible_revision
@@ -167,8 +170,8 @@ class WatchRegistry:
     ) -> None:
         """Record the changes above `after`, which were just applied.
 
-        `changed_since(after)` returns them, as revision and key in order. A new epoch skips revisions; storage then
-        tells watchers that theirs are compacted.
+        `changed_since(after)` returns them, as revision and key in order. The start of a new Raft log (epoch), as
+        after a restore, skips revisions. Watchers then learn from storage that their revisions are compacted.
         """
         try:
             changes = changed_since(after)

@@ -1,8 +1,8 @@
 """Backup and restore: copies a running node's data to a file, and a file into an empty data directory.
 
 A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with timestamps
-(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new epoch (`raftkv_server.fsm.snapshots.epochs`), so
-nodes of the old epoch cannot join in, and no revision is used twice.
+(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a Raft log with a new id (an epoch, see
+`raftkv_server.fsm.snapshots.epochs`), so nodes of the old epoch cannot join in, and no revision is used twice.
 """
 
 from __future__ import annotations
@@ -140,10 +140,11 @@ def restore(
     New revisions begin above `min_revision` and above those of the backup. Without `min_revision` they follow the
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
-    A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
-    log and its identity, by which the other members know it. Nor does a node with `auto_join` that has never got any;
-    at its next start it bootstraps a single-node cluster. After any error (StreamInvalid, StorageError, OSError, or
-    StorageTooSmall before any key is written) the directory is as it was before.
+    A directory that holds data is refused. Two kinds of used directory count as empty. The first is that of a member
+    that was started before it was restored; it keeps its log and its identity, by which the other members know it.
+    The second is that of a node with `auto_join` that has never received data; at its next start, that node
+    bootstraps a single-node cluster. After any error (StreamInvalid, StorageError, OSError, or StorageTooSmall before
+    any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
     was_empty, was_marked = not layout.holds_data(), layout.unrestored_file.exists()

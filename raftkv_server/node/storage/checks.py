@@ -123,7 +123,10 @@ def _check_term(name: str, term: int | None, store: Position) -> None:
 
 
 def check_limits(name: str, storage: Storage) -> None:
-    """Raise PluginError if the storage cannot hold the format's largest row; otherwise a replay could fail later."""
+    """Raise PluginError if `storage` cannot hold rows of the standard maximum size.
+
+    Without this check, a log replay could fail later.
+    """
     if storage.key_bytes_max < TABLE_KEY_BYTES_MAX or storage.value_bytes_max < ROW_BYTES_MAX:
         raise PluginError(
             f"storage {name!r} allows keys of {storage.key_bytes_max} and values of {storage.value_bytes_max} bytes; "

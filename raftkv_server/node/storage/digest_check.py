@@ -4,14 +4,14 @@ The state machine computes digests after every 1,024th index. A member proposes 
 When a check is applied, every member compares the digests it has for that index. All members applied the same
 entries, so a difference means damaged data or a bug:
 
-- A node that differs from a majority of the members marks itself faulty. The mark is kept in the
-  data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
-  data is left unchanged, unless its scrub finds damage. It still votes and keeps its log, which is sound.
+- A node that differs from a majority of the members marks itself faulty. The mark is kept in the data directory. A
+  faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its data is left
+  unchanged, unless its integrity check (scrub) finds corruption. It still votes and keeps its log, which is sound.
 - All other members raise an alarm until it agrees with a majority again. Without a majority, every member does.
 - Only voters count. An observer reports nothing; it compares its own digests with those of their majority.
 
 A quiet cluster may not reach the next such index for days. So members also ask each other for the digests after their
-last entry, past the log (`compare_newest`).
+last entry, directly instead of through the log (`compare_newest`).
 """
 
 from __future__ import annotations
@@ -94,16 +94,16 @@ class DigestCheck:
             self._on_faulty(self.faulty)
 
     def set_damaged(self, reason: str) -> None:
-        """Mark the node as faulty because of corruption; "" clears the mark."""
+        """Mark the node as faulty (unfit to serve) because of the corruption `reason`; "" clears that mark."""
         self.faulty = reason or self._differs
 
     def refuse(self) -> None:
-        """Raise Unavailable if this node is faulty, because its responses may be wrong."""
+        """Raise Unavailable if this node's data is corrupt or has diverged, because its responses may be wrong."""
         if self.faulty:
             raise self.refusal()
 
     def refusal(self) -> Unavailable:
-        """Return the error with which a faulty node rejects requests."""
+        """Return the error with which a node rejects requests while its data is corrupt or has diverged."""
         return Unavailable(f"{self.faulty}; ask another node", code="faulty")
 
     def findings(self) -> Iterator[Finding]:

@@ -124,7 +124,8 @@ class IncomingCopy:
     def _floor_bytes(self) -> int:
         """Return the free space that must remain after a snapshot.
 
-        A member already low on space may accept one that fits easily, since the cluster may have deleted much data.
+        A member already low on space may accept a snapshot that fits easily, since the cluster may have deleted much
+        data.
         """
         free = self._free()
         return self._low_bytes if free >= self._low_bytes else free // 2

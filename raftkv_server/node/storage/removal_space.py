@@ -52,7 +52,10 @@ def budget_of(free_bytes: int) -> int | None:
 
 
 def encode_budget(budget: int | None) -> tuple[int, ...]:
-    """Encode a delete budget as an extra number for the format list in a member's report."""
+    """Encode a member's disk space budget for deletes, for the report that it sends through the log.
+
+    Returns one number to append to the report's list of data format versions, or no number if `budget` is None.
+    """
     return () if budget is None else (_BUDGET_OFFSET + budget,)
 
 

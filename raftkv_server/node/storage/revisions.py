@@ -1,5 +1,7 @@
-"""Checks that a new epoch on existing data can take its first revision from this machine's clock (see
-`fsm.snapshots.epochs`)."""
+"""Checks that a restored or recovered store can derive its first new revision from this machine's clock.
+
+See `fsm.snapshots.epochs`.
+"""
 
 from __future__ import annotations
 
@@ -26,8 +28,9 @@ DATE_MAX_S: Final = 1 << 37
 
 
 def check_revisions(revision: int, made_s: int = 0, *, min_revision: int | None, short: bool) -> None:
-    """Raise ConfigError if a new epoch could reuse revisions of another epoch with this data, or if its
-    revisions cannot be `short`.
+    """Raise ConfigError if a restore or recovery could reuse revisions of another cluster that had this data.
+
+    With `short`, also raise it if the new revisions cannot stay below 10^14.
 
     The first revision follows the clock. So without `min_revision`, the clock must be ahead of the data's `revision`,
     and of the time the data was copied (`made_s`).

@@ -2,12 +2,12 @@
 
 The snapshot is read from a pinned read transaction, which must stay on one thread and should be short: storage cannot
 reuse any page meanwhile, so its file grows with every commit. The receiver may be slow, though. So a separate thread
-reads a few chunks ahead. If it has to wait for the receiver, and the file has grown or `pin_max_s` has passed, it
-writes the rest to a spool file at full speed and releases the pin. The receiver is served from that file, also while
-it is being written. Without disk space for the file, the pin stays.
+reads a few chunks ahead. If it has to wait for the receiver, and the storage file has grown or `pin_max_s` has
+passed, it writes the rest to a spool file at full speed and releases the pin. The receiver is served from the spool
+file, also while it is being written. Without disk space for a spool file, the read transaction stays open.
 
-A snapshot has no time limit. It fails if the receiver is slower than `RATE_BYTES_MIN`, or rather than take the space
-that writes need.
+A snapshot has no time limit. It fails if the receiver is slower than `RATE_BYTES_MIN`, or if continuing would take
+the space that writes need.
 """
 
 from __future__ import annotations

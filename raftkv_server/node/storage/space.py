@@ -7,9 +7,9 @@ that grow the store. `compact` is still accepted, and so are deletes within the 
 kept as history, and free their space only then.
 
 A member that is down cannot withdraw its report of low space, so the leader does that after a while. The same report
-lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
-returns reports its current state. The leader deletes the reports of former members, so a backup tells who its
-cluster's members were.
+lists the data format versions and the key and value sizes that a member supports; the leader leaves those unchanged.
+A member that returns reports its current state. The leader deletes the reports of former members, so a backup tells
+who its cluster's members were.
 """
 
 from __future__ import annotations
@@ -159,9 +159,10 @@ class SpaceMonitor:
         """`members` returns the current members; `statuses` also the nodes that are being added, and whether this
         node reaches them.
 
-        `directories` are the other directories it writes to, such as its log. Unless storage `is_durable`, they hold
-        its snapshot file too. `low_bytes` is the threshold there, and `store_low_bytes` that of storage. `committer`
-        knows how much has been logged.
+        `directories` are the directories outside of storage that the node writes to, such as that of its log. Unless
+        storage `is_durable`, they hold the snapshot file too. `low_bytes` is the low-space threshold for these
+        directories, and `store_low_bytes` the threshold for storage. `committer` reports how many bytes have been
+        logged.
         """
         self._machine = machine
         self._storage = storage
@@ -274,8 +275,11 @@ class SpaceMonitor:
             )
 
     def accepts_claims(self) -> bool:
-        """Return whether leases and locks can still be acquired while growth is refused. They take space only while
-        they are held. One lease may have any number of claims, so their bytes have a limit too."""
+        """Return whether leases and locks can still be acquired while low space blocks other writes that add data.
+
+        Leases and locks take space only while they are held. One lease may have any number of lock keys, so the
+        stored bytes are limited as well as the number of leases.
+        """
         state = self._machine.state
         return state.leases < self._leases_max and state.live_bytes <= self._live_bytes_max
 
@@ -343,8 +347,8 @@ class SpaceMonitor:
     def check(self) -> None:
         """Measure and report free space after applied entries.
 
-        Between two polls, a fast writer could use up all remaining space, and deletes may need more than that. In a
-        new epoch, requests wait for the first report.
+        Between two polls, a fast writer could use up all remaining space, and deletes may need more than that. At the
+        start of a new Raft log (epoch), requests wait for the first report.
         """
         logged_bytes = self._committer.logged_bytes - self._measured_at_bytes
         history_bytes = self._machine.state.history_total - self._measured_history_total
@@ -366,7 +370,10 @@ class SpaceMonitor:
         self.check()
 
     def report(self) -> None:
-        """Propose this member's formats and space status, unless already stored. Called repeatedly until they are."""
+        """Propose a report of this member's supported data format versions and free space status.
+
+        Does nothing if the store already has the same report. Called repeatedly until it does.
+        """
         if not self._machine.accepts_commands:
             return
         reported = self._machine.members.get(self._node_id)
@@ -394,7 +401,7 @@ class SpaceMonitor:
     def _delete_former_reports(self, present: Collection[str]) -> None:
         """As the leader, delete the format and space reports of former members.
 
-        A node that is deleted wrongly reports again.
+        If a current member's report is deleted by mistake, that member reports again.
         """
         if self._node_id in present and not self._withdrawals.in_flight:
             for node_id in [each for each in self._machine.members if each not in present]:

@@ -137,7 +137,10 @@ class Admission:
             raise Refused(SEALED, code="sealed")
 
     def _without_label(self, data: bytes) -> bytes:
-        """Strip the sender metadata (person, audit label) that the store's format does not support yet."""
+        """Return the command `data` without the sender details that the store's data format version cannot record.
+
+        The details (person, audit label) only serve the audit log. `on_unlabelled` is called when one is removed.
+        """
         if person := person_of(data):
             self.on_unlabelled(data := without_person(data), person)
         if self._machine.state.form >= LABELS_FORMAT:

@@ -1,6 +1,7 @@
 """Publishes this node's client URLs through the log, so that any member can tell clients where the others are.
 
-Nothing is published unless a transport asks for it, because the first such command raises the store's format.
+Nothing is published unless a transport asks for it, because the first such command upgrades the store's data format
+version.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Batches of commands waiting in a queue, and the log entries built from them.
 
-A batch holds the commands that one sink proposed together. An entry takes whole batches and splits the last one if
-only part of it fits. These classes only track which sink waits for which command; the proposer decides when to act.
+A batch holds the commands that one caller proposed together, and their *sink*: the object that receives the commands'
+outcomes or errors. A log entry is filled with whole batches; the last batch is split if only part of it fits. These
+classes only track which sink waits for which command. `Proposer` decides when to act.
 """
 
 from __future__ import annotations
@@ -79,7 +80,10 @@ class Batch:
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
     ) -> None:
-        """`deadline` is in `Clock.boottime` seconds. `token` is the sink's number for the first command."""
+        """Create a batch whose outcomes or errors are delivered to `sink`.
+
+        `token` is the number by which `sink` identifies the first command. `deadline` is in `Clock.boottime` seconds.
+        """
         self.sink = sink
         self.token = token
         self.commands = commands
@@ -117,7 +121,10 @@ class Batch:
         return first, others
 
     def fail(self, error: RequestError) -> int:
-        """Report the error to the sink, unless it already got one. Returns how many commands were affected."""
+        """Report `error` to the receiver of this batch's results (`sink`), unless the batch has already failed.
+
+        Returns the number of commands that this call failed.
+        """
         if self.ended:
             return 0
         self.ended = True

@@ -1,8 +1,9 @@
 """Throttles transactions that may take long to apply, so that they do not starve other commands.
 
 Entries are applied one after another, and a transaction of two kilobytes may examine 400,000 records. Once thirty of
-them are in the log, every write on every member waits for them all. So each is weighed by what it may examine, and a
-node has only as many in flight as weigh one transaction of the largest kind. Other commands pass those that wait.
+them are in the log, every write on every member waits for them all. So each transaction gets a cost: the number of
+rows that it may examine. The total cost that a node has in flight is limited to that of the largest possible
+transaction. Other commands overtake the transactions that wait.
 
 A range counts as the whole store, unless a short scan finds few keys in it, as for a lock. The range may grow while
 its transaction waits, so everything written since the scan counts as part of it.
@@ -51,7 +52,8 @@ def cost_of(
 ) -> int:
     """Return how many rows a checked operation may examine; 0 if they are too few to throttle it.
 
-    It may exceed `COST_MAX`, so that in a large store, one range and a hundred still get different queues.
+    The result may exceed `COST_MAX`, so that in a large store, transactions with one range and with a hundred ranges
+    still get different queues.
 
     `count_few` returns the number of keys in a range, or None if they are many.
     """

@@ -1,10 +1,10 @@
 """Decides when queued commands are grouped into a log entry and sent to the consensus engine.
 
-A lone command never waits. If no entry is in flight, all queued commands become one entry at once. Otherwise
-another entry is sent when it is worth its cost: when it has at least half as many commands as are in flight, or many
-commands or bytes. So groups grow with the load, which costs every member less, and a slow network still carries
-several entries at a time. There a command that just misses its group would wait a whole round trip, so a timer sends
-it after a fraction of the round trip.
+A lone command never waits. If no entry is in flight, all queued commands become one entry at once. Otherwise another
+entry is sent when it is worth its cost: when it has at least half as many commands as are in flight, or many commands
+or bytes. So groups grow with the load, which costs every member less, and a slow network still carries several
+entries at a time. On a slow network, a command that just misses its group would wait a whole round trip, so a timer
+sends it after a fraction of the round trip.
 
 Commands that may take long to apply have a separate queue (`costly.py`) and separate entries. When many bytes are
 queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if

@@ -1,4 +1,4 @@
-"""Holds back commands of newer formats until every member can read them.
+"""Holds back commands that need a newer data format version (*format*) until every member can read them.
 
 A member of an older release would treat an unknown command as malformed, skip it, and hold different data from then
 on. So each member reports through the log which formats it reads (`node/storage/space.py`), and a command of a new
@@ -7,10 +7,10 @@ can no longer open the store after that.
 
 Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
 refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
-the same on all members. A node raises it just before the first command whose result would differ.
+the same on all members. A node raises the store's format just before the first command whose result would differ.
 
-No request raises the store beyond format 5 in passing. A new cluster gets the newest at once (`timekeeper.py`), and
-an upgraded one when an admin finishes the upgrade.
+No request raises the store beyond format 5 as a side effect. A new cluster gets the newest format at once
+(`timekeeper.py`), and an upgraded cluster when an admin finishes the upgrade.
 """
 
 from __future__ import annotations
@@ -32,9 +32,11 @@ _FINISHED_FORMAT: Final = format_of(Op.FORMAT_6)
 def check_format(
     machine: StateMachine, members: Callable[[], Sequence[str]], form: int, *, is_finishing: bool = False
 ) -> None:
-    """Raise Refused or Unavailable, naming the members concerned, unless all `members` read entries of this format.
-    Members that cannot be reached count too. From format 6 on, the upgrade must also be finished, unless this is
-    the command that finishes it."""
+    """Raise Refused or Unavailable unless all `members` can read log entries of data format version `form`.
+
+    The error names the members concerned. Unreachable members count too. From version 6 on, an upgraded cluster must
+    also have run `raftkv finish-upgrade`; `is_finishing` exempts that command itself.
+    """
     if machine.state.form < form:
         check_reports(machine, members, form)
         if form >= _FINISHED_FORMAT and machine.new_cluster_format < form and not is_finishing:
@@ -46,7 +48,10 @@ def check_format(
 
 
 def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
-    """Like `check_format`, but verify every member's supported formats even if the store has that format already."""
+    """Raise Refused or Unavailable unless all `members` have reported that they read data format version `form`.
+
+    Unlike `check_format`, this checks even if the store already has that version.
+    """
     known, reports = members(), machine.members
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")
@@ -66,7 +71,7 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
 
 
 def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> bool:
-    """Return whether the store's format is below `form` although all members read it."""
+    """Return whether the store's data format version is below `form`, although all members support `form`."""
     with suppress(RequestError):
         if machine.state.form < form:
             check_reports(machine, members, form)

@@ -202,8 +202,11 @@ class LeaseExpirer:
         propose: Callable[[bytes, float, int], asyncio.Future[Outcome]],
         can_raise_format: Callable[[], bool],
     ) -> None:
-        """`propose` also takes the command's weight in its entry: see `TypedOperation.weight`. `can_raise_format`
-        returns whether the store may get format 5, in which a large lease ends in one revision."""
+        """`propose` also takes the command's weight in its entry: see `TypedOperation.weight`.
+
+        `can_raise_format` returns whether the store may be upgraded to data format version 5, in which a large lease
+        is removed in one revision.
+        """
         self._can_raise_format = can_raise_format
         self._machine = machine
         self._propose = propose

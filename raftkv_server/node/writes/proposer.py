@@ -159,7 +159,10 @@ class Proposer:
         return sink.future
 
     def set_history(self, history_id: bytes) -> None:
-        """Set the epoch for new entries. Before genesis it is b"", and batches stay queued."""
+        """Set the Raft log id (epoch) that new entries carry.
+
+        Until the cluster is bootstrapped, `history_id` is b"" and batches stay queued.
+        """
         self._dispatcher.history_id = history_id
         if self._backlog.queue or self._backlog.costly.lines:
             self._dispatcher.schedule()

@@ -1,7 +1,7 @@
 """Looks up the result of a retried command in the table of idempotency keys, without proposing it.
 
-A write check needs that for a retry that it refuses: if it were proposed, its key might expire first, and it would be
-applied unchecked.
+This is needed when a validation plugin (write check) refuses a command that may be a retry. If the command were
+proposed instead, its idempotency key might expire first, and the command would be applied unchecked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Upgrades the store's format before the first lease revoke whose result depends on it (`formats.py`).
+"""Upgrades the store's data format version before the first lease revoke whose result depends on it (`formats.py`).
 
 The upgrade prevents a downgrade to an older release, so the node first checks the lease. It must see every key that
 was attached before the request, also through other members, and therefore waits as for a linearizable read. Once the
@@ -67,7 +67,7 @@ class RevokeGate:
         await self._barrier.close()
 
     async def _raise_format_if_needed(self, lease: int, principal_id: bytes, deadline: float) -> None:
-        """Upgrade the store's format on behalf of the revoke's sender, if the revoke requires it."""
+        """Upgrade the store's data format version on behalf of the revoke's sender, if the revoke requires it."""
         machine = self._machine
 
         def needs_format() -> bool:

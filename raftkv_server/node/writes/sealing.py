@@ -1,4 +1,4 @@
-"""Seals a store: ends its epoch and stops writes, so that `raftkv migrate` can move it to another consensus engine.
+"""Seals a store: stops all writes to its Raft log, so that `raftkv migrate` can change the consensus engine.
 
     sealed = await seal(config)          # asks the running node of `config`; the cluster seals once
 
@@ -36,7 +36,7 @@ RETRY_INTERVAL_S: Final = 0.1
 
 
 class Sealed(Struct, frozen=True):
-    """The final position of a store that was sealed for an engine migration.
+    """The final log position of a store that was sealed (made read-only) for a change of consensus engine.
 
     Ids have 32 hex digits, the digest 16.
     """
@@ -104,8 +104,10 @@ async def seal(config: Config) -> Sealed:
 
 
 async def members_and_seal(config: Config) -> tuple[list[MemberStatus], Sealed | None]:
-    """Return the members as the leader sees them, and the seal, or None if the store is not sealed. Raises
-    Unavailable."""
+    """Return the members as the leader sees them, and the position at which `raftkv seal` stopped all writes.
+
+    The second item is None if the store is not sealed. Raises Unavailable.
+    """
     members = await _ask(config, MembersCall(), ASK_S)
     return members, msgspec.msgpack.decode(await _ask(config, SealedCall(), ASK_S), type=Sealed | None)
 

@@ -52,7 +52,7 @@ class DataDirectory(Layout):
         """Take the lock (or the supervisor's), check the directory's identity, and create its subdirectories.
 
         `recovering` and `migrating` also open a directory in which that operation was interrupted. `restoring` marks
-        a new directory as unrestored before it writes anything else.
+        a new directory as awaiting a restore (the file `unrestored`) before anything else is written.
 
         Raises DirectoryLocked, IdentityMismatch, or DataDirectoryError if the directory is unusable.
         """

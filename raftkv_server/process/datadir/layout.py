@@ -141,7 +141,10 @@ class Layout:
             )
 
     def forget(self) -> None:
-        """Remove all data of a node whose creation failed. The `unrestored` mark goes last."""
+        """Remove all data of a node whose creation failed.
+
+        The marker file `unrestored`, which says that a restore is incomplete, is removed last.
+        """
         for folder in self._data_directories:
             shutil.rmtree(folder, ignore_errors=True)
         self.identity_file.unlink(missing_ok=True)

@@ -1,8 +1,9 @@
 """Keeps a second process out of a data directory.
 
-The lock is an `flock`, so the kernel releases it however the process exits. It is on the directory, which no operator
-deletes as a stale lock, and on the file, which is all that earlier releases lock. The supervisor takes it first and
-passes its descriptors to the node, so the directory stays locked while a dead node is restarted.
+The lock is an `flock`, so the kernel releases it however the process exits. Both the directory itself and its `lock`
+file are locked: an operator may delete the file as stale, but earlier releases lock only the file. The supervisor
+takes the lock first and passes its descriptors to the node, so the directory stays locked while a dead node is
+restarted.
 """
 
 from __future__ import annotations
