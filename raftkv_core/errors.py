@@ -109,8 +109,8 @@ class LogDamaged(DataDirectoryError):
 class MachineFault(RaftkvError):
     """Fatal state machine error: a log entry cannot be applied, or the state is inconsistent.
 
-    The entry may be corrupt, from another epoch, out of order, or in an unknown format. Nothing of it was applied;
-    the node stops.
+    The entry may be corrupt, from another Raft log (epoch), out of order, or in an unknown format. Nothing of it was
+    applied; the node stops.
     """
 
     exit_code = 6

@@ -29,10 +29,11 @@ async def follow(
     """Yield the changes under `prefix` in order, each at least once, also across restarts and failovers.
 
     The first run starts at the current revision. Changes count as handled when the loop requests the next batch. The
-    key `raftkv/positions/NAME` records that at most once a second, so the next run may repeat the last changes.
+    key `raftkv/positions/NAME` holds a checkpoint of that progress. It is updated at most once a second, so the next
+    run may repeat the last changes.
 
-    If the checkpoint has been compacted, changes may be missing. That raises Compacted, unless `on_gap` is given:
-    that callback should re-read the prefix, and the watch then resumes from just before the call.
+    If the checkpoint has been compacted, changes may be missing. The generator then raises Compacted, unless `on_gap`
+    is given: that callback should re-read the prefix, and the watch then resumes from just before the call.
     """
     position = _Checkpoint(store, POSITIONS + name)
     stem = prefix.rstrip(b"\xff")

@@ -159,7 +159,9 @@ class Generations:
         self.number += 1
 
     def tidy(self) -> None:
-        """Remove old generations that no reader has locked. Call this periodically.
+        """Remove the directories of replaced stores (old generations) that no reader has locked.
+
+        Call this periodically.
 
         Open files in removed stores stay usable until they are closed, but no file can be created there.
         """

@@ -68,7 +68,7 @@ class Entry(NamedTuple):
 
 
 class Status(IntEnum):
-    """The result of a command. Only OK changes the store. The numbers are part of the format."""
+    """The result of a command. Only OK changes the store. The numbers are part of the data format."""
 
     OK = 0
     INVALID = 1

@@ -345,8 +345,8 @@ def txn(
 
     The encoding uses the oldest opcode that can express the transaction. A `WideTxn` (nesting, large ranges) is
     refused until all members can read it. With `is_strict`, a compare of `MOD` must also hold for the revision of
-    each deletion in its range, and for the compacted revision, up to which deletions are unknown. That raises the
-    store to format 5.
+    each deletion in its range, and for the compacted revision, up to which deletions are unknown. A strict
+    transaction upgrades the store to data format version 5.
     """
     _check_txn_parts(compares, then, otherwise)
     used = {operation[0] for operation in (*then, *otherwise)}
@@ -424,7 +424,10 @@ def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
 
 
 def move_names(source: str, names: Sequence[MovedName], now_s: int, roles: Sequence[MovedRole] = ()) -> bytes:
-    """Build a migration command that replaces all users and roles imported so far. Roles need store format 9."""
+    """Build a migration command that replaces all users and roles imported so far.
+
+    Roles need data format version 9.
+    """
     if roles:
         return _command(moves.MoveRoles(source, names, now_s, roles))
     return _command(moves.MoveNames(source, names, now_s))
@@ -588,7 +591,7 @@ def genesis(
     base_revision: int = 0,
     base: Base = NO_BASE,
 ) -> bytes:
-    """Build the first command of a new Raft log, which starts an epoch of the store.
+    """Build the first command of a new Raft log. `history_id` identifies that log, which is also called an epoch.
 
     Ids have 16 bytes, and `values` contains every setting.
 
@@ -628,34 +631,46 @@ def seal(history_id: bytes) -> bytes:
 
 
 def format_5() -> bytes:
-    """Build a command that upgrades the store to format 5, whose semantics then apply to later commands."""
+    """Build a command that upgrades the store to data format version 5, whose rules then apply to later commands."""
     return _command(cluster.Format5())
 
 
 def format_6() -> bytes:
-    """Build a command that upgrades the store to format 6. Releases before 0.1.4 cannot open it afterwards."""
+    """Build a command that upgrades the store to data format version 6.
+
+    Releases before 0.1.4 cannot open the store afterwards.
+    """
     return _command(cluster.Format6())
 
 
 def format_7() -> bytes:
-    """Build a command that upgrades the store to format 7. Releases before 0.1.5 cannot open it afterwards."""
+    """Build a command that upgrades the store to data format version 7.
+
+    Releases before 0.1.5 cannot open the store afterwards.
+    """
     return _command(cluster.Format7())
 
 
 def format_8() -> bytes:
-    """Build a command that upgrades the store to format 8. Releases before 0.1.6 cannot open it afterwards."""
+    """Build a command that upgrades the store to data format version 8.
+
+    Releases before 0.1.6 cannot open the store afterwards.
+    """
     return _command(cluster.Format8())
 
 
 def format_9() -> bytes:
-    """Build a command that upgrades the store to format 9. Releases before 0.1.7 cannot open it afterwards."""
+    """Build a command that upgrades the store to data format version 9.
+
+    Releases before 0.1.7 cannot open the store afterwards.
+    """
     return _command(cluster.Format9())
 
 
 def format_10() -> bytes:
-    """Build a command that upgrades the store to format 10, which finishes a rolling upgrade.
+    """Build a command that upgrades the store to data format version 10, which finishes a rolling upgrade.
 
-    Releases before 0.1.8 cannot open it afterwards.
+    Releases before 0.1.8 cannot open the store afterwards.
     """
     return _command(cluster.Format10())
 

@@ -96,7 +96,10 @@ _LAST_OPERATIONS: Final = (
 
 
 def format_of(op: int) -> int:
-    """Return the entry format that a command needs. Members that read only older formats do not know the command."""
+    """Return the data format version that introduced the opcode `op`.
+
+    Members that read only older versions do not know the opcode.
+    """
     return 2 + bisect_left(_LAST_OPERATIONS, op)
 
 

@@ -5,10 +5,11 @@ user loses a permission or a credential. A worker authorizes a command against i
 machine rejects the command if their version is outdated. So no write is applied after the entry that revoked its
 permission, and the state machine need not check keys again.
 
-From format 6 on, a principal with version 0 is a label: it names the admin of a token file for the audit log, and the
-command is otherwise treated as having no user.
+From data format version 6 on, a principal whose permissions version is 0 is an audit *label*: it names the admin of a
+token file for the audit log, and the command is otherwise treated as having no user.
 
-From format 7 on, a zero byte and the person behind a shared user account may follow the principal, for the audit log.
+From version 7 on, a zero byte and the person behind a shared user account may follow the principal, for the audit
+log.
 """
 
 from __future__ import annotations
@@ -93,6 +94,9 @@ def is_label(principal: bytes) -> bool:
 
 
 def split_user(data: bytes) -> tuple[bytes, bytes]:
-    """Like `split_principal`, but return b"" for a principal that is only an audit label (permissions version 0)."""
+    """Split `data` into its sender (principal) and the command, like `split_principal`.
+
+    The sender is returned as b"" if it has permissions version 0, and so only names an admin for the audit log.
+    """
     principal, command = split_principal(data)
     return b"" if is_label(principal) else principal, command

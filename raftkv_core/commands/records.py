@@ -93,7 +93,7 @@ class ChangeRow(NamedTuple):
     key: bytes
     prev: tuple[int, int]
     total_before: int
-    """Cumulative size in bytes of all earlier changes in the same epoch."""
+    """Cumulative size in bytes of all earlier changes in the same Raft log (epoch)."""
     preimage: bytes | None
     writer: str = ""
     """The user who deleted the key. The writer of a put is in its record."""
@@ -142,7 +142,7 @@ def decode_record(row: bytes) -> Record:
 
 
 def without_value(row: bytes) -> bytes:
-    """Return an encoded record with an empty value."""
+    """Return a copy of the encoded record `row` with the value removed and the metadata unchanged."""
     return row[: len(row) - len(decode_record(row).value)]
 
 

@@ -41,7 +41,7 @@ Where = Callable[[str], str]
 def capabilities(config: Config, registry: Registry) -> frozenset[str]:
     """Return the capabilities of the configured storage and consensus engines together.
 
-    `durable` requires both a storage engine that claims it and `log.sync`: without the sync, a power loss loses the
+    `durable` requires both a storage engine that declares it and `log.sync`: without the sync, a power loss loses the
     newest acknowledged writes, even if the storage survives.
     """
     storage, consensus = registry.storage(config.storage.name), registry.consensus(config.consensus.name)

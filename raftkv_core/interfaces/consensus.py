@@ -2,8 +2,8 @@
 
 The core creates an engine with `factory(context, settings)` and runs it on the node's event loop. It works the same
 on every member: followers forward requests to the leader. An engine takes time, randomness, files, sockets and tasks
-only from its context, so that tests can simulate it; one that runs Raft in another process does not claim
-`simulatable`.
+only from its context, so that tests can simulate it; one that runs Raft in another process does not declare the
+capability `simulatable`.
 """
 
 from __future__ import annotations
@@ -181,11 +181,15 @@ class Machine(Protocol):
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
         """Apply entries in order. Never blocks, and never raises for an invalid command.
 
-        Entries at or below `applied` are skipped. A gap (`prev_index` above `applied`) stops the node. So does the
-        first entry of an epoch that began on restored data, if this store lacks that data ("needs a stream"): only
-        the members that the cluster began with can use the log from entry 1.
+        `prev_index` is the log index just before the first of `entries`. Entries at or below `applied` are skipped. A
+        gap (`prev_index` above `applied`) stops the node.
 
-        After `fatal`, whether called by the engine or the core, nothing is applied and `applied` no longer moves.
+        If a cluster was started from restored data, its log does not contain that data. Only the initial members,
+        which have the data, can apply such a log from entry 1. Any other node needs a snapshot first; given entry 1,
+        it stops with the error "needs a stream".
+
+        Once the engine or the core has reported an unrecoverable error through `fatal`, no more entries are applied
+        and `applied` no longer advances.
         """
 
     def advance(self, index: int, term: int) -> None:
@@ -208,7 +212,10 @@ class Machine(Protocol):
 
     @property
     def engine_state(self) -> bytes:
-        """Opaque bytes that the consensus engine keeps in the store; b"" initially and after a new epoch begins."""
+        """Opaque bytes that the consensus engine keeps in the store.
+
+        They are b"" initially, and again when a restore, a recovery or a change of engine begins a new Raft log.
+        """
 
     def set_engine_state(self, state: bytes, at: Position) -> None:
         """Change `engine_state` in the same storage transaction as the entry at `at`.
@@ -408,8 +415,8 @@ class Consensus(ABC):
     def set_history(self, history_id: bytes) -> None:  # noqa: B027
         """Persist the 16-byte id of the epoch (the cluster's current Raft log) when it is created or joined.
 
-        Called within `Machine.apply` or `restore`, before storage holds any of its data. An engine that keeps its own
-        log makes the id durable there before it returns; the core updates its own log itself.
+        Called within `Machine.apply` or `restore`, before storage holds any of that epoch's data. An engine that
+        keeps its own log makes the id durable in that log before it returns; the core updates its own log itself.
         """
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member] | None:  # noqa: ARG002
@@ -424,13 +431,15 @@ class Consensus(ABC):
         return None
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:  # noqa: ARG002
-        """Clear and return the persisted refusal to start that a peer (the witness) caused; None if absent.
+        """Let this member start again after a peer (the *witness*) reported that the member has lost data.
+
+        Clears the persisted refusal to start and returns it, or returns None if there is none.
 
         Optional. Called instead of `start`.
 
         Call `confirm` before any change, and propagate its exceptions. Afterwards the member must not vote until it
-        has contacted the witness, or all members if that is unknown. Raises DataDirectoryError if the change cannot
-        be stored, or if the member's own records show that it has lost data.
+        has contacted the witness, or all members if the witness is unknown. Raises DataDirectoryError if the change
+        cannot be stored, or if the member's own records show that it has lost data.
         """
         return None
 
@@ -438,10 +447,11 @@ class Consensus(ABC):
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         """Make this the first member of a new cluster. Called once, before `start`, on an empty log.
 
-        `base` is where the log begins: (0, 0), or the sealed position after a change of engine. At (0, 0), the other
-        `members` start with empty logs and without this call. Above it every member has the same data, and each of
-        them is bootstrapped: a store without its log would count as having lost entries. All of them then get equal
-        `members`, including directory ids, and must write identical bytes to their logs.
+        `base` is where the log begins: (0, 0), or, after a change of engine, the position at which `raftkv seal`
+        ended the old log. At (0, 0), the other `members` start with empty logs and without this call. If `base` is
+        above (0, 0), every member has the same data, and each of them is bootstrapped: a store without its log would
+        count as having lost entries. All of them then get equal `members`, including directory ids, and must write
+        identical bytes to their logs.
         """
 
     @abstractmethod
@@ -568,12 +578,12 @@ class Consensus(ABC):
 
         Engines with the capability `membership` override this method, `remove_member` and `transfer_leadership`.
 
-        A new member first receives a snapshot (`Machine.snapshot` here, `Machine.restore` there), then the entries
-        after the snapshot's position. That holds even if the log still contains entry 1: the epoch may have begun on
-        restored data, which is in no log.
+        A new member first receives a snapshot (`Machine.snapshot` on the sender, `Machine.restore` on the new
+        member), then the entries after the snapshot's position. The snapshot is needed even if the log still contains
+        entry 1: the cluster may have been started from restored data, which is in no log.
 
         With the capability `observers`, a member gets the role that `member.is_observer` asks for, also if it has the
-        other one. A voter may be down when it loses its vote, and a leader transfers leadership first.
+        other role. A voter may be down when it loses its vote, and a leader transfers leadership first.
         """
         self._no_membership()
 
@@ -587,7 +597,7 @@ class Consensus(ABC):
         """Stop this member from leading until the process restarts, because its data is corrupt.
 
         If it is the leader, transfer leadership at once, and ignore transfers back. Keep voting and keep the log.
-        Called after `start`, and only on engines that claim `replicated`.
+        Called after `start`, and only on engines that declare the capability `replicated`.
         """
 
     async def step_down(self, abstain_s: float) -> None:  # noqa: ARG002

@@ -29,7 +29,7 @@ class Log(Protocol):
 
     @property
     def history_id(self) -> bytes:
-        """The 16-byte id of the epoch that this log belongs to, set by the core.
+        """The 16-byte cluster-wide id of this Raft log (the epoch), set by the core.
 
         It is b"" until the first command is applied or a snapshot is installed.
         """

@@ -65,10 +65,10 @@ class PlumbingStore(ReportingStore, Protocol):
         """
 
     def standing(self) -> Standing:
-        """Return the cached term, epoch id and compacted revision, no older than the node's last response.
+        """Return the cached term, Raft log id (epoch) and compacted revision.
 
-        It costs no more than reading an attribute, and never raises. The exact revision for a `Compacted` is in that
-        error.
+        The values are no older than the node's last response. The call costs no more than reading an attribute, and
+        never raises. When handling a `Compacted` error, take the exact compacted revision from the error instead.
         """
 
     def leader_monitor(self) -> LeaderMonitor:

@@ -163,7 +163,7 @@ class DataStore(Protocol):
         """Return the revision that the store had at a time (milliseconds since 1970), to about a second.
 
         A time in the future gives the newest revision. Raises Compacted if the history does not reach back so far,
-        and Refused (`no_times`) if the store format is below 5.
+        and Refused (`no_times`) if the store's data format version is below 5.
         """
 
     async def lease(

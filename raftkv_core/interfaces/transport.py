@@ -7,7 +7,7 @@ with status 0 after SIGTERM. `raftkv_server.frontend` has helpers for both kinds
 
 Every transport must guarantee the following to its clients (`raftkv_testing.transport` tests it):
 
-- Keys and values are bytes and pass through unchanged; sizes beyond the format's limits are refused.
+- Keys and values are bytes and pass through unchanged; sizes beyond the limits in `raftkv_core.limits` are refused.
 - The level and revisions of a read are passed on, and the response reports those that the store used.
 - One request is one command: nothing is proposed twice, especially not after OutcomeUnknown. An incomplete
   request is not proposed.

@@ -164,7 +164,7 @@ def _check_prefix(prefix: bytes) -> None:
 
 
 class RaiseFormat(AdminOperation, frozen=True):
-    """Base of operations that only upgrade the store format.
+    """Base of operations that only upgrade the store's data format version.
 
     The audit log records every upgrade, whatever its cause.
     """
@@ -180,13 +180,19 @@ class RaiseFormat(AdminOperation, frozen=True):
 
 @describes(Op.FORMAT_5)
 class Format5(RaiseFormat, frozen=True):
-    """Upgrades the store to format 5, which changes how some operations work: see `node/writes/formats.py`."""
+    """Upgrades the store to data format version 5.
+
+    That version changes how some operations work: see `node/writes/formats.py`.
+    """
 
     raise_cause = "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3"
 
 
 class FinishUpgrade(RaiseFormat, frozen=True):
-    """Finishes a rolling upgrade by enabling a new store format, whose other operations are rejected until then."""
+    """Finishes a rolling upgrade by enabling a new data format version.
+
+    The other operations of that version are rejected until then.
+    """
 
     raise_cause = "finish-upgrade"
 
@@ -198,7 +204,7 @@ class Format6(FinishUpgrade, frozen=True):
 
 @describes(Op.FORMAT_7)
 class Format7(FinishUpgrade, frozen=True):
-    """Upgrades the store to format 7, which adds row checksums: see `fsm/storage/checksums.py`."""
+    """Upgrades the store to data format version 7, which adds row checksums: see `fsm/storage/checksums.py`."""
 
 
 @describes(Op.FORMAT_8)
@@ -213,7 +219,10 @@ class Format9(FinishUpgrade, frozen=True):
 
 @describes(Op.FORMAT_10)
 class Format10(FinishUpgrade, frozen=True):
-    """Upgrades the store to format 10, in which a user can take over an ownerless lease: see `fsm/leases.py`."""
+    """Upgrades the store to data format version 10.
+
+    From that version on, a user can take over an ownerless lease: see `fsm/leases.py`.
+    """
 
 
 # -------------------------------------------------------------------- proposed by nodes
