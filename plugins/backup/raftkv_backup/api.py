@@ -72,7 +72,7 @@ def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoc
 
 
 def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[str]:
-    """Return the ids of all epochs in a target, including those without a complete backup."""
+    """Return the ids of all backup series (epochs) in a target, including those without a complete backup."""
     require_libraries()
     from raftkv_backup.epochs import epoch_ids
     from raftkv_backup.target import Target
@@ -83,7 +83,10 @@ def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[s
 def find_unreadable(
     address: str, cluster: str, key_file: Path, credentials_file: Path | None, *, silence_s: float = 0
 ) -> dict[str, str]:
-    """Describe, per epoch, the cluster's backups that the key file cannot decrypt. `silence_s` is a read timeout."""
+    """Describe the backups of `cluster` that `key_file` cannot decrypt.
+
+    Returns a message for each affected backup series (epoch), by its id. `silence_s` is a read timeout.
+    """
     require_libraries()
     from raftkv_backup.target import Target
     from raftkv_backup.unreadable import describe_unreadable
@@ -100,7 +103,10 @@ def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
-    """List the epochs, and let the user choose. Without a terminal, the error lists them."""
+    """Print the backup series (epochs), and return the one that the user chooses.
+
+    Without a terminal, several series cause a ConfigError that lists them.
+    """
     from raftkv_backup.epochs import choose_epoch
 
     if not sys.stdin.isatty():
@@ -125,8 +131,9 @@ def fetch(
 ) -> Fetched:
     """Download the newest restore point up to `at` as an ordinary backup file. A path is written atomically.
 
-    `epoch` is an id prefix. If several epochs match, `choose` is called, or an error lists them. Corruption that does
-    not prevent the restore, and a gap at that time, are reported on standard error.
+    `epoch` selects a backup series by a prefix of its id. If several series match, `choose` is called, or an error
+    lists them. Corruption that does not prevent the restore, and a gap in the backups at the time `at`, are reported
+    on standard error.
     """
     require_libraries()
     from raftkv_backup import restore

@@ -1,4 +1,7 @@
-"""Lists an epoch's backups, and works out which can be restored. A *cut* is a full or incremental backup."""
+"""Lists the backups of one series (epoch), and works out which can be restored.
+
+A *cut* is a full or incremental backup.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +74,7 @@ def _cuts(names: Iterable[str]) -> list[Cut]:
 
 @dataclass(frozen=True)
 class Catalog:
-    """A listing of one epoch's backups and data objects in the target."""
+    """A listing of the backups and data objects of one backup series (epoch) in the target."""
 
     cuts: list[Cut]
     """All full and incremental backups, oldest first."""
@@ -80,7 +83,7 @@ class Catalog:
 
     @classmethod
     def read(cls, target: Target, epoch: str) -> Catalog:
-        """List an epoch's objects.
+        """List the objects in `target` that belong to the backup series with the id `epoch`.
 
         A backup being uploaded or deleted never looks incomplete: its manifest is written last and deleted first.
         """

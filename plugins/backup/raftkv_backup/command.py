@@ -165,7 +165,10 @@ def verify(
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
-    """Return the running cluster's epoch id; "" if no URL was given or the cluster is unreachable."""
+    """Return the id of the running cluster's Raft log (epoch), which also names its backup series.
+
+    Returns "" if no URL was given or the cluster is unreachable.
+    """
     if (source := context.get_parameter_source("url")) and source.name != "DEFAULT":
         try:
             with connect() as db:

@@ -1,4 +1,4 @@
-"""The clusters and epochs that have backups in a target, as `raftkv backups list` shows them."""
+"""The clusters and their backup series (epochs) in a target, as `raftkv backups list` shows them."""
 
 from __future__ import annotations
 
@@ -55,8 +55,10 @@ def epoch_ids(target: Target) -> list[str]:
 
 
 def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
-    """Return the epochs with backups whose id begins with `prefix`, newest first. Raises BackupError if there is
-    none."""
+    """Return the non-empty backup series (epochs) whose id begins with `prefix`, newest first.
+
+    Raises BackupError if there is none.
+    """
     found = []
     for epoch in epoch_ids(target):
         if epoch.startswith(prefix) and (catalog := Catalog.read(target, epoch)).cuts:
@@ -72,7 +74,7 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
 
 
 def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch] | None = None) -> Epoch:
-    """Return the only epoch, or let `ask` choose among several.
+    """Return the only backup series in `epochs`, or let `ask` choose among several.
 
     Without `ask`, raise a ConfigError that lists them.
     """

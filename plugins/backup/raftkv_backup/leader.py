@@ -229,7 +229,10 @@ class Leader:
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:
-        """Return whether `raftkv backups now` was run since the last poll. That also cuts a backoff short."""
+        """Return whether `raftkv backups now` was run since the last poll.
+
+        Such a request also cuts a backoff short.
+        """
         before = self._requested_revision
         if (revision := self.revision) != self._seen_revision:
             with suppress(RequestError):  # the next poll finds the request

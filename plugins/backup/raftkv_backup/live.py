@@ -92,7 +92,8 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
 def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
     """Yield findings for retained backups that the key cannot decrypt.
 
-    Other epochs get only a note, because they may belong to another cluster with the same name.
+    Backup series (epochs) other than the cluster's current one get only the severity `note`, because they may belong
+    to another cluster with the same name.
     """
     try:
         unreadable = api.find_unreadable(

@@ -3,9 +3,10 @@
     EPOCH/full/INDEX-SINCE-TIME-UPLOAD-PARTS-CHECKSUM.json      a manifest; the same under EPOCH/changes/
     EPOCH/parts/UPLOAD-00000.zst.age                            the first of its parts
 
-A manifest's name has all that is needed to plan a restore, so a listing replaces thousands of reads. `UPLOAD` has the
-time at which the upload began and a random number, so no two writers choose one name. An `r` after `SINCE` marks an
-increment that can continue a full backup.
+`EPOCH` is the id of the cluster's Raft log; a restore or a recovery starts a new epoch. A manifest's name has all
+that is needed to plan a restore, so a listing replaces thousands of reads. `UPLOAD` has the time at which the upload
+began and a random number, so no two writers choose one name. An `r` after `SINCE` marks an increment that can
+continue a full backup.
 
 If a store is rolled back, as by a VM snapshot, its epoch gets another *chain*: a directory whose id is the epoch's,
 with the number of the chain added to the first eight digits. Every release reads it as an epoch of its own.
@@ -46,7 +47,10 @@ def chain_id(epoch: str, number: int) -> str:
 
 
 def newest_chain(epoch: str, folders: Iterable[str]) -> str:
-    """Return the id of the epoch's newest backup chain, the directory that new backups go to."""
+    """Return the name of the directory that new backups of the Raft log with the id `epoch` go to.
+
+    Each rollback of the store starts another directory (a *chain*). `folders` lists the existing directories.
+    """
     own = (int(each[:8], 16) for each in folders if re.fullmatch(f"[0-9a-f]{{8}}{epoch[8:]}", each))
     return chain_id(epoch, max(((each - int(epoch[:8], 16)) % 16**8 for each in own), default=0))
 

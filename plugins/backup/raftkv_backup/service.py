@@ -72,7 +72,7 @@ class _Member:
             await asyncio.sleep(self._poll_s)
 
     def _led_epoch(self) -> str:
-        """Return the store's epoch id if this node is the leader; otherwise ""."""
+        """Return the id of the cluster's Raft log (epoch) if this node is the leader; otherwise ""."""
         return str(self._status["history_id"]) if self._status.get("role") == "leader" else ""
 
     async def _lead(self) -> None:

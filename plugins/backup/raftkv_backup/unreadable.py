@@ -22,7 +22,7 @@ __all__ = ["describe_unreadable", "replaced_keys"]
 
 
 def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[str, str]:
-    """Return a message for each of the cluster's epochs with backups that the key file cannot decrypt.
+    """Return a message for each backup series (epoch) of `cluster` with backups that `key_file` cannot decrypt.
 
     Only full backups are examined, because every key change starts with one. Raises RaftkvError.
     """

@@ -22,8 +22,10 @@ _OVERHEAD_BYTES: Final = 1_024
 async def write_parts(
     chunks: AsyncIterator[bytes], recipients: Sequence[Any], put: Callable[[int, bytes], Awaitable[None]]
 ) -> list[Part]:
-    """Compress and encrypt a stream in a thread, and pass each part with its number to `put`. An empty stream has
-    no parts."""
+    """Split `chunks` into parts, compress and encrypt each in a thread, and call `put(number, data)` for each.
+
+    Returns the descriptions of the parts; none if the input is empty.
+    """
     parts: list[Part] = []
     pending, part_bytes = bytearray(), encryption.PART_BYTES
 

@@ -203,9 +203,9 @@ class Greeting:
                 )
 
     def _has_other_epoch(self, history_id: bytes) -> bool:
-        """Whether a peer has a different epoch than this node.
+        """Return whether a peer's `history_id` shows that it belongs to a different Raft log (epoch) than this node.
 
-        A lone member without an epoch must begin one itself, so it refuses any peer that has one.
+        A cluster's only member must create its log id itself. Until it has, it refuses any peer that has an id.
         """
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())

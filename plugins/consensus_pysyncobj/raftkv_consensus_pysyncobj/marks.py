@@ -96,7 +96,10 @@ class Marks:
         self._lost_at = -inf
 
     def start(self, raft: Raft, stop_node: Callable[[str], None]) -> None:
-        """Load the saved high-water marks. Raises DataDirectoryError if they show that this node has lost entries."""
+        """Load the saved marks: the newest committed entry that each member is known to have synced.
+
+        Raises DataDirectoryError if the saved state shows that this node has lost entries.
+        """
         self._load()
         if self._refusal.reason:
             raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET}")
@@ -157,7 +160,9 @@ class Marks:
         return node_id == self._me or self._addresses.get(node_id) == self._peers.places.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
-        """Update each member's high-water mark from the replication state, and return a copy."""
+        """Update each member's mark (its newest synced, committed entry), and return a copy of all marks by node
+        id.
+        """
         if (raft := self._raft) is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
@@ -171,7 +176,10 @@ class Marks:
         return dict(self._marks)
 
     def merge(self, leader: str, marks: Mapping[str, Mark]) -> None:
-        """Adopt the high-water marks sent by the leader, except unsynced ones, which could outlive their entries."""
+        """Adopt the `marks` sent by the leader: the newest committed entry that each member is known to have.
+
+        Marks of members that run without fsync are ignored, because such a mark could outlive its entry.
+        """
         if not self._is_witness(leader):
             return
         for node_id, mark in marks.items():
@@ -184,7 +192,10 @@ class Marks:
             self._marks[node_id] = mark
 
     async def save(self) -> None:
-        """Persist the high-water marks. A failure only weakens rollback detection, so the node continues."""
+        """Persist each member's mark (its newest synced, committed entry).
+
+        A failure only weakens rollback detection, so the node continues.
+        """
         if self._raft is None:
             return
         if not self.awaited():
@@ -284,7 +295,7 @@ class Marks:
     def _reject_possible_clone(self, node_id: str, process: bytes) -> None:
         """Reject a process as a possible clone, and redial the member's address.
 
-        If it responds there, it is trusted.
+        If the same process responds at that address, it is trusted as the real member.
         """
         if (node_id, process) not in self.copies:
             self.copies.add((node_id, process))

@@ -177,15 +177,17 @@ class PeerConnection:
         await self._writer.drain()
 
     async def read_some(self) -> bool:
-        """Wait for any data, as sent by `send_keepalive`; False at the end of the stream. The data is discarded,
-        with TLS unread, so no frame can follow."""
+        """Wait for any data, as sent by `send_keepalive`. Returns False if the peer has closed the connection.
+
+        The data is discarded without passing through TLS, so no frame can be read afterwards.
+        """
         if self._unread:
             self._unread.clear()
             return True
         return bool(await self._reader.read(1_024))
 
     async def until_closed(self) -> None:
-        """Wait for the end of the stream, and discard data before it."""
+        """Wait until the peer closes the connection, and discard any data that arrives."""
         while await self.read_some():
             pass
 

@@ -50,9 +50,11 @@ class Places:
         return self.configured.get(node_id) or members.get(node_id, "")
 
     def of(self, node_id: str, named: str | None) -> list[str]:
-        """Return the addresses to dial: the listed one, then the last reached or the advertised (`named`) one.
+        """Return the addresses at which to dial `node_id`, in order.
 
-        An overridden address is never among them: if this node is a copy, the original runs there.
+        First comes the address from the configuration or the membership. Then comes the address at which the peer was
+        last reached, or the one that it advertised (`named`). A membership address that the configuration overrides
+        is never included: if this node is a clone, the original cluster runs at that address.
         """
         stored = self._membership.now.get(node_id)
         listed, unlisted = self.configured.get(node_id, stored), named

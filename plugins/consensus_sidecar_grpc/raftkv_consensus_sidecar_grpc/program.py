@@ -36,7 +36,7 @@ REMEDY: Final = (
 def provide_program(program_file: str) -> None:
     """Build the sidecar binary if its sources are here and have changed.
 
-    That takes a minute or two and shows progress on standard error. Raises ConfigError as `find_program` does.
+    The build takes a minute or two and shows progress on standard error. Raises ConfigError as `find_program` does.
     """
     if not program_file and _SOURCES is not None:
         subprocess.run(

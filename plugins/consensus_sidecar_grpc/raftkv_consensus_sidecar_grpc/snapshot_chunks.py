@@ -1,4 +1,4 @@
-"""Send a snapshot to another node's sidecar, and install one from there."""
+"""Send a snapshot to another node's sidecar, and install a snapshot received from another node."""
 
 from __future__ import annotations
 

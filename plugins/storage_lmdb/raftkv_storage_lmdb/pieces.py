@@ -1,9 +1,9 @@
 """Splits large values into page-sized chunks when the data file cannot grow.
 
-LMDB stores a row larger than a page in adjacent pages. A file that can grow always has some, but in one that cannot,
-the pages freed by deletes may all be scattered. There, such a row is split into chunks of one page each, so that any
-free page can be used. The chunks are in LMDB's unnamed table, next to the names of the other tables. The row itself
-then holds a pointer to its chunks, called a *note*.
+LMDB stores a row larger than a page in adjacent pages. A file that can grow always has adjacent free pages, but in a
+file that cannot, the pages freed by deletes may all be scattered. In that case, such a row is split into chunks of
+one page each, so that any free page can be used. The chunks are in LMDB's unnamed table, next to the names of the
+other tables. The row itself then holds a pointer to its chunks, called a *note*.
 """
 
 from __future__ import annotations

@@ -428,8 +428,10 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     # ---------------------------------------------------------------- admission
 
     def _admit(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
-        """Refuse rows that exceed the format's limits, or would use the reserve. Returns the size of the longest key,
-        and the sizes of the values."""
+        """Refuse rows that exceed RaftKV's size limits, or would use the reserved space.
+
+        Returns the size of the longest key, and the sizes of the values.
+        """
         if not rows:
             return 0, []
         key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]

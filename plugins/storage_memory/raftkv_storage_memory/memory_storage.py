@@ -56,7 +56,7 @@ class MemoryStorage(Storage):
         return _MemoryWrite(self._tables)
 
     def sync(self) -> None:
-        """Does nothing: this engine does not claim the capability `durable`."""
+        """Does nothing: this engine does not declare the capability `durable`."""
         self._tables.check_open()
 
     def begin_restore(self) -> Restore:

@@ -43,7 +43,7 @@ class Codec(Protocol):
         """Decode the single request of a unary call from its complete body."""
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
-        """Decode and consume up to `count_max` fully received requests of a stream."""
+        """Decode and consume up to `count_max` fully received requests of a streaming RPC."""
 
     def answer(self, exchange: Exchange, response: Message) -> None: ...
 
@@ -51,13 +51,13 @@ class Codec(Protocol):
         """Send a large range incrementally as one response, which stays incomplete if a part raises."""
 
     def send(self, exchange: Exchange, response: bytes, kind: type[Message]) -> None:
-        """Send one serialized response of a stream."""
+        """Send one serialized response of a streaming RPC."""
 
     def end(self, exchange: Exchange) -> None:
-        """End a stream without an error."""
+        """End a streaming RPC without an error."""
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        """End a call or a stream with an error."""
+        """End a unary or streaming RPC with the error `failure`."""
 
 
 class BaseRoute:

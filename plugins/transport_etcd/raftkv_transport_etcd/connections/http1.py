@@ -66,7 +66,7 @@ class Request(Exchange):
         super().complete()
 
     def pause_if_ahead(self) -> None:
-        """Pause reading while a stream has more than `AHEAD_BYTES` of unconsumed input."""
+        """Pause reading while a streaming RPC has more than `AHEAD_BYTES` of unconsumed input."""
         if self.route.is_stream and len(self.body) > AHEAD_BYTES and not (self.is_answered or self.is_complete):
             self.connection.input.pause()
 

@@ -124,7 +124,7 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
 
 
 def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams: bool) -> None:
-    """Replay etcd's revisions until no client is active there, or raise RaftkvError.
+    """Replay etcd's revisions until etcd has no active client, or raise RaftkvError.
 
     Later revisions are skipped: they only expire leases that disconnected clients could not renew.
     """

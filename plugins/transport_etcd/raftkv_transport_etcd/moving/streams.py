@@ -50,7 +50,10 @@ class Streams:
         ]
 
     def _read(self, urls: Collection[SplitResult]) -> dict[int, int]:
-        """Return the stream counts by responding member id, because a URL may reach any member."""
+        """Return the number of open watch and keep-alive streams of each etcd member that responds at `urls`.
+
+        The result is keyed by member id, because a URL may reach any member.
+        """
         with ThreadPoolExecutor() as threads:
             pages = threads.map(lambda url: read_page(url, "/metrics", self._credentials, TIMEOUT_S).text, urls)
         counts = {}

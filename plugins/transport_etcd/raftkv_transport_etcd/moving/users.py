@@ -1,6 +1,7 @@
 """Converts etcd's users and roles for migration, and reports where permissions would differ.
 
-Data formats before 9 have no roles. There, each user is granted the permissions of its roles directly.
+RaftKV's data format versions before 9 have no roles. In such a store, each user is granted the permissions of its
+roles directly.
 """
 
 from __future__ import annotations

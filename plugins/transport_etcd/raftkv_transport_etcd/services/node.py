@@ -44,8 +44,8 @@ class Node:
     def header(self, revision: int) -> ResponseHeader:
         """Build a response header.
 
-        The cluster id is derived from the store's epoch, because terms restart in a new epoch, and Patroni rejects a
-        lower term from the same cluster.
+        The cluster id is derived from the id of the Raft log (epoch). Terms restart when a new log begins, as after a
+        restore, and Patroni rejects a lower term from the same cluster id.
         """
         term, epoch, _compacted = self.store.standing()
         if epoch != self._epoch:
@@ -60,7 +60,7 @@ class Node:
         """Return the current revision, which is at least 1.
 
         An empty store has revision 0 and an empty etcd has 1. Clients take 0 for "none", and would miss changes when
-        they watch from there.
+        they watch from revision 0.
         """
         _record, info = await self.store.get(FIRST_KEY)
         if info.revision:

@@ -3,8 +3,8 @@
 This works as long as the transaction puts no long key.
 
 Among short keys, a long bound can be replaced by a short one. The two differ only in the long keys that begin like
-the bound. So the shortened request is nested in a transaction which first compares that there are none. That is right
-also if the limits are raised meanwhile, and members on older releases can execute it.
+the bound. So the shortened request is nested in a transaction which first compares that no such long keys exist. The
+rewritten transaction stays correct if the limits are raised meanwhile, and members on older releases can execute it.
 """
 
 from __future__ import annotations

@@ -46,7 +46,8 @@ class AccessControl:
 
         Returns None if the route needs no credential. `changes`: whether the request may modify state.
 
-        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot confirm its users.
+        Raises Problem 403 or 421, Unauthorized, Forbidden, or Unavailable if the node cannot verify that its user
+        list is up to date.
         """
         if self._checks_host:
             host = fields.get(b"host", b"")

@@ -105,7 +105,11 @@ class JoinResource(_ChangeResource):
 
 
 async def _check_sizes(req: Request, node_id: str) -> None:
-    """Raise InvalidRequest unless the new node can hold the store's keys and values. Older nodes send no header."""
+    """Raise InvalidRequest unless the joining node supports the largest keys and values that this cluster allows.
+
+    The node `node_id` states its limits in the request headers `Raftkv-Key-Bytes` and `Raftkv-Value-Bytes`. Nodes of
+    older releases send neither header, and are assumed to have the default limits.
+    """
     sizes = (await req.store.status())["sizes"]
     for what, usual_bytes in (("key", KEY_BYTES_MAX), ("value", VALUE_BYTES_MAX)):
         header = req.fields.get(f"raftkv-{what}-bytes".encode(), b"")

@@ -1,7 +1,8 @@
 """Fences off the old cluster after a disaster recovery, so that clients do not reconnect to it.
 
-A recovered cluster names the former epoch in each response. A client that has seen that sends it with each request,
-and nodes of that epoch refuse the request.
+A recovery starts a Raft log with a new id (epoch). The recovered cluster names the old epoch in each response. A
+client that has seen such a response sends the old epoch with each request, and nodes that are still in that epoch
+refuse the request.
 """
 
 from __future__ import annotations

@@ -153,7 +153,7 @@ class SettingsResource(Resource):
 
 
 class UpgradeResource(Resource):
-    """POST `/v1/upgrade`: raise the store to the newest format, if all members read it."""
+    """POST `/v1/upgrade`: upgrade the store to the newest data format version, if all members read it."""
 
     @writes(
         "[finish an upgrade](../run/upgrades.md)",
