@@ -4,8 +4,9 @@ Git does not track secrets, so a copy of the cluster folder may hold outdated ve
 
     D/hosts/fingerprints   a line for each deployed version of a file: its number, its name, and keyed checksums
 
-The hosts keep these lines too, and the key. Without that key, a checksum cannot even confirm a guess. It is derived
-from the cluster's secret of the first deployment, so the folder alone suffices after a total loss.
+The hosts keep these lines too, along with the checksum key. Without that key, a checksum cannot even be used to
+verify a guessed secret. The key is derived from the cluster secret of the first deployment, so the cluster folder
+alone suffices after all hosts are lost.
 """
 
 from __future__ import annotations

@@ -35,9 +35,10 @@ class Records(NamedTuple):
         return [choice for choice, _count in Counter(self.choices).most_common()]
 
     def rivals_of(self, choice: Choice) -> list[Choice]:
-        """Return the competing choices for the same epoch that may have reached a majority.
+        """Return the recorded choices that compete with `choice` and may have reached a majority of the hosts.
 
-        An unreachable host may hold any choice.
+        A choice names the node whose data seeds the new cluster. Two choices compete if they abandon the same old
+        cluster (epoch). An unreachable host may hold any choice.
         """
         rivals = []
         for other, count in Counter(self.choices).most_common():
@@ -61,10 +62,10 @@ class Progress(Enum):
 def find_progress(
     records: Records, kept_nodes: Set[str], epochs_with_leader: Set[str], recovered: Sequence[Choice]
 ) -> tuple[Progress, Choice | None]:
-    """Decide whether to finish an earlier take-over attempt, and return its choice.
+    """Return how far an earlier failover attempt got, and its choice of the node to recover; None if not begun.
 
-    `kept_nodes` are the folder's nodes if it names only voters of this zone, and otherwise none. `recovered` are the
-    nodes that run as a cluster of one, each with the epoch that it succeeds.
+    `kept_nodes` are the nodes in the cluster folder if that names only voters of this zone, and otherwise empty.
+    `recovered` are the nodes that run as a cluster of one, each with the id (epoch) of the cluster that it replaced.
     """
     for choice in records.most_common():
         is_old_site_back = choice.epoch in epochs_with_leader
@@ -101,8 +102,9 @@ class Verdict(Enum):
 
 
 def find_suspects(records: Records, nodes: Sequence[StoppedNode]) -> set[str]:
-    """Return the nodes that an earlier take-over chose and may have recovered, where no other node has data to
-    confirm it.
+    """Return the ids of nodes that an earlier failover attempt chose and may already have recovered.
+
+    A node is included only if no other node has data that would show whether the recovery happened.
 
     They must be started before `choose_data`, because only a running node tells whether it is the only member.
     """
@@ -141,7 +143,9 @@ def choose_data(
 
 
 def _find_binding(records: Records, nodes: Sequence[StoppedNode]) -> Records:
-    """Return the earlier choices that must be honoured: they abandon an epoch of `nodes`, and their node may
+    """Return the choices of earlier failover attempts that must be honoured.
+
+    A choice is binding if it abandons a cluster (epoch) that one of `nodes` belongs to, and the chosen node may
     already be recovered.
     """
     epochs = {node.epoch for node in nodes}

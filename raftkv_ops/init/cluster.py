@@ -204,7 +204,10 @@ class Cluster:
         self.removed += node_ids
 
     def key(self, name: str) -> bytes:
-        """Return the private key in a file, or generate a key if the operator has deleted the file."""
+        """Return the private key from the file `name` in the cluster directory.
+
+        If the operator has deleted the file, return a newly generated key, without saving it.
+        """
         return path.read_bytes() if (path := self.folder / name).exists() else new_key()
 
     def argument(self, name: str) -> str:

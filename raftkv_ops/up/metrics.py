@@ -41,7 +41,10 @@ class Samples:
         """Time and revision of the last rate calculation."""
 
     def take(self, status: Mapping[str, Any], now: float) -> None:
-        """Record a status that arrived at `now`. A new epoch resets the rate: its first revisions are not writes."""
+        """Record a node's status that arrived at `now`.
+
+        The write rate is reset when a new Raft log (epoch) begins, because the revision then jumps without writes.
+        """
         if status["history_id"] != self._history:
             self._history = status["history_id"]
             self.forget_rate()
