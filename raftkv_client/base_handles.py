@@ -1,7 +1,8 @@
 """Base classes of the lease and lock objects of `Client` and `AsyncClient`.
 
-Many threads or tasks may use one object at once. Each acquisition has a claim of its own, so they queue in the store
-like any other clients. `ownership.py` has the rules for which claim a caller means.
+Many threads or tasks may use one object at once. Each acquisition has its own entry (a *claim*) in the lock's queue,
+so the threads or tasks queue in the store like any other clients. `ownership.py` has the rules for which claim a
+caller means.
 """
 
 from __future__ import annotations

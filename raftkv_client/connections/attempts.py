@@ -6,9 +6,10 @@ OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So bot
 - After a failure, the next node is tried. Once all have failed, the client backs off exponentially, with jitter.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
 - One address may lead to several nodes, so a silent request is repeated on a new connection (`overdue.py`).
-- A request for a lock may be silent for an hour, so the client checks meanwhile that its claim is in the queue.
+- A request for a lock may be silent for an hour, so the client checks meanwhile that it is still in the lock's queue.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
-- So is one that may have been applied: it is idempotent, by nature or by its sequence number (`idempotency.py`).
+- A request that may have been applied is sent again too: it is idempotent, by nature or by its sequence number
+  (`idempotency.py`).
 - A rate-limited caller stays with its node, and waits for the `retry_after_s` of the response.
 - The call's timeout ends all of that, and the last failure is raised.
 - A refused write is not sent again if the time left is too short to receive the response (`deadlines.py`).
@@ -500,9 +501,10 @@ def _unsettled_error(cause: str) -> Unavailable:
 def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> None:
     """Raise ConnectionError if the response may be from a cluster that disaster recovery has replaced.
 
-    `sent` holds the epochs that the client refused when it sent the request.
+    Each incarnation of a cluster has an id, its *epoch*. `sent` holds the epochs that the client knew to be replaced
+    when it sent the request.
 
-    A cluster that was given up may have a predecessor too, so only the retry shows which of two is the newer.
+    A replaced cluster may itself have replaced an earlier one, so only a retry shows which of two clusters is newer.
     """
     predecessor = answer.headers.get("raftkv-succeeds", "")
     if {*nodes.refused_epochs} - {*sent, predecessor}:

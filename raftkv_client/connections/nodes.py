@@ -137,8 +137,9 @@ class Nodes:
                 log_change_of_node(node.url, self.current.url, reason)
 
     def leave_impaired(self, node: Node, route: Route, now: float) -> None:
-        """Switch away from a node that reports itself impaired, unless the client has already switched, or too
-        often.
+        """Switch away from a node that reports itself as impaired (slow or partly unreachable).
+
+        Does nothing if the client has already left the node, or has switched too often.
         """
         if node is self.current and not node.local and node.routes.is_current(route) and self._moves.take(now):
             node.routes.retire(route)

@@ -1,4 +1,4 @@
-"""Steers a client away from a failed or impaired member, also if one URL leads to several members.
+"""Steers a client away from a failed or degraded member, also if one URL leads to several members.
 
 Behind a load balancer, the client cannot tell which connections share a member. So one failure retires all open
 connections to the URL, in every pool. Of a name's DNS records, the one that failed last is tried last.
@@ -63,7 +63,10 @@ class Routes:
 
 
 class MoveBudget:
-    """Rate-limits switches away from impaired members, as all may be impaired: a short burst, then with backoff."""
+    """Rate-limits switches away from degraded members, because all members may be degraded.
+
+    A short burst of switches is allowed; later switches back off.
+    """
 
     def __init__(self, burst: int) -> None:
         self._burst = self._left = burst

@@ -229,9 +229,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         }
 
     def _write(self, name: str, record: dict[str, Any]) -> bool:
-        """Store a task's record, fenced by the election. Returns False if only this record is rejected.
+        """Store the schedule record of the task `name`, provided that this scheduler is still the elected leader.
 
-        Raises ClientError if the cause affects all tasks.
+        Returns True if the record was stored, and False if the store rejects only this record, for example as
+        invalid. Raises ClientError for a failure that affects all tasks, such as a missing permission.
         """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):

@@ -1,6 +1,6 @@
 """A polling-based leader election for job schedulers.
 
-Candidates do not queue: the waiting claims of stopped processes would each delay a takeover by their time to live.
+Candidates do not queue: the queue entries of stopped processes would each delay a takeover by their time to live.
 """
 
 from __future__ import annotations

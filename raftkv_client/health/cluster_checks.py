@@ -223,7 +223,7 @@ def _digests(survey: Survey) -> Iterator[Finding]:
 def without_settled_alarms(survey: Survey) -> Survey:
     """Drop digest mismatch alarms about members that report their own corruption or have repaired it.
 
-    The member's own finding has the remedy. A mismatch after a repair marks the member as faulty.
+    The member's own finding has the remedy. A mismatch after a repair marks the member as diverged (`faulty`).
     """
     settled = [
         ("digests", node_id)

@@ -25,7 +25,10 @@ Tables = Mapping[str, Mapping[str, str]]
 
 
 def findings(survey: Survey) -> Iterator[Finding]:
-    """Report plugins and options that differ between members. Differences that may be intended are only notes."""
+    """Report plugins and options that differ between members.
+
+    Differences that may be intended get only the severity `note`.
+    """
     told = {node_id: status.get("shared_options", {}) for node_id, status in survey.answers.items()}
     compared: tuple[str, ...] = ()
     if not all(told.values()):

@@ -1,8 +1,9 @@
 """The sans-I/O client protocol for acquiring, renewing and releasing leases, locks, semaphores and elections.
 
 This module and `keepalive.py` make sure that a holder notices in time when others may take over. The holder renews
-three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
-the claim or the last successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
+three times within each time to live, and before it starts work if it had to wait long. It counts the time to live
+from when the acquire request or the last successful renewal was *sent*, on a clock that keeps running while the
+machine is suspended.
 
 Only the process that took a lease renews and releases it, or a leftover child could keep a dead program's lock for
 ever. Children see its expiry in shared memory.
@@ -302,8 +303,10 @@ class Claim(Hold):
         claims.add(self)
 
     def _find_blocked_holders(self, claims: set[Claim]) -> list[Claim]:
-        """Detect a self-deadlock: return this thread's own claims if they fill the lock and may be blocked by this
-        wait.
+        """Detect a self-deadlock among `claims`, this thread's own acquisitions of the lock.
+
+        Returns the acquisitions that this wait may block, if they take all of the lock's slots; otherwise an empty
+        list.
 
         A task may run inside a `with` block of the blocking client.
         """
@@ -403,7 +406,8 @@ class Claim(Hold):
     def release(self, timeout: float | None = None) -> Steps[bool]:
         """Release the lock, even if it was granted just as the caller stopped waiting.
 
-        Sending the same claim again either returns its lease, or removes it from the queue.
+        If the outcome of the acquire request is unknown, the request is sent again first. That either returns its
+        lease, or removes it from the lock's queue.
         """
         if self._pending_key:
             try:

@@ -6,7 +6,7 @@ Why not a plain watch?
   store's revision with a linearizable read. Once the copy has that revision, it is as fresh as that request.
 - Changes only fit the store that the copy was read from. After a failed request, another store may respond at the
   same address, with the same revisions: one that was wiped, or put back from a disk image. So the follower then lists
-  the keys again, as it does after a compaction and in a new epoch.
+  the keys again, as it does after a compaction and when the cluster begins a new Raft log (epoch).
 """
 
 from __future__ import annotations
@@ -171,8 +171,9 @@ class Follower(Generic[V]):
         self._publish(State(draft.finish(page.revision), epoch or page.epoch, fresh_at, frozenset(draft.changed)))
 
     def _check_continues(self, page: _Page) -> None:
-        """Raise _Diverged if the response has another epoch or an older revision than the cache, as after a
-        restore.
+        """Raise _Diverged if `page` does not continue the cached data, as after a restore.
+
+        That is the case if `page` is from another Raft log (epoch), or has an older revision than the cache.
         """
         is_other_epoch = page.epoch and self.state.epoch and page.epoch != self.state.epoch
         if is_other_epoch or page.revision < self.state.snapshot.revision:

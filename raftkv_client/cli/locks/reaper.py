@@ -3,8 +3,8 @@
     python reaper.py SOCKET GRACE_S HAS_TERMINAL COMMAND...
 
 The kernel makes it the parent of the command's orphaned processes, so that none escapes. `raftkv` sends it single
-bytes: the number of a signal for the command, `END_ALL`, or SIGKILL, which ends everything at once. So does a closed
-socket: `raftkv` was killed, and nothing renews the lock any more.
+bytes: the number of a signal for the command, `END_ALL`, or SIGKILL, which ends everything at once. A closed socket
+has the same effect as SIGKILL: it means that `raftkv` was killed, and nothing renews the lock any more.
 
 The command runs in this program's session and process group. Every command waits for this program to start, so it is
 a separate file with few imports.
