@@ -2,11 +2,12 @@
 
     clock = SimulatedClock()
     clock.freeze()                  # SIGSTOP, or a suspended machine: nothing reaches the node any more
-    clock.thaw(suspended=True)      # it continues; CLOCK_MONOTONIC was paused meanwhile, CLOCK_BOOTTIME did not
+    clock.thaw(suspended=True)      # the node resumes; CLOCK_BOOTTIME counted the pause, CLOCK_MONOTONIC did not
 
-Time comes from the running loop; on a `VirtualLoop` it is simulated. All events for a simulated node (from its clock,
-network or disk) pass through `when_running`, so a frozen node does nothing. An engine that uses the loop's own timers
-(`asyncio.wait_for`) instead of its clock keeps running there.
+The clock reads the time of the running event loop, which is simulated on a `VirtualLoop`. All events for a simulated
+node (from its clock, network or disk) pass through `when_running`, so a frozen node does nothing. The exception is
+timers that a consensus engine sets directly on the event loop, as with `asyncio.wait_for`: they bypass this clock,
+and fire even while the node is frozen.
 """
 
 from __future__ import annotations
