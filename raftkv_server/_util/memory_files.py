@@ -14,7 +14,7 @@ _MFD_CLOEXEC: Final = 1
 def create_memory_file(name: bytes) -> int:
     """Create an empty in-memory file, and return its descriptor.
 
-    Calls the C library, because Pythons that were built for an old one, such as conda-forge's, lack
+    Calls the C library, because Pythons that were built for an old C library, such as conda-forge's, lack
     `os.memfd_create`.
     """
     descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name, _MFD_CLOEXEC)

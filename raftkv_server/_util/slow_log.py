@@ -16,7 +16,10 @@ WINDOW_S: Final = 10.0
 
 
 class SlowLog:
-    """Writes at most `LINES_MAX` lines in `WINDOW_S`. The next line counts those that were `suppressed`."""
+    """Writes at most `LINES_MAX` lines in `WINDOW_S`.
+
+    The next line that is logged reports the number of dropped lines in its field `suppressed`.
+    """
 
     def __init__(self, write: Callable[..., None], now: Callable[[], float], threshold_s: float = inf) -> None:
         self.threshold_s = threshold_s

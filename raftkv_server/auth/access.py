@@ -229,8 +229,11 @@ class Authenticator:
         await self._users.catch_up()
 
     async def hash_password(self, name: str, password: bytes) -> str:
-        """Return the hash for `commands.password_set`. It is the stored one if the user has this password already,
-        so that its logins stay valid. Call it only for an admin. Raises RequestError."""
+        """Return the password hash to pass to `commands.password_set` for the user `name`.
+
+        If the user already has this password, the stored hash is returned, so that the user's sessions stay valid.
+        Call this only on behalf of an admin. Raises RequestError.
+        """
         assert self._passwords is not None, "only an authenticator from `Access.door` knows passwords"
         return await self._passwords.hash_password(name, password)
 

@@ -84,7 +84,7 @@ class Administration:
     ) -> dict[str, Any]:
         """Remove a user, or only the given token, permissions or certificate subject.
 
-        Returns when every member enforces that, or after 30 s.
+        Returns when every member enforces the removal, or after 30 s.
         """
         command = commands.name_remove(
             name,
@@ -165,7 +165,10 @@ class Administration:
             return ["all members"]
 
     async def _propose(self, command: bytes) -> Outcome:
-        """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
+        """Propose `command`, retrying briefly while a member's release is unknown.
+
+        Members of a new cluster report their release only just after they are ready.
+        """
         for _attempt in range(round(REPORTS_TIMEOUT_S / RETRY_INTERVAL_S)):
             try:
                 return await self._store.propose(command)

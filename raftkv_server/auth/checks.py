@@ -1,7 +1,7 @@
 """The interface to the write-check plugins, the last step before a command is sent to the node.
 
-A store creates its checks in its constructor, and uses their `propose` as its own. `LimitedStore` enforces
-permissions and rate limits before them.
+Write checks are plugins that validate writes. A store creates its checks object in its constructor, and uses that
+object's `propose` as its own. `LimitedStore` enforces permissions and rate limits before the checks run.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ class Exchanged(NamedTuple):
 async def exchange(store: Store, users: UserCache, credential: bytes, identity: SignedIn) -> Exchanged | None:
     """Return the RaftKV token for an external credential, creating it if necessary.
 
-    Returns None if its issuer allows no new one. Raises RequestError.
+    Returns None if a new token is needed but is not allowed for the credential's issuer. Raises RequestError.
     """
     expires_s = int(min(identity.expires_s + identity.exchange_s, EXPIRES_MAX_S))
     has_expired = identity.expires_s <= time()

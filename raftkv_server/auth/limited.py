@@ -201,8 +201,8 @@ class LimitedStore:
     async def _refresh_permissions(self) -> None:
         """Fetch any permission changes that the node has applied. Call this between a read and its final check.
 
-        A member that catches up applies a revocation and later writes at once, and the data of those writes arrives
-        first.
+        A member that is catching up may apply a revocation and later writes together. The data of those writes then
+        becomes readable before the revocation reaches this process.
         """
         if self.name and self._users.is_behind_node():
             await self._users.fetch_applied()

@@ -55,7 +55,7 @@ class Passwords:
         self._issuing = asyncio.Lock()
 
     async def log_in(self, name: str, password: bytes, address: str) -> bytes | None:
-        """Return a session token; None if the user has no password or this one is wrong. Raises RequestError."""
+        """Return a session token; None if the user has no password or `password` is wrong. Raises RequestError."""
         while (caller := self._users.with_password(name)) is not None:
             if (secret := await self._check(caller, password, address)) is None:
                 return None

@@ -49,7 +49,10 @@ class WaitingSignIn:
         self.asking: dict[bytes, asyncio.Task[None]] = {}
 
     def identify(self, credential: bytes) -> SignedIn | None:
-        """Return the cached result, refreshing it in the background. Raises SignInPending until there is one."""
+        """Return the cached identity for `credential`, and refresh it in the background when due.
+
+        Raises SignInPending until the plugin has delivered a result.
+        """
         digest, now = digest_of(credential), boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
         has_capacity = len(self.asking) < ASKING_MAX * (2 if result.identity else 1)

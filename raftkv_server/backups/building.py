@@ -28,10 +28,10 @@ _PENDING_BYTES_MAX: Final = 16 << 20
 
 
 def build_backup(filling: Iterable[bytes], to: Path) -> None:
-    """Apply commands to a new store, and write its backup, completely or not at all.
+    """Apply the commands in `filling` to a new temporary store, and atomically write its backup to `to`.
 
-    Blocks. Memory stays flat; the directory of `to` needs space for that store too. Raises Refused for a command that
-    fails, StorageError or OSError.
+    The call blocks. Memory use is constant; the directory of `to` needs space for that store too. Raises Refused for
+    a command that fails, StorageError or OSError.
     """
     registry, history_id = Registry.discover(), os.urandom(16)
     plugin = registry.storage(STORAGE)

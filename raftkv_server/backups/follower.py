@@ -66,8 +66,10 @@ class Follower:
     """Produces a chain of incremental backups. Needs a service plugin's store, on any member."""
 
     def __init__(self, store: Store, after: BackupPosition | None = None) -> None:
-        """`after` is the position of a full backup or an increment, from any member. Without one, begin with
-        `open_backup`."""
+        """Create a follower that continues from `after`, the position of a full or incremental backup.
+
+        The position may come from any member. If `after` is None, begin with `open_backup`.
+        """
         self._store = cast(RowStore, store)
         self.position = after
         """The position at which the last backup or increment ended."""
@@ -160,7 +162,7 @@ class Follower:
     async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
         """Read the next page, and finish the incremental backup if it has caught up.
 
-        An `end` without rows means that nothing changed.
+        If the returned page has `end` set but no rows, nothing has changed.
         """
         async with self._cutting:
             after, full = self.position, self._full

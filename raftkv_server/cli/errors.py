@@ -88,8 +88,11 @@ def _client_failures(error: BaseException) -> Any:
 
 
 def _report_click(error: Any) -> int | None:
-    """Report click's own exceptions; return None for all others. A process may hold two copies of click, one inside
-    typer and one under a plugin's command, so this checks attributes instead of classes."""
+    """Report one of click's own exceptions, and return the exit code; return None for any other exception.
+
+    A process may hold two copies of click, one inside typer and one under a plugin's command, so this checks
+    attributes instead of classes.
+    """
     name = type(error).__name__
     if name == "Exit" and hasattr(error, "exit_code"):
         return int(error.exit_code)

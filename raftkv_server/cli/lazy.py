@@ -154,7 +154,7 @@ def as_command(loaded: Any) -> Any:
 
 
 class LazyGroup(TyperGroup):
-    """The root command. It knows the core's commands, and discovers plugins only when it needs another one."""
+    """The root command. It knows the core's commands, and discovers plugins only when it needs any other command."""
 
     def __init__(self, **attributes: Any) -> None:
         from raftkv_core.registry.loading import CORE  # noqa: PLC0415
@@ -169,7 +169,7 @@ class LazyGroup(TyperGroup):
         return list(self.commands)
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the commands by group; within one, RaftKV's come first, in the order of their lists."""
+        """List the commands by group. Within a group, RaftKV's own commands come first, in declaration order."""
         names = self.list_commands(ctx)
         groups: dict[str, list[str]] = {heading: [] for heading in _HEADINGS}
         for name in dict.fromkeys([*(name for name, _load, _help in _client_commands()), *names]):

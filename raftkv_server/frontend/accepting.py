@@ -1,7 +1,7 @@
 """Accepts connections up to the limit, and performs their TLS handshakes.
 
-A server of asyncio reports a connection only after its handshake, which a client can delay. Here it counts from the
-start.
+An asyncio server reports a connection only after its TLS handshake, which a client can delay. This module counts a
+connection towards the limit as soon as it is accepted.
 """
 
 from __future__ import annotations
@@ -104,8 +104,8 @@ class Acceptor:
     async def stop(self) -> None:
         """Stop accepting, and cancel pending TLS handshakes.
 
-        A connection without TLS finishes opening, which never blocks: if that is cancelled, uvloop may call
-        `connection_made` but never `connection_lost`.
+        Connections without TLS are allowed to finish opening, which never blocks. If their setup were cancelled,
+        uvloop might call `connection_made` but never `connection_lost`.
         """
         tasks = [*self._listening, *self.opening]
         for task in self._listening if self._tls is None else tasks:

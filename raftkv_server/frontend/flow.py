@@ -136,8 +136,10 @@ class Output(Account):
     def stalled_s(self, now: float) -> float:
         """Return for how long the client has read nothing. Call it periodically while the socket is full or closing.
 
-        The kernel's buffer holds megabytes, so a slow client may read for a minute before the transport's shrinks.
-        Under TLS the sum can also grow, when data moves from a hidden buffer to the kernel's."""
+        The kernel's buffer holds megabytes, so a slow client may read for a minute before the asyncio transport's
+        buffer shrinks. Under TLS the total of both buffers can also grow, when data moves from a hidden buffer to the
+        kernel's.
+        """
         buffered, before = self._transport.get_write_buffer_size(), self._undelivered_bytes
         self._undelivered_bytes = buffered + queued_bytes(self._transport)
         if self._stalled_since is None:

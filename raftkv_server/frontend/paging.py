@@ -95,7 +95,10 @@ async def read_page(
 
 
 async def read_newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **options: Any) -> PageT:
-    """Call `read`, and retry if its revision is compacted meanwhile. Raises Compacted if the client chose it."""
+    """Call `read` and return its result, retrying if the revision being read is compacted meanwhile.
+
+    Raises Compacted if `options` names a `revision`, or if the last attempt fails too.
+    """
     for attempt in range(1, _ATTEMPTS + 1):
         try:
             return await read(*arguments, **options)
@@ -147,7 +150,10 @@ class Pages:
             yield await self.read()
 
     async def read(self) -> list[Row]:
-        """Return the next page. An iteration continues after it."""
+        """Return the rows of the next page.
+
+        Iterating over this object afterwards continues with the following page.
+        """
         if self._limit == 0:
             self.count, self.is_over = await self._count_rest(), True
             return []

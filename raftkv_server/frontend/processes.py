@@ -41,8 +41,8 @@ def run(
 ) -> int:
     """Run `work(number)` in `count` processes; return the exit status after all have exited.
 
-    To stop, call `stopping`, send SIGTERM to the workers, and kill those that are still running after `stop_s`. Call
-    `refresh` every second, and before a worker is replaced.
+    On shutdown, this function calls `stopping`, sends SIGTERM to the workers, and kills those that are still running
+    after `stop_s`. It calls `refresh` every second, and before it replaces a worker.
     """
     with Signals() as signals:
 

@@ -171,7 +171,7 @@ def _size(record: Record | None) -> int:
 
 
 async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> tuple[int, bytes | None]:
-    """Check for writes since the revert was planned that conflict with the rest of it.
+    """Check whether any write made since the revert was planned conflicts with the keys still to be reverted.
 
     Returns (newest revision, None) if there are none, otherwise (`part.revision`, a changed key).
     """

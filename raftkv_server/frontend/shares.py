@@ -70,8 +70,8 @@ class Shares(Generic[ConnectionT]):
     def make_room(self, opening: int) -> bool:
         """Evict a connection of the user who has the most; return whether one was closed.
 
-        Nothing is closed if there are as many unauthenticated connections, including the `opening` ones, such as
-        those in a TLS handshake.
+        Nothing is closed if there are at least as many unauthenticated connections as that user has. These include
+        the `opening` connections that are still being set up, for example in a TLS handshake.
         """
         most = max(self._held.values(), key=len, default={})
         if len(most) <= max(1, opening + len(self._connections) - len(self._owners)):

@@ -25,9 +25,10 @@ class UnreadBudget:
     """A worker's memory budget for response data that clients have not read yet."""
 
     def __init__(self, bytes_max: int, *, spares_last: bool = False) -> None:
-        """With `spares_last`, a single connection may exceed the limit.
+        """Create a budget of `bytes_max` bytes for unread responses.
 
-        Set it if none holds more than one response.
+        With `spares_last`, a single connection may exceed the limit. Set `spares_last` if no connection ever holds
+        more than one response.
         """
         self.bytes_max = bytes_max
         self.held_bytes = 0

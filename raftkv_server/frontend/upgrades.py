@@ -1,6 +1,7 @@
 """Ignores offers to upgrade an HTTP/1.1 connection, which Java's client makes with every request.
 
-At such an offer, llhttp stops parsing HTTP and skips the body. A new parser gets the head without it.
+At such an offer, llhttp stops parsing HTTP and skips the body. So the request's head is fed to a new parser with the
+upgrade offer removed.
 """
 
 from __future__ import annotations

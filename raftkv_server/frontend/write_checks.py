@@ -124,7 +124,10 @@ class WriteChecks:
         return outcome
 
     async def preview(self, command: Command, timeout_s: float | None) -> list[str]:
-        """Run the write checks without proposing. Raises if one rejects the command; else returns their names."""
+        """Run the validation plugins (write checks) on `command` without proposing it, and return their names.
+
+        Raises RequestError if a plugin rejects the command.
+        """
         user, writes = user_of(split_user(command.head)[0]), self._writes_of(command)[0]
         if refusal := await self._refuse_writes(user, writes, boottime(), timeout_s or self._timeout_s):
             raise refusal

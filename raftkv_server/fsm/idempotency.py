@@ -155,7 +155,7 @@ class IdempotencyTable:
         """Fast path: decode a put without options that advances a known client's sequence number.
 
         Returns key, value, client id and last-write record, or None if the command needs the general path. A caller
-        that executes the put at `revision` must add the last two to `sequences`.
+        that executes the put at `revision` must add the last-write record to `sequences`, under the client id.
         """
         put = decode_sequenced_put(data)
         if put is None:

@@ -252,8 +252,10 @@ class Leases:
             )
 
     def _has_lost_permission(self, lease: int, row: LeaseRow | None) -> bool:
-        """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
-        another user's."""
+        """Return whether the lease has a key that the current user may not write.
+
+        Raises CommandRefused if the lease belongs to another user.
+        """
         principal = self.principal
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
@@ -312,8 +314,10 @@ class Leases:
         return (key[ID_BYTES:] for key, _row in self._buffer.scan("lease_keys", begin, lease_key(lease + 1)))
 
     def records(self, lease: int) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the table keys and records of the lease's keys. The caller may remove those that it has seen,
-        and may pause."""
+        """Iterate over the table keys and records of the lease's keys.
+
+        During the iteration, the caller may delete keys that were already yielded, and may pause.
+        """
         start = b""
         while True:
             page = [*islice(self.keys(lease, start), _PAGE_KEYS)]
@@ -339,7 +343,8 @@ class Leases:
     def weight(self, lease: int) -> int:
         """Return the memory cost (`TypedOperation.weight`) of removing the lease: one per key, up to the maximum.
 
-        Keys attached before that command is applied were written by commands with a weight of their own.
+        More keys may be attached before the removal is applied. They need not be counted, because the commands that
+        write them have a weight of their own.
         """
         row = self._row(lease)
         if row is not None and row.own:

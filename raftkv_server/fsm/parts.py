@@ -34,8 +34,11 @@ class Command:
 
 
 def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:
-    """Encode a command that gives an empty store its first revision, for a protocol that has no revision 0. It puts
-    `key` and deletes it again, so an empty store takes it even with a full disk, and whatever write checks say."""
+    """Encode a command that gives an empty store its first revision, for a protocol that has no revision 0.
+
+    The command puts `key` and deletes it again, so an empty store accepts the command even with a full disk, and
+    regardless of validation plugins.
+    """
     return commands.txn([], [commands.op_put(key, b""), commands.op_delete(key)], idempotency_key=idempotency_key)
 
 

@@ -110,8 +110,8 @@ class Quotas:
     def admit_put(self, key: bytes, old: bytes | None, value_bytes: int) -> bool:
         """Fast path: charge a single put without a lease to its quotas.
 
-        Returns False, and counts nothing, if it must be refused. This runs for each plain put, so it repeats `note`
-        and `settle` without their calls.
+        `old` is the encoded record that the put replaces, if any. Returns False, and counts nothing, if the put would
+        exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `settle`.
         """
         if old is None:
             keys, size = 1, len(key) + value_bytes

@@ -62,8 +62,8 @@ class StorageTooSmall(PluginError):
 def held_by(storage: Storage) -> int:
     """Return the bit mask of raised size limits that a storage engine supports.
 
-    Only the exact limits count: an engine for an earlier release may state higher ones, although its contract made it
-    reject such rows.
+    The engine must declare exactly the raised limits. An engine written for an earlier release may declare even
+    higher limits, although that release's contract made it reject such rows.
     """
     has_keys = storage.key_bytes_max == limits.LONG_TABLE_KEY_BYTES_MAX
     has_values = storage.value_bytes_max == limits.LARGE_ROW_BYTES_MAX

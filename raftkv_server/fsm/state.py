@@ -79,8 +79,8 @@ class AppliedEntry(NamedTuple):
 class StateMachine(Applier):
     """The Raft state machine: applies log entries and commits them to storage; see the module docstring.
 
-    Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable` moves
-    *durable*. Set `settled` to False to call `settle` later; nothing is written before that.
+    Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable`
+    advances the durable position. Set `settled` to False to call `settle` later; nothing is written before that.
     """
 
     def __init__(self, storage: Storage, *, storage_durable: bool = True, settled: bool = True) -> None:
@@ -213,8 +213,11 @@ class StateMachine(Applier):
         return self.buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
     def changed_since(self, revision: int, limit: int | None = None) -> list[tuple[int, bytes]]:
-        """Return revision and key of each change above `revision`, in order; only the newest `limit` of them. Call
-        this before a commit begins, because that takes the changes."""
+        """Return (revision, key) for each buffered change above `revision`, oldest first.
+
+        With `limit`, only that many of the newest changes are returned. Call this before a storage commit begins,
+        because the commit takes the changes out of the active write buffer.
+        """
         changes = []
         for at, row in islice(self.buffer.newest("changes"), limit):
             changed_at, _sub = CHANGE_KEY.unpack(at)
@@ -442,10 +445,11 @@ class StateMachine(Applier):
         return layer
 
     def write_commit(self, layer: Layer, *, sync: bool, trim_rows_max: int | None = None) -> None:
-        """Write the layer, trim a limited amount of history, commit, and sync if requested. Runs in the writer
-        thread.
+        """Write the buffered rows, trim a limited amount of history, commit, and sync if requested.
 
-        Raises StorageError. The state machine must not be used after that: stop, and replay the log.
+        Runs in the writer thread.
+
+        Raises StorageError. The state machine must not be used after that error: stop, and replay the log.
         """
         state = layer.state
         assert state is not None

@@ -303,8 +303,10 @@ class NodeClient:
         return future
 
     async def call(self, call: MethodCall[ResultT], timeout_s: float) -> ResultT:
-        """Call a method of the node. If the caller is cancelled, the node stops the work too, unless it changes
-        something."""
+        """Call a method of the node.
+
+        If the caller is cancelled, the node stops the work too, unless the call modifies state.
+        """
         future: asyncio.Future[msgspec.Raw]
         request_id, future = self._request(timeout_s, changes=call.is_change)
         self.send(Call(request_id, max(1, int(timeout_s * 1_000)), call.method, pack(call)))

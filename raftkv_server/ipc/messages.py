@@ -112,7 +112,7 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
-    """Starts or stops `News` about new revisions. The current one is sent first."""
+    """Starts or stops `News` about new revisions. The current revision is sent first."""
 
     on: bool
 
@@ -194,7 +194,10 @@ class Failed(Struct, array_like=True, tag=3, frozen=True):
 
 
 class Reached(Struct, array_like=True, tag=4, frozen=True):
-    """Reply to a `BarrierRequest`: the log index that the read must see, in this frame's storage generation."""
+    """Reply to a `BarrierRequest`: the log index that the read must see.
+
+    The index applies to the version of the store's files (generation) that the enclosing frame names.
+    """
 
     id: int
     index: int | Overlay

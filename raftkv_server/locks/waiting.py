@@ -25,7 +25,11 @@ RETRY_INTERVAL_S = 0.2
 
 
 class Waiter:
-    """Tracks a lock's queue for a waiting task: deletions of keys created up to `token`, or puts if that is 0."""
+    """Tracks a lock's queue for one waiting task.
+
+    It counts deletions of keys that were created at or before the revision `token`. If `token` is 0, it counts puts
+    instead.
+    """
 
     def __init__(self, token: int) -> None:
         self.token = token
@@ -40,8 +44,10 @@ class Waiter:
         return [claim for claim in claims if ended.get(claim.key, 0) <= claim.token]
 
     def changes(self, after: int, count: int = 1) -> asyncio.Future[None]:
-        """Return a future that is done after `count` changes since revision `after`, which the caller has read. It
-        may be done earlier."""
+        """Return a future that completes after `count` changes to the lock's queue since revision `after`.
+
+        `after` is the revision at which the caller read the queue. The future may also complete earlier.
+        """
         self._changed_keys = {key: revision for key, revision in self._changed_keys.items() if revision > after}
         self._awaited = count
         self._wakeup = asyncio.get_running_loop().create_future()

@@ -158,7 +158,7 @@ class ClosedTime:
     async def _wait_for_expiries(self) -> None:
         """Wait until `LeaseExpirer` has removed all expired leases.
 
-        It skips corrupt ones, so give up without progress.
+        `LeaseExpirer` skips corrupt leases, so the wait also ends if no entry is applied for `TIMEOUT_S`.
         """
         clock, machine = self._env.clock, self._machine
         deadline, index = 0.0, -1

@@ -167,8 +167,11 @@ class Joiner:
 
 
 async def find_member(node: NodeSettings) -> str:
-    """Return the first address in `node.join_addr` at which a node knows another member than this node; "" if there
-    is none. Raises ConfigError if one refuses the token, has an unknown certificate or hangs: it may be a member."""
+    """Return the first address in `node.join_addr` whose node knows a member other than this node, or "".
+
+    Raises ConfigError if a node at one of the addresses refuses the token, has an unknown certificate or hangs,
+    because that node may be a member.
+    """
     for address in node.join_addresses:
         try:
             answer = await _ask_for_members(node, address)

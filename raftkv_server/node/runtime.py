@@ -534,6 +534,6 @@ class NodeRuntime:
     def _has_space_to_restart(self, parts: Assembly) -> bool:
         """Return whether there is enough free space for a restart.
 
-        It may need a new log segment, whatever the space threshold is.
+        A restart may need a new log segment, whatever the space threshold is.
         """
         return not parts.writes.space.low and parts.writes.space.free_bytes >= self._env.config.log.segment_bytes

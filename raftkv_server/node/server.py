@@ -431,7 +431,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def watching(self, revision: int, applied: int) -> None:
         """Confirm a subscription.
 
-        Buffered changes are sent first, as the worker assumes it has all up to `revision`.
+        Buffered changes are sent first, as the worker assumes that it has all changes up to `revision`.
         """
         self._send_held_changes()
         self._reported = revision

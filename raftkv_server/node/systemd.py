@@ -62,7 +62,10 @@ async def _report(config: Config, listeners: Sequence[Address]) -> None:
 
 
 def _serves(address: Address) -> bool:
-    """Whether a worker takes connections. The kernel accepts one earlier, but only a worker closes it."""
+    """Return whether a worker is serving connections at `address`.
+
+    The kernel accepts connections even before a worker runs, so this waits for the worker to close the connection.
+    """
     try:
         with socket.create_connection(address, _PEERS_S) as connection:
             connection.shutdown(socket.SHUT_WR)

@@ -52,8 +52,12 @@ class UserPublisher:
         confirmed_at: Callable[[], float | None],
         cut_off_s: float,
     ) -> None:
-        """`now` is the boot time. `confirmed_at` returns the boot time before which all acknowledged writes are
-        applied here; None if there is none yet. A `cut_off_s` of 0 trusts them for ever."""
+        """Create the publisher. `now` reads the boot-time clock.
+
+        `confirmed_at` returns a time on that clock such that all writes acknowledged before it are applied on this
+        node, or None if no such time is known yet. Workers may trust the user list for `cut_off_s` after that time; 0
+        means forever.
+        """
         self._machine = machine
         self._reports = OwnCommands(propose, TIMEOUT_S)
         self._node_id = node_id

@@ -1,6 +1,7 @@
-"""Where this installation came from. Its commit distinguishes installations that have the same version.
+"""Reports the source and the Git commit that RaftKV was installed from.
 
-pip records both next to the package. Installations from an index have neither, and those from a folder no commit.
+The commit distinguishes installations that have the same version. pip records the source and the commit next to the
+package. An installation from a package index has neither, and one from a folder has no commit.
 """
 
 from __future__ import annotations

@@ -53,9 +53,9 @@ if system.IS_LINUX:  # a node in one process imports this module too
 def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     """Import what the node's processes need, and return whether they may be started by fork without exec.
 
-    They may not with an engine or transport of another distribution, which expects a new interpreter, on an unknown
-    Python, or if the kernel does not let a fork change its command line. Check `holds_more` too, once the plugins'
-    checks have run.
+    The result is False with an engine or transport of another distribution, which expects a new interpreter, on an
+    unknown Python, or if the kernel does not let a fork change its command line. Check `holds_more` too, once the
+    plugins' checks have run.
     """
     if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or holds_more(own_fds):
         return False
@@ -103,8 +103,11 @@ def _main_code(package: str) -> CodeType:
 
 
 def holds_more(own_fds: Collection[int] = ()) -> bool:
-    """Return whether a plugin has started a thread or opened a descriptor, which a fork would lose. `own_fds` are
-    those that the caller has opened; those that it was started with are inheritable."""
+    """Return whether a plugin has started a thread or opened a descriptor, which a fork would lose.
+
+    The descriptors in `own_fds`, which the caller opened itself, are ignored. So are inheritable descriptors, which
+    the process was started with.
+    """
     for number in map(int, os.listdir("/proc/self/fd")):  # noqa: PTH208
         with suppress(OSError):  # the descriptor of this directory listing
             if number not in own_fds and not os.get_inheritable(number):

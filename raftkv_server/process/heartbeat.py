@@ -61,7 +61,7 @@ async def keep_beating(
     """Send heartbeats until cancelled.
 
     Each time, pass to `note_node` whether the node process is silent, and to `note_stuck` whether its storage hangs.
-    A process that has not called `start_heartbeat` is watched only meanwhile.
+    A process that has not called `start_heartbeat` is watched only while this coroutine runs.
     """
     if (table := _table(os.getpid())) is None:
         return

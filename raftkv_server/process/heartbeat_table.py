@@ -1,8 +1,8 @@
 """A shared table in which each process of a node records heartbeats, and sees which others have stopped.
 
 It is a file in memory, which the supervisor makes. A process owns a row by locking its first byte. So the kernel
-frees the row when the process exits, and names the owner's pid, which is never out of date. Far behind the rows, each
-has space for a stack dump. The sidecar writes its row in Go (`internal/heartbeat`).
+frees the row when the process exits, and names the owner's pid, which is never out of date. Further on in the file,
+each row has space for a stack dump. The sidecar writes its row in Go (`internal/heartbeat`).
 """
 
 from __future__ import annotations

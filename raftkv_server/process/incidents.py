@@ -101,7 +101,10 @@ class IncidentPipe:
 
 @cache
 def inherited_pipe() -> IncidentPipe | None:
-    """Return the supervisor's pipe; None without one, or in a grandchild that got only the variable."""
+    """Return the supervisor's pipe for incident reports.
+
+    Returns None without a supervisor, or in a grandchild that inherited the environment variable but not the pipe.
+    """
     with suppress(KeyError, ValueError, OSError):
         read, write, inode = map(int, os.environ[INCIDENTS_FD].split(","))
         if os.fstat(write).st_ino == inode:

@@ -22,7 +22,7 @@ __all__ = ["check_join_files", "join_tls", "join_token"]
 def check_join_files(node: NodeSettings, layout: Layout) -> None:
     """Raise ConfigError, which names the key, if a join token or certificate file is invalid.
 
-    Members are not checked: they need none.
+    A node that has already joined is not checked, because it needs no join credentials.
     """
     if node.join_addr and not layout.has_joined():
         join_token(node)

@@ -57,9 +57,7 @@ class Origin(msgspec.Struct, frozen=True):
         return cls(file, fingerprint(config, file), warnings, os.environ.get(FILES), is_from_init)
 
     def findings(self, config: Config) -> Iterator[Finding]:
-        """Yield an informational finding if a production cluster (one from `raftkv init`) has no backups
-        configured.
-        """
+        """Yield an informational finding if a production cluster (from `raftkv init`) has no backups configured."""
         if self.is_from_init and all(each.name != "backup" for each in config.extensions.get("service", ())):
             remedy = (
                 "If all machines are lost, so is the data. Unless you back it up in another way, give it a target"

@@ -90,7 +90,7 @@ class Accountant(Protocol):
     async def draw(self, name: str, kind: str, rate: int, owed: int) -> tuple[int, float]:
         """Settle a user's rate limit debt `owed`, and request more credit from the node's token bucket.
 
-        Returns the new credit; if that is 0, also the seconds until there is some.
+        Returns (credit, seconds). If the new credit is 0, the seconds say how long until credit is available.
         """
 
     async def count_watches(self, worker: int, name: str, watches: int) -> int:

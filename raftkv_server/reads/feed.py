@@ -471,8 +471,11 @@ class Feed:
         return True
 
     async def _skip(self, spans: Sequence[RevisionSpan], after: int, revision: int, pacer: Pacer) -> None:
-        """Skip the revisions above `after` up to `revision`. Watches that need a change among them read for
-        themselves; for the others nothing changes."""
+        """Skip the revisions above `after` up to `revision`.
+
+        Watches that need a change from those revisions must then read it from storage themselves. Other watches are
+        unaffected.
+        """
         for wanted, before, last in spans:
             low, high = max(before, after), min(last, revision)
             if low < high:

@@ -2,7 +2,7 @@
 
 Such a command may take a second, in which the node must keep sending heartbeats. So these methods are generators that
 pause after every few hundred rows. Storage may commit earlier entries during a pause, so no scan is kept open across
-one. Pauses never affect the result.
+a pause. Pauses never affect the result.
 
 All compares, including nested ones, are evaluated before the first operation runs, as in etcd.
 """
@@ -167,7 +167,8 @@ class WideExecutor:
     def _deletions_hold(self, compare: TypedCompare) -> Steps[bool]:
         """Evaluate a mod-revision compare against the tombstones in its range.
 
-        Older tombstones are gone on some members, so the compacted revision stands for all of them.
+        Some members have already removed the tombstones at or below the compacted revision. So the compare is
+        evaluated against the compacted revision in place of those tombstones.
         """
         fits, operand, compacted = _OPERATORS[compare.operator], compare.operand, self._state.compacted
         if not fits(compacted, operand):

@@ -107,8 +107,9 @@ def _tick(context: ApplyContext, tick: cluster.Tick) -> None:
 
     Does nothing unless the proposer was still the leader when its entry was appended.
 
-    The clock advances by the time that the proposer waited, even if the setting has changed since. It never
-    advances further than the allowance in any expiry set since the last tick.
+    The clock advances by the time that the proposer waited, even if the setting `tick_ms` has changed since. Every
+    expiry time includes a margin for one tick, and the clock never advances by more than the margin of any expiry set
+    since the last tick.
     """
     state = context.state
     context.tick_allowed_ms = None

@@ -74,8 +74,11 @@ def _get(context: ApplyContext, get: keys.Get) -> Any:
 def _rows(
     context: ApplyContext, start: bytes, end: bytes | None, limit: int = COMMAND_KEYS_MAX + 1
 ) -> list[tuple[bytes, bytes]]:
-    """Return the rows of a key or a range. It reads only one row more than the limits allow, so that the next
-    check refuses the command."""
+    """Return the rows of a key or a range.
+
+    Reading stops one row beyond the command's limits, which is enough for the following limit check to refuse the
+    command.
+    """
     if end is None:
         found = context.buffer.get("kv", table_key(start))
         return [] if found is None else [(table_key(start), found)]

@@ -144,7 +144,10 @@ def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
 
 
 def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> bytes | None:
-    """Add the keys that changed from `cursor` on. Returns the first change that did not fit; None if all did."""
+    """Add to `rows` the keys that changed from the history position `cursor` on.
+
+    Returns the position of the first change that did not fit, or None if all changes fit.
+    """
     changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
     changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
     rest = next((at for at, _head in changes), None)

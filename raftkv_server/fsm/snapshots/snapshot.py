@@ -105,8 +105,11 @@ class SnapshotSource:
         )
 
     def chunks(self) -> Iterator[bytes]:
-        """Yield the snapshot in chunks of about 256 KiB. A row is never split. Raises StorageDamaged, in place of the
-        last chunk at the latest, if the receiver would refuse it."""
+        """Yield the snapshot in chunks of about 256 KiB.
+
+        A row is never split. Raises StorageDamaged if the receiver would reject the snapshot as corrupt; the last
+        chunk is then never yielded.
+        """
         checksum, recount = xxhash.xxh3_64(), Recount()
         piece = [encode_header(self._meta, self.length_bytes)]
         size, sent_bytes = HEAD.size, 0

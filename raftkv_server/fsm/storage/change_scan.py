@@ -24,8 +24,8 @@ def scan_changes(
 ) -> Iterator[tuple[int, int, ChangeRow]]:
     """Yield (revision, sub-revision, change) from the given position to the end of the history.
 
-    `revision` must be above the compacted one. Raises StorageDamaged at a gap, so a revision is known to be complete
-    only at the next one, or at the end.
+    `revision` must be above the compacted revision. Raises StorageDamaged on reaching a gap. So the caller knows that
+    it has all changes of a revision only once the next revision begins or the iteration ends.
     """
     if revision > state.revision:
         return

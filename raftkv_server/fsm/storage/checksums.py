@@ -36,8 +36,11 @@ OnDamage = Callable[[StorageDamaged], None]
 
 
 def verify_row(table: str, key: bytes, stored: bytes) -> bytes:
-    """Return a stored row without its checksum. Raises StorageDamaged, which does not name the key: users who may
-    not read it see the message."""
+    """Return a stored row without its checksum.
+
+    Raises StorageDamaged, which does not name the key: the message may reach users who are not allowed to read that
+    key.
+    """
     if stored:
         if stored[0] == CHECKSUM_MARK:
             row = stored[CHECKSUM_BYTES:]

@@ -124,8 +124,8 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
 
     The changes of revision `compacted` itself are reduced to stubs without values.
 
-    If an older release removed the first change of `compacted`, the others are of no use and are removed too. So are
-    all of them if one is corrupt.
+    The changes of revision `compacted` are deleted instead if one of them is corrupt, or if an older release has
+    removed the first of them, which makes the rest useless.
     """
     kept = change_key(compacted, 0)
     rows = _heads_below(txn, kept, rows_max)

@@ -75,8 +75,11 @@ class RangeCounter:
 
 
 def keys_added(txn: ReadTransaction, after: int, start: bytes, end: bytes, *, changes_max: int) -> int | None:
-    """Return by how many keys the range has grown since revision `after`, which must not be below the compacted one.
-    Returns None if the store has had more than `changes_max` changes since, or fewer that take as long to read."""
+    """Return the net number of keys added to the range since revision `after`.
+
+    `after` must not be below the compacted revision. Returns None if the store has had more than `changes_max`
+    changes since then, or if the changes are so large that reading them would take as long.
+    """
     state = read_state(txn)
     if state.revision - after > changes_max:
         return None

@@ -76,7 +76,11 @@ def _first_step(
 def _walk_back(
     txn: ReadTransaction, key: bytes, before: int | None, compacted: int
 ) -> Iterator[tuple[int, bytes | None, str]]:
-    """Yield changes of a key, newest first: the revision, and the record that it wrote or who deleted the key."""
+    """Yield (revision, record, user) for each change of `key`, newest first.
+
+    For a put, `record` is the encoded record that was written. For a delete, `record` is None and `user` names who
+    deleted the key.
+    """
     row, at = _first_step(txn, key, before, compacted)
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))

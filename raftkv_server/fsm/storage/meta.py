@@ -191,8 +191,11 @@ def decode_seal(row: bytes) -> bytes:
 
 
 def encode_settings(settings: Mapping[str, int]) -> bytes:
-    """Encode settings in canonical form: sorted by name, and without later additions that still have their first
-    value. So the digest of a store made by the first release stays the same."""
+    """Encode the cluster settings in canonical form, sorted by name.
+
+    Settings introduced after the first release are omitted while they have their initial value, so that the digest of
+    a store made by the first release stays the same.
+    """
     stated = [(name, value) for name, value in sorted(settings.items()) if SETTINGS_ADDED.get(name) != value]
     packed: bytes = msgpack.packb(stated)
     return bytes((FORMAT, 0)) + packed

@@ -286,8 +286,11 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
 
 
 def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
-    """Search the later changes for the key's next one, and return the row that it replaced. This is for changes that
-    were compacted before their commit, to which apply adds no `next` pointer."""
+    """Return the record that the next change of `key` after (`revision`, `sub`) replaced; None if there is none.
+
+    This scans the later changes. It is needed for changes that were compacted before their storage commit, because
+    those get no pointer in the table `next`.
+    """
     while True:
         sub += 1
         if (row := get_row("changes", change_key(revision, sub))) is None:

@@ -109,7 +109,8 @@ async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, positi
 async def ask_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
     """Return a member's health report.
 
-    It is empty if its release sends none, or if the member `via` cannot relay it. Raises Unavailable.
+    With `via`, the request is relayed through that member. The report is empty if the release of `node_id` sends no
+    reports, or if `via` cannot relay the request. Raises Unavailable.
     """
     answer = await _exchange(engine, via or node_id, _Health(node_id if via else ""), timeout_s)
     return HealthReport() if answer.refusal else msgspec.msgpack.decode(answer.chunk, type=HealthReport)

@@ -88,7 +88,10 @@ class RepairFiles:
         self._damage_file.unlink(missing_ok=True)
 
     def accept_copy(self) -> None:
-        """Make the installed snapshot this node's store. It must be durable, and the log must continue it."""
+        """Make the installed snapshot this node's store.
+
+        The snapshot must be durable, and the log must continue from the snapshot's position.
+        """
         sync(self._layout.path)  # the copy's folder is new
         if self._is_lost:
             self._layout.write_running(self._damage_file, f"{LOST}\n".encode())

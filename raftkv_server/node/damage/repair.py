@@ -120,7 +120,8 @@ class Repair:
     async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
         """Return whether to start replacing the corrupt store with another member's data.
 
-        Otherwise this node refuses requests, but only while another member serves them.
+        `others` holds the other members' statuses. If the repair does not start, this node refuses client requests,
+        but only while another member can serve them.
         """
         if not self.damage:
             return False

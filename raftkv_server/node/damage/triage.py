@@ -69,7 +69,10 @@ class Triage:
         self.met = str(error)
 
     def before_start(self) -> None:
-        """Continue a repair, or begin one after crashes. Raises StorageDamaged if none is possible."""
+        """Resume an unfinished repair of the store, or begin a repair if storage has crashed the process.
+
+        Raises StorageDamaged if a repair is needed but impossible.
+        """
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
             self.scans_crash, self._failures = False, 0

@@ -59,9 +59,9 @@ class WriteGate:
         """Members that hang. Commands do not wait for them again until they respond to a poll."""
 
     def add(self, batch: Batch, operation: TypedOperation, forward: Callable[[], None]) -> None:
-        """Queue a batch; `forward` is called if it passes the check, or else it fails.
+        """Queue `batch` for a check that all members can read the rows it touches.
 
-        `operation` is its only command.
+        `forward` is called if the check passes; otherwise the batch fails. `operation` is the batch's only command.
         """
         if self._is_closed:
             batch.fail(node_stopping())

@@ -80,8 +80,11 @@ class LagMonitor:
 
     @property
     def behind_s(self) -> float | None:
-        """Age in seconds of the newest state known to be complete here: every write acknowledged before it is
-        applied. None until the first check after a start."""
+        """An upper bound, in seconds, on how stale this node's data is.
+
+        Every write that was acknowledged longer ago than that has been applied here. None until the first check after
+        a start.
+        """
         return None if self._complete_at is None else round(self._clock.boottime() - self._complete_at, 3)
 
     @property

@@ -31,8 +31,8 @@ def fast_path_pages(
 ) -> dict[KeyRange, ChangesPage]:
     """Return the changes of each watched range, for delivery before the storage commit; {} if they are too large.
 
-    `changes` are whole revisions, as revision and key in order. `places` has the positions of each range's
-    changes.
+    `changes` lists (revision, key) in order, and covers whole revisions. `places` maps each watched range to the
+    indexes of its changes in that list.
     """
     known: dict[int, Change] = {}
     size = 0

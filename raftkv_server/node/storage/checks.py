@@ -73,8 +73,11 @@ def describe_log(log: Log) -> SurvivingLog:
 
 
 def check_core_log(log: Log, directory: Path, store: Position, store_history: bytes) -> bool:
-    """Raise DataDirectoryError unless the core's log in `directory` continues the store. Returns False if the store
-    came with a snapshot, so that the log must restart at the store's position."""
+    """Raise DataDirectoryError unless the core's log in `directory` continues the store.
+
+    Returns True if the log can be used as it is. Returns False if the store was installed from a snapshot, so that
+    the log must restart at the store's position.
+    """
     name = f"the log in {directory}"
     if store_history and not log.history_id:
         raise _lost(name, "has no history", store)

@@ -41,8 +41,10 @@ Digests = tuple[int, int]
 
 
 class _Difference(NamedTuple):
-    """Members hold different data. `differing` names those outside the majority; without a majority, all that
-    reported."""
+    """Describes a digest mismatch between members.
+
+    `differing` names the members outside the majority or, if there is no majority, all members that reported.
+    """
 
     index: int  # type: ignore[assignment]  # hides tuple.index, which is unused here
     majority: bool
@@ -65,8 +67,11 @@ class DigestCheck:
         on_faulty: Callable[[str], None],
         logger: Any,
     ) -> None:
-        """`members` returns the voters. `faulty` is the reason that an earlier run stored with `mark_faulty`, which
-        may raise OSError; "" if there is none. `on_faulty` receives the reason once the engine runs."""
+        """Create the check. `members` must return the ids of the voters.
+
+        `mark_faulty(reason)` persists that this node's data has diverged, and may raise OSError. `faulty` is the
+        reason that an earlier run persisted, or "". `on_faulty` receives the reason once the consensus engine runs.
+        """
         self._machine = machine
         self._propose = propose
         self._node_id = node_id

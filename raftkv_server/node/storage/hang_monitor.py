@@ -20,7 +20,10 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 class HangMonitor:
-    """Detects a hung storage write while `run` is running. It counts polls, so a suspended machine is not a hang."""
+    """Detects a hung storage write while `run` is running.
+
+    It counts polls instead of elapsed time, so that a suspended machine is not mistaken for a hang.
+    """
 
     def __init__(self, config: Config, current_job: Callable[[], object], clock: Clock, logger: Any) -> None:
         """`current_job` identifies the work of the writer thread; it returns None while that is idle."""

@@ -46,8 +46,11 @@ def log_budget(settings: LogSettings, *, store_bytes: int, spare_bytes: int) -> 
 
 
 def growing_segment_bytes(settings: LogSettings, directory_bytes: int) -> int:
-    """Return the size of segments that start small: a power of two, at most a sixteenth of the data
-    directory. They are part of that directory, and with a larger share would grow by themselves."""
+    """Return the segment size for a log whose segments start small and grow with the data directory.
+
+    The size is a power of two, at most a sixteenth of `directory_bytes`. The segments are part of that directory, so
+    with a larger share their own size would make them keep growing.
+    """
     return min(settings.segment_bytes, max(SEGMENT_BYTES_MIN, 1 << (directory_bytes // 32).bit_length()))
 
 

@@ -88,8 +88,11 @@ def commit_bytes_max(limits: LimitSettings, low_bytes: int) -> int:
 
 
 def queue_bytes_max(limits: LimitSettings, low_bytes: int, members: int) -> int:
-    """Return how many bytes of commands may wait for their outcome. They were admitted before growth was refused and
-    must still be stored. Each member admits its own, and stores those of all members."""
+    """Return the limit on the total bytes of commands that wait for their outcome on this node.
+
+    Such commands must still be stored even if free space falls below `low_bytes` meanwhile. The limit shrinks with
+    the number of `members`, because each member admits its own commands but stores those of all members.
+    """
     if not low_bytes:
         return limits.queue_bytes
     return min(limits.queue_bytes, max(QUEUE_BYTES_MIN, low_bytes // (COMMITS_IN_ROOM * members)))
@@ -325,7 +328,7 @@ class SpaceMonitor:
     def _update_limits(self) -> None:
         """Recompute `may_refuse` and the delete budget, and schedule the next `check`.
 
-        It follows the next entry unless space is ample and no report is pending.
+        That check runs after the next entry unless space is ample and no report is pending.
         """
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low

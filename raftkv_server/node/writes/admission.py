@@ -105,7 +105,11 @@ class Admission:
         self._unchecked: deque[Callable[[], None]] = deque()
 
     def propose(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
-        """Queue the commands or fail them. `sink` gets one result for each, numbered from `token`."""
+        """Validate `commands`, and queue or reject each of them.
+
+        `sink` receives one outcome or error per command. The commands are identified by consecutive numbers that
+        start at `token`.
+        """
         if self._digest_check.faulty:
             sink.failed(Batch(sink, token, commands, deadline), self._digest_check.refusal())
             return
@@ -161,9 +165,9 @@ class Admission:
         )
 
     def _supports_sequences(self) -> bool:
-        """Return whether every member supports sequenced commands (IN_TURN).
+        """Return whether every member supports commands with client sequence numbers (the wrapper `IN_TURN`).
 
-        Without it, the inner commands are proposed as they are.
+        If not, the inner commands are proposed without the wrapper.
         """
         try:
             self._check_format(_SEQUENCES_FORMAT)

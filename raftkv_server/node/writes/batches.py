@@ -188,9 +188,11 @@ class Proposal:
 
 
 def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: int | None = None) -> Proposal:
-    """Take as much from the queue, which must not be empty, as fits into one entry. Only its first command may
-    exceed `bytes_max`. The engine has one timeout for the entry, so a batch stays in the queue if no timeout suits
-    both it and the others."""
+    """Remove as many commands from `queue` as fit into one log entry, and return them as a proposal.
+
+    `queue` must not be empty. Only the entry's first command may exceed `bytes_max`. The engine has one timeout for
+    the whole entry, so a batch stays in the queue if no timeout suits both that batch and those already taken.
+    """
     commands: list[bytes] = []
     batches: list[Batch] = []
     size = 0

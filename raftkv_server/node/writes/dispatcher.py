@@ -172,7 +172,10 @@ class Dispatcher:
             self._send(self.history_id, proposal)
 
     def _dispatch_costly(self, now: float) -> None:
-        """Send costly batches. Only their cost limits them, since a full window would starve them."""
+        """Send batches that may take long to apply.
+
+        Only their total cost in flight limits them. The usual limit on entries in flight would starve them.
+        """
         sent = [batch for proposal in self._in_flight.proposals.values() for batch in proposal.batches]
         taken = self._backlog.costly.take(sum(batch.cost for batch in sent))
         while taken:

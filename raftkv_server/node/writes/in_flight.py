@@ -72,7 +72,9 @@ class InFlight:
         return passed
 
     def may_be_in_snapshot(self, proposal: Proposal) -> bool:
-        """Return whether a snapshot installed since the proposal was sent may contain it. Call it for the results
-        of `list_passed`; the others among them are lost."""
+        """Return whether a snapshot installed since the proposal was sent may contain it.
+
+        Call this for the proposals that `list_passed` returns. If the result is False, such a proposal is lost.
+        """
         assert proposal.position is not None
         return proposal.position.index <= self.restored_index and proposal.restored_index < self.restored_index

@@ -88,7 +88,10 @@ class Genesis:
         self._begin_epoch(command, history_id, TIMEOUT_S).add_done_callback(self._ended)
 
     def _ended(self, outcome: asyncio.Future[Outcome]) -> None:
-        """Log a failed `genesis` proposal; the next poll retries it. If both are applied, the second is rejected."""
+        """Log a failed proposal of `genesis`, the first command of a new log.
+
+        The next poll proposes another. If both proposals are applied, the second is rejected.
+        """
         self._in_flight = False
         if not outcome.cancelled() and (error := outcome.exception()) is not None:
             self._logger.warning("the first entry was not applied, trying again", error=str(error))

@@ -1,7 +1,8 @@
 """Raises the store's limits before its first long key or large value (`fsm/sizes.py`).
 
-Storage is chosen for each node, so each member reports what it can hold (`node/storage/space.py`). Unless all can,
-also those that are down, the command is refused. Once the limits are raised, commands pass without a check.
+Storage is chosen for each node, so each member reports what it can hold (`node/storage/space.py`). Unless all
+members, including those that are down, can hold the key or value, the command is refused. Once the limits are raised,
+commands pass without a check.
 """
 
 from __future__ import annotations

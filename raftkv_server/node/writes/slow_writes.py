@@ -46,7 +46,11 @@ class SlowWrites:
     def report(
         self, outcome: str, commands: int, duration_s: float, engine_s: float = 0.0, before: WaitTotals | None = None
     ) -> None:
-        """Log a slow write. If the engine got it, `engine_s` is the time since, and `before` the sample from then."""
+        """Log a slow write that took `duration_s` in total.
+
+        If the write reached the consensus engine, `engine_s` is the time since it did, and `before` holds the wait
+        totals sampled at that time.
+        """
         after = self._read_totals()
         before = before or after
         storage_s = min(engine_s, after.storage_s - before.storage_s)

@@ -49,7 +49,11 @@ class Timekeeper:
         now_s: Callable[[], float],
         can_raise_format: Callable[[int], bool],
     ) -> None:
-        """`now_s` returns the seconds since 1970. It only supplies the times, and `clock` decides when one is due."""
+        """Create the timekeeper.
+
+        `now_s` returns the Unix time, and only supplies the timestamps' values. `clock` decides when a timestamp is
+        due.
+        """
         self._machine = machine
         self._commands = OwnCommands(propose)
         self._clock = clock
