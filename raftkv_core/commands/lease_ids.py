@@ -10,8 +10,11 @@ __all__ = ["LeaseIdGenerator"]
 
 
 class LeaseIdGenerator:
-    """Generates the ids for the new leases of one request. With an idempotency key they are derived from it, because
-    a retry must be the same command."""
+    """Generates the ids for the new leases of one request.
+
+    If the request has an idempotency key, the ids are derived from that key, because a retry must be the same
+    command.
+    """
 
     def __init__(self, idempotency_key: bytes | None = None, name: str = "") -> None:
         """`name` is the calling user, so that two users with the same idempotency key get different lease ids."""

@@ -1,8 +1,9 @@
 """Deduplication by sequence number, for clients that write sequentially: only the latest write is recorded.
 
-An idempotency key takes a row for minutes, so a client with a key for each write would soon fill the space for them.
-Instead, it sends its writes one after another and numbers them in their keys: `NAME;turn=1`, `NAME;turn=2`, … Each
-write implies that the previous one has completed or was abandoned. The previous one is never executed after it.
+An idempotency key takes a row for minutes, so a client with a key for each write would soon fill the table of
+idempotency keys. Instead, the client sends its writes one after another and numbers them in their keys:
+`NAME;turn=1`, `NAME;turn=2`, … Each write implies that the previous one has completed or was abandoned. An earlier
+write is never executed after a later write.
 
 A command whose key may have this form comes after `SEQUENCED_HEAD`, as the second element of an array of two. Members
 of an older release get the command without this prefix, and remember its whole key.

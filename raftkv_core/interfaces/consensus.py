@@ -207,7 +207,7 @@ class Machine(Protocol):
 
         Returns the durable position of storage: the snapshot's, or a later one. The engine may apply entries
         meanwhile. Raises StorageFull, usually after the first chunk, if the disk is too full: abort the transfer
-        then, and wait some seconds before the next.
+        then, and wait some seconds before the next transfer.
         """
 
     @property
@@ -230,8 +230,9 @@ class Machine(Protocol):
     def on_alone(self, alone: bool) -> None:
         """Notify the node whether it forms a quorum by itself, as in a single-voter cluster.
 
-        Optional. True: this node leads, has applied every acknowledged entry, and no other node can lead or
-        acknowledge anything without it, so reads need no `read_index`. Report False before that ends.
+        Optional. `alone=True` promises that this node leads, has applied every acknowledged entry, and that no other
+        node can lead or acknowledge anything without it. Reads then need no `read_index`. Call this with False before
+        any of these conditions stops holding.
         """
 
     def fatal(self, reason: str) -> None:
@@ -407,8 +408,8 @@ class Consensus(ABC):
 
         Called before each start, after `bootstrap`, and by `recover`.
 
-        The core compares it with the store, as it does for its own log. It refuses to start if acknowledged entries
-        are lost, or if log and store belong to different nodes.
+        The core compares the described log with the store, as it does for its own log. It refuses to start if
+        acknowledged entries are lost, or if log and store belong to different nodes.
         """
         return None
 
@@ -477,12 +478,13 @@ class Consensus(ABC):
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
         """Propose one command entry. Send it at most once: no layer below may retry.
 
-        Return its position if known, else None. Index 0 with a term means that the entry is in a log with that term,
-        or will be, or in none; use it if the leader that received the entry does not respond. The core notifies
-        waiters as entries are applied, and works out from them which entries can never arrive.
+        Return the entry's log position if known, else None. If the leader that received the entry does not respond,
+        return index 0 with that leader's term. This means that the entry may or may not reach a log, but only ever
+        with that term. The core notifies waiters as entries are applied, and works out from the applied entries which
+        proposals can never arrive.
 
-        Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied, so not after it may have
-        left this node, else OutcomeUnknown. Raise NotApplied for an entry that `check_entry`
+        Finish within `timeout_s`. Raise NotApplied only if the entry can never be applied. If the entry may have left
+        this node, raise OutcomeUnknown instead. Raise NotApplied for an entry that `check_entry`
         (`raftkv_core.commands.entries`) refuses, and for all entries before `start` and after `stop`.
         """
 

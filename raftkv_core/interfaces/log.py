@@ -64,8 +64,10 @@ class Log(Protocol):
 
     @property
     def waiting_s(self) -> float:
-        """Seconds for which the current sync has been running, 0.0 if there is none. A leader may step down because
-        of it."""
+        """Seconds for which the current sync has been running, 0.0 if there is none.
+
+        A leader may step down if a sync takes too long.
+        """
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry or of `base`; None for any other index."""
@@ -83,7 +85,7 @@ class Log(Protocol):
     def set_state(self, term: int, vote: str | None) -> None:
         """Set the term and this node's vote in it. Raises ValueError if the term decreases.
 
-        Send no message that relies on them before `barrier` reports that they are durable.
+        Send no message that relies on the new term or vote before `barrier` reports that they are durable.
         """
 
     def truncate(self, index: int) -> None:

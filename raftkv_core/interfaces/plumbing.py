@@ -79,9 +79,12 @@ class PlumbingStore(ReportingStore, Protocol):
         """
 
     async def advertise(self, transport: str, urls: Sequence[str]) -> None:
-        """Publish the URLs at which clients reach this node's `transport`. Returns at once; the node proposes them
-        as soon as all members can read them. After that, older releases cannot open the store. The node process
-        forgets unpublished URLs when it restarts, so repeat the call now and then. Raises InvalidRequest."""
+        """Publish the URLs at which clients reach this node's `transport`.
+
+        Returns at once; the node proposes them as soon as all members support the command that publishes URLs. After
+        that, older releases cannot open the store. The node process forgets unpublished URLs when it restarts, so
+        repeat the call now and then. Raises InvalidRequest.
+        """
 
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         """Return the advertised URLs by node id, as far as this node knows them, for current members only."""

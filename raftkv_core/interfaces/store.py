@@ -141,14 +141,14 @@ class DataStore(Protocol):
     ) -> ChangesPage:
         """Return events with revision > `after` in the key range, straight from storage.
 
-        A page is limited in more ways than `limit`, and may be empty although more changes follow. Continue at its
-        revision. Storage first catches up with what watches have delivered; `is_early` skips that wait, for a caller
-        that continues with a watch.
+        A page is limited in more ways than `limit`, and may be empty although more changes follow. To continue, pass
+        the page's revision as `after`. Storage first catches up with what watches have delivered; `is_early` skips
+        that wait, for a caller that continues with a watch.
 
-        Raises Compacted if `after` is below the compacted revision. With `from_compacted` it may be one below: the
-        page then has the changes of the compacted revision without their previous records, and without puts that the
-        same revision replaced. If this node lacks them, as after it installed a snapshot, the error's `compacted` is
-        that revision.
+        Raises Compacted if `after` is below the compacted revision. With `from_compacted` set, `after` may be the
+        compacted revision minus 1: the page then has the changes of the compacted revision without their previous
+        records, and without puts that the same revision replaced. If this node lacks those changes, as after it
+        installed a snapshot, the error's `compacted` is that revision.
         """
 
     async def history(
@@ -218,10 +218,10 @@ class ClusterStore(Protocol):
 
         Any node accepts membership changes and leadership transfers, and forwards them to the leader.
 
-        Returns when the new member has caught up and has its role, which takes as long as copying the store. A member
-        with the other role changes it (`Member.is_observer`). Raises
-        InvalidRequest (`member_exists`, `membership_unsupported`, …), Refused (`sealed`), Unavailable (nothing was
-        changed) or OutcomeUnknown (check the members).
+        Returns when the new member has caught up and has its role, which takes as long as copying the store. Adding
+        an existing member with a different role switches it between voter and non-voter (`Member.is_observer`).
+        Raises InvalidRequest (`member_exists`, `membership_unsupported`, …), Refused (`sealed`), Unavailable (nothing
+        was changed) or OutcomeUnknown (check the members).
         """
 
     async def remove_member(self, node_id: str, *, timeout_s: float | None = None) -> None:
