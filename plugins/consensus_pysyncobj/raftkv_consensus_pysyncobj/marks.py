@@ -160,9 +160,7 @@ class Marks:
         return node_id == self._me or self._addresses.get(node_id) == self._peers.places.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
-        """Update each member's mark (its newest synced, committed entry), and return a copy of all marks by node
-        id.
-        """
+        """Update each member's mark (its newest synced, committed entry), and return a copy of all marks."""
         if (raft := self._raft) is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
