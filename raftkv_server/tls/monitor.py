@@ -221,7 +221,8 @@ def _hosts(addresses: Iterable[str]) -> list[str]:
 def _client_hosts(binds: list[str], own: list[str]) -> list[str]:
     """Return the host names that clients may use for a transport without `advertise`.
 
-    `own` is the name that members use. Empty if the configuration does not tell.
+    `own` holds the host name by which other members reach this node. The result is empty if the configuration does
+    not reveal any usable name.
     """
     hosts = [*_hosts(binds), *own]
     remote = [host for host in hosts if not Address(host, 0).is_loopback]

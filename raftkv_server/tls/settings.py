@@ -25,7 +25,7 @@ class MemberContexts(NamedTuple):
     def is_for_members(certificate: bytes) -> bool:
         """Whether a caller's verified certificate (DER) is a member's.
 
-        `server` alone also accepts one that is only for clients, which the same CA may sign.
+        The `server` TLS context alone would also accept a client-only certificate signed by the same CA.
         """
         from raftkv_server.tls import certificates  # noqa: PLC0415  (large, and only needed with TLS)
 

@@ -174,8 +174,10 @@ def decode_header(seed: int, data: bytes) -> Header | None:
 
 
 def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
-    """Decode a payload. Returns None if it does not match the header's checksum. Raises ValueError if it does, but
-    its parts do not add up: no crash leaves that behind."""
+    """Decode a frame's payload. Returns None if the payload does not match the header's checksum.
+
+    Raises ValueError if the checksum matches but the payload is malformed, which no crash can cause.
+    """
     if len(payload) != header.payload_bytes or zlib.crc32(payload, seed) != header.payload_crc:
         return None
     try:

@@ -195,9 +195,7 @@ class WatchRegistry:
             self._mark_all_changed(after, self._applied())
 
     def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
-        """Map each affected watched range to the indexes of its items in `changes`; None if that would take too
-        long.
-        """
+        """Map each affected watched range to the indexes of its items in `changes`; None if that would be slow."""
         if len(changes) > LOOKUPS_MAX:
             return None
         places: dict[KeyRange, list[int]] = {}
