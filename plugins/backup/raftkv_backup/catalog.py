@@ -21,8 +21,8 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
     """Map each restorable backup, oldest first, to the backup that it builds on; None for a full backup.
 
     An increment builds on the newest full backup that was taken while it ran, or else on the increment before it. Two
-    leaders may both continue from one cut, and the increments of one need not fit the other's full backup. `twins`
-    maps the index of a lost full backup to that of an earlier cut with the same data.
+    leaders may both continue from the same backup, and one leader's increments need not fit the other's full backup.
+    `twins` maps the index of a lost full backup to that of an earlier backup with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []

@@ -209,7 +209,8 @@ class Leader:
     def _note_saved(self, position: BackupPosition | None) -> None:
         """Record a restorable position if it is the newest.
 
-        A full backup may overtake increments. Revisions order them, because the previous leader's clock may differ.
+        A full backup may finish before older increments do. Positions are compared by revision and not by time,
+        because the previous leader's clock may differ.
         """
         if position and (self.saved is None or position.revision >= self.saved.revision):
             self.saved = position

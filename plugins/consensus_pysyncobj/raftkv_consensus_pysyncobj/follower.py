@@ -30,8 +30,10 @@ class Follower:
         """(index of the last entry, bytes) of each message, in order."""
 
     def rewind(self, index: int) -> None:
-        """Resend from `index`, which the peer reports missing: later entries were lost too. Without synced writes, a
-        power loss can take entries that the peer had acknowledged."""
+        """Resend entries from `index` on, because the peer reports that it lacks that entry and thus all later ones.
+
+        If the peer runs without fsync, a power loss can even remove entries that it had acknowledged.
+        """
         self.acknowledged = min(self.acknowledged, index - 1)
         if index <= self.next:
             self.inflight.clear()

@@ -56,14 +56,20 @@ class Membership:
 
     @property
     def committed(self) -> dict[str, str]:
-        """As `now`, but without changes that could still be undone, as far as this node has applied the log. The
-        first membership counts once it is appended."""
+        """The members' addresses by node id, excluding membership changes that could still be undone.
+
+        Unlike in `now`, a change counts only once this node has applied it. The initial membership counts as soon as
+        it is appended.
+        """
         return self._configs[0].members if self._configs else {}
 
     @property
     def directories(self) -> dict[str, str]:
-        """Data directory ids of the members. A node with another one has lost its disk, and with it the votes and
-        acknowledgements that it had given."""
+        """Data directory ids of the members.
+
+        A node with a member's node id but a different directory id has lost its disk, and with it the votes and
+        acknowledgements that it had given.
+        """
         return self._configs[-1].directories if self._configs else {}
 
     def begin(self, at: Position, stored: bytes) -> None:

@@ -69,9 +69,11 @@ class Places:
             self.meetings[node_id] = Meeting(self.listed(node_id), address)
 
     def check_own_address(self) -> None:
-        """Stop this node from dialling peers if it advertises a new address that differs from its listed one.
+        """Stop this node from dialling peers if it advertises a new address that is not its listed address.
 
-        Peers of release 0.1.6, and those that never reached the member, would trust that address.
+        The listed address is the one in `cluster.members`, or else in the stored membership.
+
+        Peers of release 0.1.6, and those that never reached the member, would trust the advertised address.
         """
         listed, named = self.listed(self._me), self._context.advertise
         if named != listed and self.meetings.get(self._me) != (listed, named) and is_dialable(named):

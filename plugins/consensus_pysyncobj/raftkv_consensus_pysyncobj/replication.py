@@ -40,8 +40,11 @@ N = TypeVar("N", int, float)
 
 
 def quorum_value(others: Sequence[N], mine: N) -> N:
-    """The highest value that a majority has reached. The leader counts as one of them, as its own value is the
-    highest."""
+    """Return the highest value, such as a log index, that a majority of the voters has reached.
+
+    `others` are the followers' values. The leader's value `mine` is taken to be the highest, so the leader is always
+    part of that majority.
+    """
     needed = (len(others) + 1) // 2
     return sorted(others, reverse=True)[needed - 1] if needed else mine
 

@@ -94,9 +94,10 @@ class SnapshotTransfer:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
 
     async def _pause(self, peer: str) -> None:
-        """Wait before the next snapshot, and longer if this one was not installed: the member may lack disk space.
+        """Wait before sending `peer` another snapshot.
 
-        One that is restarted or that reconnects gets the next one soon.
+        The wait grows if the last snapshot was not installed, because the peer may lack disk space. A peer that
+        restarts or reconnects gets its next snapshot soon.
         """
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
@@ -156,7 +157,8 @@ class SnapshotTransfer:
     def _retain_for_lagging(self, index: int) -> int:
         """Lower the trim `index` within the budget, so that a member that is down or behind needs no snapshot.
 
-        Followers do that too, as one of them may lead when it returns.
+        Followers retain these entries too, because a follower may have become the leader by the time that member
+        returns.
         """
         engine, log, budget, lowest = self._engine, self._engine.log, self.budget, index
         if not (engine.started and budget.away_entries and budget.away_bytes):
@@ -220,8 +222,10 @@ class SnapshotTransfer:
         await self._acknowledge(peer, position.index)
 
     async def _acknowledge(self, peer: str, index: int) -> None:
-        """Acknowledge a snapshot and wait until that was sent, which takes a sync. A peer that saw the transfer end
-        before would send another snapshot."""
+        """Acknowledge an installed snapshot, and wait until the acknowledgement is sent, which requires a log sync.
+
+        If `peer` saw the transfer end before the acknowledgement, it would send another snapshot.
+        """
         engine = self._engine
         engine.replicator.installed(peer, index)
         engine.wake()

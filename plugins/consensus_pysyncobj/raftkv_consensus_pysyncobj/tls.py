@@ -31,8 +31,11 @@ class TlsSession:
             raise TlsError(f"TLS: {host!r} is no name for a certificate; correct the member's address") from error
 
     def advance_handshake(self, received: bytes) -> bool:
-        """Return whether the handshake is complete. Raises TlsError. Send `unsent()` afterwards, also after an error,
-        when it tells the other end the reason."""
+        """Feed `received` to the TLS handshake, and return whether the handshake is complete. Raises TlsError.
+
+        Afterwards, send the result of `unsent()` to the peer, even after an error: the data then tells the peer the
+        reason.
+        """
         self._incoming.write(received)
         try:
             self._tls.do_handshake()

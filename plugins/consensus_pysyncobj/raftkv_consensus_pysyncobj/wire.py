@@ -371,8 +371,8 @@ class Wire:
     async def _receive_greeting(self, connection: PeerConnection) -> Hello:
         """Run the handshakes as the listening side.
 
-        A caller without TLS waits for the challenge, so a node that accepts both sends it first, and sees from the
-        response which kind of caller it has.
+        A caller without TLS waits for the challenge, so a node that accepts both TLS and clear text sends the
+        challenge first, and sees from the response which kind of caller it has.
         """
         if not self._requires_tls:
             try:

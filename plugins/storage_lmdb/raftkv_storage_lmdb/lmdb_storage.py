@@ -90,8 +90,11 @@ class LmdbStorage(Storage):
         return self._database.write(self._write_budget)
 
     def sync(self) -> None:
-        """Make all commits durable. The first call commits once more: pages that an earlier process failed to sync
-        may count as written for the system, so a sync alone might not write them to the disk."""
+        """Make all commits durable.
+
+        The first call also makes an empty commit. The operating system may treat pages that an earlier process failed
+        to sync as already written, so a sync alone might not write them to the disk.
+        """
         if not self._synced:
             with suppress(StorageFull):  # the next commit does the same, and nothing relies on it before
                 self._database.commit_empty()

@@ -1,8 +1,8 @@
 """Enables kernel read-ahead on the data file only during long scans and reads of large values.
 
 When a page of a map is not in memory, Linux reads the device's whole window around it, often 512 KiB. Scans and large
-values need that. A get of a small row needs a few pages, and in a store larger than memory the rest pushes useful
-ones out. LMDB can only choose once, when it opens the file.
+values benefit from this read-ahead. A get of a small row needs a few pages, and in a store larger than memory the
+extra pages evict useful ones. LMDB itself can turn read-ahead on or off only once, when it opens the file.
 """
 
 from __future__ import annotations

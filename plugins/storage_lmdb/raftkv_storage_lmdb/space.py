@@ -75,8 +75,8 @@ class Pages(NamedTuple):
     def room(self, put_bytes: int | None, growth_bytes: int) -> Room:
         """Calculate the space budget of a write transaction.
 
-        Part of the growth is kept for LMDB's list of the pages that a commit frees, which also needs adjacent pages:
-        at most, it lists all pages.
+        `growth_bytes` is how far the data file can grow. Part of that is held back for LMDB's list of the pages that
+        a commit frees. This list needs adjacent pages too, and in the worst case names every page.
         """
         return Room(put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES)
 

@@ -361,8 +361,11 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             self._txn, to_do = self._owner.begin_larger(), self._written
 
     def _abort(self) -> None:
-        """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen. Without
-        references, a transaction ends at once; only if a cursor or a traceback still has one, call `abort`."""
+        """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
+
+        A transaction without references ends at once, so this method drops its reference, and calls `abort` only if a
+        cursor or a traceback still holds another.
+        """
         txn, self._txn = weakref.ref(self._live()), None
         if (held := txn()) is not None:
             held.abort()

@@ -1,6 +1,6 @@
 """The CLI commands that this plugin registers: those of `raftkv_client.cli`, which all call a node over HTTP.
 
-When one is run, `raftkv` reads them from here, so that it imports nothing else.
+To run one of these commands, `raftkv` reads the list from this module, so that it need not import anything else.
 """
 
 from __future__ import annotations

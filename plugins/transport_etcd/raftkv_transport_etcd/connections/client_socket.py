@@ -209,7 +209,8 @@ class ClientSocket(asyncio.Protocol):
     def expire(self, now: float) -> None:
         """Enforce the timeouts.
 
-        Each starts at the first call that sees its state, so requests need not read the clock.
+        Each timeout starts at the first call that finds the connection in the corresponding state, so requests need
+        not read the clock.
         """
         settings, version = self.worker.settings, self._version
         if self.output.is_full or self.is_closing:

@@ -154,7 +154,8 @@ def _warn_of_silent_members(raftkv: Server) -> None:
 def _check_other_ports(raftkv: Server) -> Iterator[str]:
     """Yield a message if any RaftKV port accepts unauthenticated clients.
 
-    This calls AuthEnable, which changes nothing in RaftKV. It checks the reachable members first, then `root`.
+    This calls AuthEnable, which changes nothing in RaftKV. That RPC checks the ports of the reachable members first,
+    and then the user `root`.
     """
     try:
         raftkv.call("Auth/AuthEnable", pb.AuthEmptyRequest(), pb.AuthChangeResponse)

@@ -100,8 +100,8 @@ class Auth:
 def _is_open(table: Mapping[str, str], own: Mapping[str, str], settings: EtcdSettings) -> bool:
     """Return whether a transport has authentication off, even if it is on loopback or requires mutual TLS.
 
-    Members report only checksums of their options. Both options have two possible values, so comparing with this
-    port's checksums reveals them.
+    Members report only checksums of their options. The options `access` and `token_file` each have two possible
+    values, so comparing with this port's checksums reveals them.
     """
     if not {"access", "token_file"} <= table.keys():
         return False

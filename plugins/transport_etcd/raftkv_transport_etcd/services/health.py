@@ -32,7 +32,8 @@ class Health:
     async def failure_of(self, check: str, *, is_liveness: bool = False) -> str:
         """Run one of `READY_CHECKS`, and return why it failed; "" if it passed.
 
-        With `is_liveness`, a node process that is down passes: the supervisor restarts it, and is checked instead.
+        With `is_liveness`, the check passes while the node process is down, because the supervisor restarts that
+        process. The supervisor's own health is checked instead.
         """
         if is_liveness and (failure := liveness_failure()):
             return failure

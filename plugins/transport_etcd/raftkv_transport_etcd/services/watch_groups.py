@@ -127,10 +127,12 @@ class WatchGroups:
         self._groups: dict[tuple[LimitedStore, KeyRange], _Group] = {}
 
     async def join(self, store: LimitedStore, watch: Watch, revision: int) -> None:
-        """Add a watch to its group for live events. Returns when it falls behind; raises the store's errors.
+        """Add a watch to its group for live events.
 
-        `revision` is a recent revision of this node. A watch that starts after it gets its own group, which skips the
-        changes before its start.
+        Returns when the watch falls behind; raises the store's errors.
+
+        `revision` is a recent revision of this node. A watch that starts after `revision` gets its own group, which
+        skips the changes before its start.
         """
         name = store, watch.span
         group = self._groups.get(name)

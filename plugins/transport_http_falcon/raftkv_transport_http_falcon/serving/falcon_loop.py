@@ -259,7 +259,8 @@ def _is_success(status: int) -> bool:
 def _require_keys(req: Request, handler: Handler, parameters: dict[str, Any]) -> None:
     """Check key permissions for a response that middleware supplied in place of the responder.
 
-    Unless the path names a key, only that responder knows which keys a response covers, so the caller needs them all.
+    Unless the path names a key, only that responder knows which keys a response covers, so the caller needs
+    permission for all keys.
     """
     right: Literal["read", "write"] = "write" if handler.changes else "read"
     if isinstance(handler.resource, KeyResource):

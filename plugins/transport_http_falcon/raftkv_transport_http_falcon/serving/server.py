@@ -1,7 +1,7 @@
 """Embeds gunicorn: its master binds the listeners and keeps the workers running.
 
-Environment variables have no effect: those of gunicorn are removed, and settings that it would read from others are
-set here. Nothing is preloaded, because each worker opens the storage and connects to the node itself.
+Environment variables have no effect: those of gunicorn are removed, and settings that it would read from other
+variables are set here. Nothing is preloaded, because each worker opens the storage and connects to the node itself.
 """
 
 from __future__ import annotations

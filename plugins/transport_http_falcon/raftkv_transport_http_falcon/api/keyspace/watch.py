@@ -155,9 +155,10 @@ def _parse_last_event_id(last: str) -> int:
 async def _reject_future_revision(
     store: Store, start: bytes, end: bytes | None, after: int, page: ChangesPage
 ) -> None:
-    """Raise InvalidRequest if the revision `after` does not exist yet. `page`: the changes after it on this node.
+    """Raise InvalidRequest if the revision `after` does not exist yet in the cluster.
 
-    If only this node is behind, the watch waits for it, and also if the cluster's revision cannot be determined.
+    `page` holds this node's changes after that revision. Nothing is raised if only this node is behind, or if the
+    cluster's revision cannot be determined; the watch then waits for the revision.
     """
     if page.revision > after:
         return
