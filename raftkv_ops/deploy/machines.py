@@ -165,7 +165,7 @@ def inspect_host(draft: Draft, host: Host) -> None:
 def _is_needed(host: Host) -> bool:
     """Return whether the deployment depends on this host.
 
-    A broken host of an observer or new node must not block it.
+    A broken host of a non-voting member (observer) or of a new node must not block the deployment.
     """
     return not (host.observes or host.may_join)
 

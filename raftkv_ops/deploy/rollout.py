@@ -314,7 +314,8 @@ class Rollout:
     def _is_member(self, node: Node) -> bool:
         """Return whether the process on this node's host may be a member.
 
-        Without a member list, assume so unless it is a predecessor.
+        Without a member list, the process is assumed to be a member, unless it runs an earlier node that `node`
+        replaces.
         """
         return node.running in self.admitted or (not self.admitted and node.running == node.id)
 

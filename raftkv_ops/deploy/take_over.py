@@ -220,9 +220,9 @@ def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
 
 
 def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
-    """Start each node to learn whether an earlier run recovered it.
+    """Start the stopped node on each host, to learn whether an earlier failover attempt already recovered it.
 
-    Returns that run's choice; its node keeps running.
+    If so, leaves that node running and returns the earlier attempt's recorded choice. Otherwise returns None.
     """
     for host in hosts:
         if host.status:  # it was running, so `find_progress` has seen its status

@@ -68,8 +68,11 @@ def first_options(generated: Options, present: Options) -> Options:
 def merge_options(
     draft: Draft, texts: Mapping[str, bytes], generated: Mapping[str, Options], new: Collection[str], plugins_at: str
 ) -> Files:
-    """Return the raftkv.toml of each node in `texts`, with the shared options. `generated` has what `init` sets for
-    each. An edit that all nodes have, except the `new` ones, becomes shared. Raises ConfigError."""
+    """Return each node's raftkv.toml, with the cluster's shared options merged in.
+
+    `texts` holds the current files, and `generated` the options that `init` sets, both by node id. A manual edit that
+    all nodes have, apart from the nodes in `new`, becomes a shared option. Raises ConfigError.
+    """
     if draft.get(CONFIGURATION) is None:
         draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
     if is_released(draft.get(".gitignore") or b""):

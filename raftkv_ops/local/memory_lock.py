@@ -20,7 +20,8 @@ __all__ = ["MemoryLock"]
 class MemoryLock:
     """An inter-process lock on a `memory:` URL.
 
-    It locks two temporary files, named after random values that forked and spawned children inherit, respectively.
+    The lock consists of two locked temporary files, each named after a random value. Forked children inherit the
+    first value, and spawned children the second.
     """
 
     def __init__(self, name: str) -> None:

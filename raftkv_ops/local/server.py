@@ -1,8 +1,9 @@
 """The background process that runs a `file:` store while several programs use it; `launch.py` starts it.
 
-It imports all that it needs before it listens. The program that hosts the store then notices it and closes the store,
-so the store is unavailable only for one stop and one start. The server exits with its last session. If its code was
-changed or removed, it leaves the store to a successor, and keeps that one running for its own sessions.
+The server imports all that it needs before it listens. The program that has been running the store then notices the
+server and closes the store, so the store is unavailable only for one stop and one start. The server exits when its
+last session ends. If the server's code was changed or removed, it hands the store to a new server, and keeps the new
+server running for the sake of its own sessions.
 """
 
 from __future__ import annotations
