@@ -153,7 +153,7 @@ class BaseView(Mapping[str, V]):
     def _goal(self, revision: int | None, *, is_in_callback: bool) -> Callable[[], bool]:
         """Return a predicate that is true once the cache has caught up.
 
-        It raises RuntimeError if waiting cannot help.
+        The predicate raises RuntimeError if waiting cannot help.
         """
         if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass it return_revision=True")

@@ -1,7 +1,7 @@
 """Lets cached views and lease renewals continue in a forked child, which has none of its parent's threads.
 
-Servers written in C may fork without running Python's hooks. So a hook only makes a child act sooner: whatever
-belongs to one process also compares process ids.
+Servers written in C may fork without running Python's hooks. So the fork hooks only make a child react sooner: every
+per-process object also detects a fork by comparing process ids.
 """
 
 from __future__ import annotations

@@ -28,9 +28,9 @@ Addresses = Sequence[tuple[Any, Any, int, str, Any]]
 class Race:
     """Races connection attempts to a node's addresses, and after a delay also to the other nodes (`rivals`).
 
-    The caller waits until one of `pending` is writable, for as long as `advance` says, and then asks for the
-    `winner`. Without one, it looks up the `due_rivals` and lets them `join`. Leaving the `with` block closes all
-    other sockets.
+    The caller waits until a socket in `pending` is writable, for at most the time that `advance` returns, and then
+    checks `winner`. If there is no winner, the caller resolves the addresses of `due_rivals` and passes them to
+    `join`. Leaving the `with` block closes all sockets but the winner's.
     """
 
     def __init__(self, node: Node, addresses: Addresses, timeout: float, rivals: Rivals) -> None:

@@ -455,8 +455,9 @@ def settle(nodes: Nodes, timeout: float, clock: Callable[[], float] = clock) -> 
 
     If this raises RequestError, the next write was not sent.
 
-    An empty transaction takes each one's sequence number. Then the store either refuses the abandoned write, or
-    reports that it has already applied it. Concurrent callers share the work, and each waits for all of it.
+    An empty transaction consumes the sequence number of each abandoned write. Then the store either refuses the
+    abandoned write, or reports that it has already applied it. Concurrent callers share the work, and each waits for
+    all of it.
     """
     until = clock() + timeout
     abandoned = nodes.sequence_numbers.abandoned

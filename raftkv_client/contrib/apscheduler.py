@@ -3,8 +3,8 @@
     scheduler = BackgroundScheduler(jobstores={"default": JobStore("shop/jobs/")})
 
 APScheduler starts a job first and records that afterwards, so a takeover in between would repeat it. This store
-records each run just before the scheduler gets it, behind the leader's fencing token, and ignores the scheduler's own
-record.
+records each run just before the scheduler gets it, in a write guarded by the leader's fencing token, and ignores the
+scheduler's own record.
 """
 
 from __future__ import annotations

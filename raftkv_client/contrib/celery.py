@@ -1,7 +1,7 @@
 """A scheduler for Celery beat that runs on any number of hosts: `celery beat -S raftkv`.
 
-One of them is elected. It records each run behind its fencing token, and only then sends the task. So a successor
-continues from the recorded times, and a former leader can send nothing that its successor sends too.
+One host is elected leader. It records each run in a write guarded by its fencing token, and only then sends the task.
+So a successor continues from the recorded times, and a former leader can send nothing that its successor sends too.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Parses the job records of Celery beat and APScheduler, without importing these libraries or unpickling.
 
 Celery beat's record is JSON. APScheduler's has three parts, with newlines between them: the time of the next run, the
-pickled job, and a summary in JSON. Release 0.1.4 writes no summary, and ignores it as pickle does all after its end.
+pickled job, and a summary in JSON. Release 0.1.4 writes no summary, and ignores one when reading, because pickle
+ignores trailing data.
 """
 
 from __future__ import annotations

@@ -68,9 +68,9 @@ class TypedDocument:
             yield from accumulate(self._fold(path).split("/"), "{}/{}".format)
 
     def read(self, path: str, annotation: Any) -> Any:
-        """Return the value at one of the `paths`, with the keys below it, for a field of that type.
+        """Return the value at `path`, one of `paths`, including the keys below it, for a field of type `annotation`.
 
-        Raises SettingsError if one that the field takes is not JSON.
+        Raises SettingsError if a key that the field uses does not hold JSON.
         """
         found: Any = {}
         for key, text in self._texts.items():

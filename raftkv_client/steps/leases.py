@@ -149,8 +149,8 @@ class Hold:
     def release(self, timeout: float | None = None) -> Steps[bool]:
         """Revoke the lease on the server. Returns False if another client had already revoked it.
 
-        If no node can be reached, the result is True and `needs_release` stays true. Another call then continues, as
-        it does after a cancellation or an interrupt.
+        If no node can be reached, the result is True and `needs_release` stays true. Calling this method again then
+        resumes the release, as it does after a cancellation or an interrupt.
         """
         self.end()
         if not self._unreleased:

@@ -1,8 +1,8 @@
 """The options and requests that `raftkv token` and `raftkv role` share.
 
 Each command sends its request to the management listener of any node. With --config it uses the socket of a node on
-this machine instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it
-passes a `Local` function as the object of the command's context.
+this machine instead, which needs no token; that is how the first admin gets a token. Only the server package can use
+that socket, so it passes a `Local` function as the object of the command's context.
 """
 
 from __future__ import annotations

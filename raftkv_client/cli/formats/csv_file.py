@@ -1,7 +1,8 @@
 """CSV and TSV with a column of keys and one of values, as spreadsheets save them.
 
-A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@`. An export puts an apostrophe before it, and an import
-takes that away. A cell that looks guarded already gets one more, so that every value comes back unchanged.
+A spreadsheet evaluates as a formula any cell that begins with `=`, `+`, `-` or `@`. An export puts an apostrophe
+before such a cell, and an import removes the apostrophe. A cell that already looks escaped gets another apostrophe,
+so that every value comes back unchanged.
 """
 
 from __future__ import annotations

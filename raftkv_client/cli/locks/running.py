@@ -140,9 +140,11 @@ def _terminate_when_lost(
     terminate: Callable[[], object],
     kill: Callable[[], object],
 ) -> bool:
-    """Wait for the command to exit, or terminate it when the lock is about to be lost. Returns True in that case.
+    """Wait for the command to exit, or terminate it when the lock is about to be lost.
 
-    `has_ended` takes the seconds to wait.
+    Returns True if the command was terminated.
+
+    `has_ended(seconds)` waits up to that long, and returns whether the command has exited.
     """
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
