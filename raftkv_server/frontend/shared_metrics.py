@@ -45,6 +45,7 @@ class SharedMetrics:
 
     def __init__(self, names: Sequence[str], workers: int = 1) -> None:
         self._columns = {name: column for column, name in enumerate(names)}
+        self._reported = [name for name in names if not name.startswith("_")]
         self._rows = SharedRows(len(names), workers)
         self.enter(0)
 
@@ -76,5 +77,4 @@ class SharedMetrics:
         return sum(self._rows.column(self._columns[name]))
 
     def totals(self) -> dict[str, int]:
-        totals = zip(self._columns, self._rows.totals(), strict=True)
-        return {name: total for name, total in totals if not name.startswith("_")}
+        return {name: self.total(name) for name in self._reported}
