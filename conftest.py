@@ -15,7 +15,6 @@ import fcntl
 import gc
 import json
 import os
-import re
 import signal
 import sys
 import tempfile
@@ -235,7 +234,7 @@ class Policy:
             self._skipped(report.nodeid, report.longrepr)
         elif report.when == "call":
             self.outcomes["passed"] += 1
-        self.ran.add(re.sub(r"@\w+$", "", report.nodeid))  # `--dist loadgroup` appends the test's group
+        self.ran.add(report.nodeid)
 
     def _skipped(self, nodeid: str, longrepr: Any) -> None:
         reason = (longrepr[2] if isinstance(longrepr, tuple) else str(longrepr)).removeprefix("Skipped: ")

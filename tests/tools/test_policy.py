@@ -112,13 +112,6 @@ def test_deselected_tests_are_reported(session: Session) -> None:
     assert session.report()["deselected"] == ["test_it.py::test_b"]
 
 
-def test_grouped_test_is_reported_by_its_plain_id(session: Session) -> None:
-    """The matrix compares the id with those that other environments deselect, which lack xdist's group suffix."""
-    source = "import pytest\n@pytest.mark.xdist_group('sidecar')\ndef test_a(): pass"
-    assert session.run(source, "-n", "1", "--dist", "loadgroup").ret == 0
-    assert session.report()["ran"] == ["test_it.py::test_a"]
-
-
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
 def test_failure_says_what_the_nodes_wrote(session: Session, options: tuple[str, ...]) -> None:
     """The nodes' logs are in the output and in the report that `make test` prints last, when the folder is gone."""
