@@ -52,11 +52,6 @@ ALL_AFTER = 5
 """Number of single-node kills before each kill of all nodes."""
 
 
-def runs_alone(engine: str) -> bool:
-    """Return whether the engine runs in its own process."""
-    return any(engine in each.values for each in APART)
-
-
 @pytest.mark.parametrize("engine", ALL)
 def test_everything_together(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config
@@ -66,7 +61,7 @@ def test_everything_together(
     """
     minutes = pytestconfig.getoption(MINUTES)
     names = [*PROCESSES, *MEMBERS, *COMPACTIONS, *HEAVY, *HANGS]
-    if runs_alone(engine):
+    if engine in APART:
         names += ENGINES | ENGINE_HANGS
     options: dict[str, Any] = {"environ": SERVICE | ({KEEP_ENTRIES[engine]: "100"} if minutes else {})}
     voters, observers = map(pytestconfig.getoption, ("--members", "--observers"))
@@ -127,7 +122,7 @@ def test_kills(tmp_path: Path, engine: str, report: Callable[[Outcome], None], p
     """Kill the leader under load, and all nodes. A separate engine process is killed too, alone and with its node."""
     kills = pytestconfig.getoption(KILLS) or SHORT_KILLS
     names = ["kill the leader"]
-    if runs_alone(engine):
+    if engine in APART:
         names += ["kill an engine", "kill node and engine"]
 
     def schedule(run: Run) -> None:
