@@ -1,7 +1,8 @@
 """Base classes of the lease and lock objects of `Client` and `AsyncClient`.
 
-Many threads or tasks may use one object at once. Each acquisition has a claim of its own, so they queue in the store
-like any other clients. `ownership.py` has the rules for which claim a caller means.
+Many threads or tasks may use one object at once. Each acquisition has its own entry (a *claim*) in the lock's queue,
+so the threads or tasks queue in the store like any other clients. `ownership.py` has the rules for which claim a
+caller means.
 """
 
 from __future__ import annotations
@@ -73,7 +74,9 @@ class Handle(Generic[F]):
         return result
 
     def _remove(self, block: Block | None) -> list[Acquisition[F]]:
-        """Return the acquisitions to release at the end of a block, or without `block`, in a call of `release`."""
+        """Return the lock acquisitions to release when a `with` block exits, or for `release()` if `block` is
+        None.
+        """
         try:
             return self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
         except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed

@@ -1,7 +1,7 @@
 """A scheduler for Celery beat that runs on any number of hosts: `celery beat -S raftkv`.
 
-One of them is elected. It records each run behind its fencing token, and only then sends the task. So a successor
-continues from the recorded times, and a former leader can send nothing that its successor sends too.
+One host is elected leader. It records each run in a write guarded by its fencing token, and only then sends the task.
+So a successor continues from the recorded times, and a former leader can send nothing that its successor sends too.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             self._is_ticking = False
 
     def reserve(self, entry: Any) -> Any:
-        """Record a run. The task is sent only if that succeeds."""
+        """Record a scheduled task's run in the store. The task is sent to the broker only if that write succeeds."""
         if getattr(entry, "has_failed", False):
             self._is_recorded = False
             return entry
@@ -229,9 +229,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         }
 
     def _write(self, name: str, record: dict[str, Any]) -> bool:
-        """Store a task's record, fenced by the election. Returns False if only this record is rejected.
+        """Store the schedule record of the task `name`, provided that this scheduler is still the elected leader.
 
-        Raises ClientError if the cause affects all tasks.
+        Returns True if the record was stored, and False if the store rejects only this record, for example as
+        invalid. Raises ClientError for a failure that affects all tasks, such as a missing permission.
         """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):

@@ -1,6 +1,6 @@
 """A polling-based leader election for job schedulers.
 
-Candidates do not queue: the waiting claims of stopped processes would each delay a takeover by their time to live.
+Candidates do not queue: the queue entries of stopped processes would each delay a takeover by their time to live.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv_client.values import Seconds
 __all__ = ["POLL_INTERVAL_S", "Leadership", "log"]
 
 POLL_INTERVAL_S: Final = 1.0
-"""How often a candidate asks whether the election has a leader."""
+"""How often a candidate checks whether the election has a leader."""
 
 log: Final = logging.getLogger("raftkv_client")
 

@@ -1,8 +1,9 @@
 """The sans-I/O client protocol for acquiring, renewing and releasing leases, locks, semaphores and elections.
 
 This module and `keepalive.py` make sure that a holder notices in time when others may take over. The holder renews
-three times within each time to live, and before it starts work if it had to wait long. It counts that time from when
-the claim or the last successful renewal was *sent*, on a clock that keeps running while the machine is suspended.
+three times within each time to live, and before it starts work if it had to wait long. It counts the time to live
+from when the acquire request or the last successful renewal was *sent*, on a clock that keeps running while the
+machine is suspended.
 
 Only the process that took a lease renews and releases it, or a leftover child could keep a dead program's lock for
 ever. Children see its expiry in shared memory.
@@ -120,7 +121,7 @@ class Hold:
     def has_ended(self) -> bool:
         return clock() >= self._until[0]
 
-    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - nobody waits for a lease
+    def acquire(self, *, blocking: bool = True) -> Steps[None]:  # noqa: ARG002 - granting a lease never blocks
         """Return once the lease is held. Raises RequestError."""
         request = Request("POST", f"/v1/leases{query(ttl_s=self.ttl)}")
         yield from self._claim(Call(request, self._read_grant, timeout=None))
@@ -148,8 +149,8 @@ class Hold:
     def release(self, timeout: float | None = None) -> Steps[bool]:
         """Revoke the lease on the server. Returns False if another client had already revoked it.
 
-        If no node can be reached, the result is True and `needs_release` stays true. Another call then continues, as
-        it does after a cancellation or an interrupt.
+        If no node can be reached, the result is True and `needs_release` stays true. Calling this method again then
+        resumes the release, as it does after a cancellation or an interrupt.
         """
         self.end()
         if not self._unreleased:
@@ -273,7 +274,7 @@ class Claim(Hold):
 
     @property
     def fence(self) -> Compare:
-        """Return a transaction condition that is true only while this claim is held."""
+        """Return a transaction condition that is true only while the caller still holds this lock."""
         revision = self.token or 1  # 0 would match the missing key of a claim that was never granted
         return compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision)
 
@@ -302,8 +303,10 @@ class Claim(Hold):
         claims.add(self)
 
     def _find_blocked_holders(self, claims: set[Claim]) -> list[Claim]:
-        """Detect a self-deadlock: return this thread's own claims if they fill the lock and may be blocked by this
-        wait.
+        """Detect a self-deadlock among `claims`, this thread's own acquisitions of the lock.
+
+        Returns the acquisitions that this wait may block, if they take all of the lock's slots; otherwise an empty
+        list.
 
         A task may run inside a `with` block of the blocking client.
         """
@@ -339,7 +342,7 @@ class Claim(Hold):
         nodes = self.operations.nodes
         until = clock() + wait
         while True:
-            # As long as no node has answered, the URL may be wrong.
+            # As long as no node has responded, the URL may be wrong.
             left = max(0.0, until - clock()) if nodes.have_answered else 0.0
             try:
                 yield from self._enqueue(min(left, WAIT_MAX_S))
@@ -401,9 +404,10 @@ class Claim(Hold):
         super().end()
 
     def release(self, timeout: float | None = None) -> Steps[bool]:
-        """Release the claim, even one that may have been granted just as the caller gave up.
+        """Release the lock, even if it was granted just as the caller stopped waiting.
 
-        Sending the same claim again either returns its lease, or removes it from the queue.
+        If the outcome of the acquire request is unknown, the request is sent again first. That either returns its
+        lease, or removes it from the lock's queue.
         """
         if self._pending_key:
             try:

@@ -1,4 +1,7 @@
-"""Gives a `memory:` address to one process of a program at a time. Two would each get their own locks from it."""
+"""Restricts a `memory:` URL to one process of a program at a time.
+
+Two processes would get separate stores, whose locks would not exclude each other.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,18 @@ __all__ = ["MemoryLock"]
 
 
 class MemoryLock:
-    """Locks a temporary file for each of two random values: forks share one, and spawned processes the other."""
+    """An inter-process lock on a `memory:` URL.
+
+    The lock consists of two locked temporary files, each named after a random value. Forked children inherit the
+    first value, and spawned children the second.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = os.fsencode(name)
         self._held: dict[Path, int] = {}
 
     def acquire(self) -> None:
-        """Raises OSError with the remedy."""
+        """Acquire the lock. Raises OSError if another process of this program holds it."""
         self.release()
         for program in (PROGRAM_ID, multiprocessing.current_process().authkey):
             digest = hashlib.sha256(program + self._name).hexdigest()
@@ -42,6 +49,6 @@ class MemoryLock:
         self.leave_to_parent()
 
     def leave_to_parent(self) -> None:
-        """Close the descriptors, and keep the files."""
+        """Close the lock descriptors without deleting the lock files, as a forked child must."""
         while self._held:
             os.close(self._held.popitem()[1])

@@ -1,4 +1,4 @@
-"""A program's use of the server of a `file:` store. The server runs for as long as any session lasts."""
+"""A client's keep-alive connection to the server of a `file:` store. The server runs while any session is open."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ class Session:
         self._line = b""
 
     def wait_until_open(self, timeout_s: float) -> bool:
-        """Return True if the server has the store open, and False if the server has ended. Raises TimeoutError, or
-        OSError with the server's reason."""
+        """Return True if the server has the store open, and False if the server has exited.
+
+        Raises TimeoutError, or OSError with the server's reason.
+        """
         self._sock.settimeout(timeout_s)
         try:
             while not self._line.endswith(b"\n"):
@@ -38,8 +40,8 @@ class Session:
         return not self._has_input()
 
     def close(self) -> None:
-        """Wait until the server has closed the store, if this was its last session."""
-        with self._sock, suppress(OSError):  # the server has ended
+        """Close the session. If it was the last, wait until the server has closed the store."""
+        with self._sock, suppress(OSError):  # the server has exited
             self._sock.settimeout(_CLOSE_TIMEOUT_S)
             self._sock.shutdown(socket.SHUT_WR)
             try:
@@ -49,5 +51,5 @@ class Session:
                 logging.getLogger("raftkv").warning("the store's server does not answer, and may still have it open")
 
     def leave_to_parent(self) -> None:
-        """Call this in a forked child."""
+        """In a forked child, close the inherited socket without ending the parent's session."""
         self._sock.close()

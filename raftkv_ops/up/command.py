@@ -216,7 +216,10 @@ def _run_here(node: Node, registry: Registry, data_dir: Path, *, has_console: bo
 def _restore(
     source: BackupSource, wanted: ClusterOptions, registry: Registry, data_dir: Path, *, fresh: bool
 ) -> list[Node]:
-    """Create a cluster with the data of a backup. An earlier one is removed only when the backup is here."""
+    """Create a cluster with the data of a backup.
+
+    An existing cluster is removed only after the backup was fetched and validated.
+    """
     from raftkv_server.node.storage.backup import check_backup  # noqa: PLC0415  (slow to import, and seldom needed)
 
     if not fresh:
@@ -298,7 +301,7 @@ def introduction(
 
 
 def _why_one(member: LocalMember, registry: Registry) -> str:
-    """Explain why there is one node and not three."""
+    """Explain why `raftkv up` starts one node instead of three."""
     if not (replicated := consensus_engines(registry)):
         return "One node, because no consensus engine that replicates is installed."
     if member.node.config.consensus.name in replicated:
@@ -310,7 +313,7 @@ def _why_one(member: LocalMember, registry: Registry) -> str:
 
 
 def _run(members: Sequence[LocalMember], introduction: Sequence[str], *, has_console: bool) -> int:
-    """Run all nodes until they have ended; return the exit status."""
+    """Run all nodes until they have exited; return the exit status."""
     make_nonblocking(lambda event, lines: typer.echo(f"{lines} {event}"), "stdout")
     with Signals() as signals:
         for member in members:

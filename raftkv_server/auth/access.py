@@ -171,8 +171,9 @@ class Authenticator:
         A token takes precedence over the certificate's `subject`. The audit log records the client's `address`, and
         `raftkv top` shows it for anonymous callers.
 
-        Raises Unauthorized, or Unavailable while this node cannot confirm its users. While a sign-in queries its
-        issuer, or this process looks for a newly exchanged token, it raises SignInPending.
+        Raises Unauthorized for a bad credential, and Unavailable while this node cannot confirm that its user list is
+        current. Raises SignInPending if the caller must wait and try again: an authentication plugin is still
+        querying its identity provider, or a newly issued token has not reached this process yet.
         """
         if self._anonymous_store is not None:
             return self._anonymous_store.at(address)
@@ -228,8 +229,11 @@ class Authenticator:
         await self._users.catch_up()
 
     async def hash_password(self, name: str, password: bytes) -> str:
-        """Return the hash for `commands.password_set`. It is the stored one if the user has this password already,
-        so that its logins stay valid. Call it only for an admin. Raises RequestError."""
+        """Return the password hash to pass to `commands.password_set` for the user `name`.
+
+        If the user already has this password, the stored hash is returned, so that the user's sessions stay valid.
+        Call this only on behalf of an admin. Raises RequestError.
+        """
         assert self._passwords is not None, "only an authenticator from `Access.door` knows passwords"
         return await self._passwords.hash_password(name, password)
 

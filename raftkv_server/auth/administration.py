@@ -84,7 +84,7 @@ class Administration:
     ) -> dict[str, Any]:
         """Remove a user, or only the given token, permissions or certificate subject.
 
-        Returns when every member enforces that, or after 30 s.
+        Returns when every member enforces the removal, or after 30 s.
         """
         command = commands.name_remove(
             name,
@@ -151,9 +151,10 @@ class Administration:
     async def change(self, command: bytes, *, withdraws: bool = False) -> list[str]:
         """Propose a change of users or roles, and wait up to 2 s for the reachable members to enforce it.
 
-        Returns the members that have not confirmed it.
+        Returns the ids of the members that have not yet reported that they enforce the change.
 
-        With `withdraws`, wait up to 30 s, also for unreachable members, because they may still serve reads.
+        Pass `withdraws` if the change takes access away. The wait then lasts up to 30 s and includes unreachable
+        members, because they may still serve reads.
         """
         number = raise_for_status(await self._propose(command)).payload
         try:
@@ -164,7 +165,10 @@ class Administration:
             return ["all members"]
 
     async def _propose(self, command: bytes) -> Outcome:
-        """Propose, retrying briefly: members of a new cluster report their release only just after they are ready."""
+        """Propose `command`, retrying briefly while a member's release is unknown.
+
+        Members of a new cluster report their release only just after they are ready.
+        """
         for _attempt in range(round(REPORTS_TIMEOUT_S / RETRY_INTERVAL_S)):
             try:
                 return await self._store.propose(command)
@@ -188,7 +192,7 @@ class Administration:
         known = table.users.get(name)
         if known is None:
             raise Refused(
-                f"there is no name {safe_repr(name)}; `raftkv token list` shows the names", code="no_such_name"
+                f"there is no user {safe_repr(name)}; `raftkv token list` shows the users", code="no_such_name"
             )
         caller = Caller(Validity(inf), name, known, roles=table.roles)
         if right in (flags := caller.flags()):

@@ -66,8 +66,10 @@ class Follower:
     """Produces a chain of incremental backups. Needs a service plugin's store, on any member."""
 
     def __init__(self, store: Store, after: BackupPosition | None = None) -> None:
-        """`after` is the position of a full backup or an increment, from any member. Without one, begin with
-        `open_backup`."""
+        """Create a follower that continues from `after`, the position of a full or incremental backup.
+
+        The position may come from any member. If `after` is None, begin with `open_backup`.
+        """
         self._store = cast(RowStore, store)
         self.position = after
         """The position at which the last backup or increment ended."""
@@ -119,8 +121,9 @@ class Follower:
 
         Afterwards `position` is the increment's end. Call this again at once: no changes are collected in between.
 
-        If nothing changed, it yields nothing, and only `position.complete_s` moves. It waits while the node is down
-        or has no quorum. Raises BackupGap. If it does not reach its end, drop its chunks and make a new `Follower`.
+        If nothing changed, no chunks are yielded, and only `position.complete_s` advances. The generator waits while
+        the node is down or has no quorum. Raises BackupGap. If the generator does not run to completion, discard the
+        chunks that it yielded and create a new `Follower`.
         """
         after = self.position
         assert after is not None, "a follower without a position begins with open_backup"
@@ -159,7 +162,7 @@ class Follower:
     async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
         """Read the next page, and finish the incremental backup if it has caught up.
 
-        An `end` without rows means that nothing changed.
+        If the returned page has `end` set but no rows, nothing has changed.
         """
         async with self._cutting:
             after, full = self.position, self._full

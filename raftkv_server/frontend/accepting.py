@@ -1,7 +1,7 @@
 """Accepts connections up to the limit, and performs their TLS handshakes.
 
-A server of asyncio reports a connection only after its handshake, which a client can delay. Here it counts from the
-start.
+An asyncio server reports a connection only after its TLS handshake, which a client can delay. This module counts a
+connection towards the limit as soon as it is accepted.
 """
 
 from __future__ import annotations
@@ -61,10 +61,14 @@ class Acceptor:
         raises_file_limit: bool = True,
         make_room: Callable[[int], bool] = lambda _opening: False,
     ) -> None:
-        """`connect(is_stale)` creates the protocol of a connection, which keeps itself in `connections`.
+        """Create the acceptor.
 
-        A stale one has waited so long, as for a worker that was replaced, that its client may have given up: the
-        protocol must refuse the writes that it finds there (`raftkv_server._util.pause_detector`).
+        `connect(is_stale)` must create the asyncio protocol for a new connection. The protocol adds itself to
+        `connections` and removes itself.
+
+        `is_stale` is true if the connection waited so long to be accepted, for example while a worker was replaced,
+        that the client may have given up. The protocol must then refuse the writes already waiting on the socket (see
+        `raftkv_server._util.pause_detector`).
 
         With `protocol_refuses`, the protocol refuses clients beyond `connections_max` itself, with a reason.
         `make_room` is `Shares.make_room`. Raises ConfigError for unusable certificates.
@@ -100,8 +104,8 @@ class Acceptor:
     async def stop(self) -> None:
         """Stop accepting, and cancel pending TLS handshakes.
 
-        A connection without TLS finishes opening, which never blocks: if that is cancelled, uvloop may call
-        `connection_made` but never `connection_lost`.
+        Connections without TLS are allowed to finish opening, which never blocks. If their setup were cancelled,
+        uvloop might call `connection_made` but never `connection_lost`.
         """
         tasks = [*self._listening, *self.opening]
         for task in self._listening if self._tls is None else tasks:

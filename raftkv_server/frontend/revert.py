@@ -5,9 +5,9 @@
     if changed_key is None:
         await store.propose(await revert_command(store, part, idempotency_key))
 
-A *part* is as much as one transaction can take. It depends only on its start and the two revisions, so a retry builds
-the same command. Keys with leases are left alone, so their changes do not stop a revert: a heartbeat would otherwise
-defeat every one.
+A *part* is the portion of the range that one transaction can revert. It depends only on its start and the two
+revisions, so a retry builds the same command. Keys with leases are left alone, so their changes do not stop a revert:
+otherwise a key that is rewritten as a heartbeat would make every revert fail.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ __all__ = ["RevertPart", "find_change", "plan_revert", "revert_command"]
 _GUARDS_MAX: Final = TXN_OPERATIONS_MAX - 1
 """Maximum single-key compares in a revert transaction, leaving one for the compare of the whole range."""
 _ENCODING_BYTES: Final = 32
-"""Upper limit for what a compare or an operation takes besides its key, value and attributes."""
+"""Upper bound on the encoded size of a compare or an operation, excluding its key, value and attributes."""
 _CHANGE_BYTES: Final = CHANGE_OVERHEAD + CHANGE_HEAD.size
-"""What a change takes in the history, besides its key and what it replaces."""
+"""History bytes per change, excluding the key and the replaced value."""
 _REPLACING_BYTES: Final = 110
 """Upper bound on the extra history bytes if the key exists, besides the value and the attributes."""
 _WRITTEN_BYTES_MAX: Final = COMMAND_BYTES_MAX - (_GUARDS_MAX + 4) * (KEY_BYTES_MAX + _ENCODING_BYTES)
@@ -171,7 +171,7 @@ def _size(record: Record | None) -> int:
 
 
 async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> tuple[int, bytes | None]:
-    """Check for writes since the revert was planned that conflict with the rest of it.
+    """Check whether any write made since the revert was planned conflicts with the keys still to be reverted.
 
     Returns (newest revision, None) if there are none, otherwise (`part.revision`, a changed key).
     """
@@ -208,8 +208,8 @@ async def revert_command(store: Store, part: RevertPart, idempotency_key: bytes 
 def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: bool) -> bytes:
     """Build the revert transaction.
 
-    Its compares catch what happens after `find_change`: those of ranges find new and changed keys, and in a strict
-    transaction deleted ones. Otherwise compares of single keys must find those.
+    The transaction's compares detect writes made after `find_change` ran. Range compares detect new and changed keys,
+    and with `is_strict` also deleted keys. Without `is_strict`, single-key compares must detect the deletions.
 
     Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own.
     """

@@ -1,8 +1,8 @@
 """Limits the memory for responses that the clients of one worker have not read yet.
 
 A slow client gets time to read (`write_timeout_s`), but all clients together may leave only `answers_bytes_max`
-unread. One large event goes to all its watchers before any of them can read. So that this closes no connection,
-responses with identical endings share their memory.
+unread. One large event goes to all its watchers before any of them can read. To keep such an event from exceeding the
+limit and closing connections, responses with identical endings share their memory.
 """
 
 from __future__ import annotations
@@ -25,9 +25,10 @@ class UnreadBudget:
     """A worker's memory budget for response data that clients have not read yet."""
 
     def __init__(self, bytes_max: int, *, spares_last: bool = False) -> None:
-        """With `spares_last`, a single connection may exceed the limit.
+        """Create a budget of `bytes_max` bytes for unread responses.
 
-        Set it if none holds more than one response.
+        With `spares_last`, a single connection may exceed the limit. Set `spares_last` if no connection ever holds
+        more than one response.
         """
         self.bytes_max = bytes_max
         self.held_bytes = 0

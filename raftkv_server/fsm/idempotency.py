@@ -1,12 +1,12 @@
 """Stores the outcomes of commands by idempotency key, so that a retry gets the same result and is not applied again.
 
-A row of `dedupe` contains a hash of the command, its expiry and the result. Commands with sequence numbers
-(`commands/sequence_numbers.py`) share one row, under the client id from their keys. It also contains the last
-sequence number, before the result. Such a row is kept for one to two times the configured time, so that not every
-write has to move it in the expiry index.
+A row of the table `dedupe` contains a hash of the command, its expiry and the result. Commands with sequence numbers
+(`commands/sequence_numbers.py`) share one row, under the client id from their keys. The shared row also contains the
+last sequence number, before the result. Such a row is kept for one to two times the configured time, so that not
+every write has to move it in the expiry index.
 
-The keys of a user begin with its `Principal.scope`. A user may hold as many as are still free, so however many users
-fill their shares, there is capacity for another.
+A user's idempotency keys are prefixed with its `Principal.scope`. A user may hold only as many keys as the table
+still has free slots. So however many users reach their limit, capacity remains for another user.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ class IdempotencyTable:
         """Fast path: decode a put without options that advances a known client's sequence number.
 
         Returns key, value, client id and last-write record, or None if the command needs the general path. A caller
-        that executes the put at `revision` must add the last two to `sequences`.
+        that executes the put at `revision` must add the last-write record to `sequences`, under the client id.
         """
         put = decode_sequenced_put(data)
         if put is None:
@@ -235,5 +235,7 @@ def _expiry(row: bytes) -> int:
 
 
 def _last_sequence(row: bytes) -> int:
-    """Return the last sequence number in a row; 0 if the row belongs to a single command."""
+    """Return the client's last sequence number from an idempotency record; 0 if the record is for a single
+    command.
+    """
     return int.from_bytes(row[20:28], "big") if row[18:20] == _SEQUENCE_HEAD else 0

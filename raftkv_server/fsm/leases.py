@@ -159,8 +159,9 @@ class Leases:
         """Renew leases. Returns the time to live of each in ms, or 0 if it no longer exists. Raises CommandRefused
         for another user's lease.
 
-        Clients renew all their leases together. So among several, one counts as gone if the user may no longer write
-        its keys, or cannot take it over within its limit. The other leases are still renewed.
+        Clients renew all their leases together, so one lease must not fail the whole command. If `leases` has several
+        ids, the result is also 0 for a lease whose keys the user may no longer write, or that the user cannot take
+        over within its lease limit. The other leases are still renewed.
         """
         if self.principal is None:
             return [self._keep_alive(lease, tick_ms) for lease in leases]
@@ -204,7 +205,7 @@ class Leases:
             )
 
     def needs_format_5(self, lease: int, principal: Principal | None = None) -> bool:
-        """Return whether store format 5 would change the result of removing this lease as `principal`.
+        """Return whether upgrading to data format version 5 would change the result of `principal` removing `lease`.
 
         May be called while an entry is partly applied.
         """
@@ -251,8 +252,10 @@ class Leases:
             )
 
     def _has_lost_permission(self, lease: int, row: LeaseRow | None) -> bool:
-        """Return whether the lease has a key that the current user may not write. Raises CommandRefused if it is
-        another user's."""
+        """Return whether the lease has a key that the current user may not write.
+
+        Raises CommandRefused if the lease belongs to another user.
+        """
         principal = self.principal
         if principal is None or principal.is_admin or row is None or row.principal_id == principal.encoded:
             return False
@@ -311,8 +314,10 @@ class Leases:
         return (key[ID_BYTES:] for key, _row in self._buffer.scan("lease_keys", begin, lease_key(lease + 1)))
 
     def records(self, lease: int) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the table keys and records of the lease's keys. The caller may remove those that it has seen,
-        and may pause."""
+        """Iterate over the table keys and records of the lease's keys.
+
+        During the iteration, the caller may delete keys that were already yielded, and may pause.
+        """
         start = b""
         while True:
             page = [*islice(self.keys(lease, start), _PAGE_KEYS)]
@@ -338,7 +343,8 @@ class Leases:
     def weight(self, lease: int) -> int:
         """Return the memory cost (`TypedOperation.weight`) of removing the lease: one per key, up to the maximum.
 
-        Keys attached before that command is applied were written by commands with a weight of their own.
+        More keys may be attached before the removal is applied. They need not be counted, because the commands that
+        write them have a weight of their own.
         """
         row = self._row(lease)
         if row is not None and row.own:

@@ -79,8 +79,8 @@ class AppliedEntry(NamedTuple):
 class StateMachine(Applier):
     """The Raft state machine: applies log entries and commits them to storage; see the module docstring.
 
-    Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable` moves
-    *durable*. Set `settled` to False to call `settle` later; nothing is written before that.
+    Set `storage_durable` to False if the storage's `sync` does not make data durable; then only `mark_durable`
+    advances the durable position. Set `settled` to False to call `settle` later; nothing is written before that.
     """
 
     def __init__(self, storage: Storage, *, storage_durable: bool = True, settled: bool = True) -> None:
@@ -213,8 +213,11 @@ class StateMachine(Applier):
         return self.buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
     def changed_since(self, revision: int, limit: int | None = None) -> list[tuple[int, bytes]]:
-        """Return revision and key of each change above `revision`, in order; only the newest `limit` of them. Call
-        this before a commit begins, because that takes the changes."""
+        """Return (revision, key) for each buffered change above `revision`, oldest first.
+
+        With `limit`, only that many of the newest changes are returned. Call this before a storage commit begins,
+        because the commit takes the changes out of the active write buffer.
+        """
         changes = []
         for at, row in islice(self.buffer.newest("changes"), limit):
             changed_at, _sub = CHANGE_KEY.unpack(at)
@@ -243,7 +246,7 @@ class StateMachine(Applier):
         return self._digests
 
     def digests_at(self, history_id: bytes, position: Position) -> tuple[int, int] | None:
-        """Return the two state hashes if the store is exactly at this epoch and position; otherwise None."""
+        """Return the two state hashes if the store is exactly at `position` of the log `history_id`, or None."""
         if not self.is_between_entries or (history_id, position) != (self.history_id, self.applied):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
@@ -278,12 +281,12 @@ class StateMachine(Applier):
         """Apply entries in order. Returns the outcomes of those that were not applied before.
 
         `prev_index` is the index before the first entry. Raises MachineFault for a gap, and for an entry that is
-        corrupt, belongs to another epoch or has a format that this release cannot read; nothing of that entry is
-        applied. After a fault in the middle of an entry (a storage failure or a bug), nothing more is written to
-        storage.
+        corrupt, belongs to another Raft log (epoch) or has a data format version that this release cannot read;
+        nothing of that entry is applied. After a fault in the middle of an entry (a storage failure or a bug),
+        nothing more is written to storage.
 
-        If `may_pause` is set, check `steps` afterwards. If there are any, call `resume` until the entry is complete,
-        and pass the remaining entries again.
+        With `may_pause`, this method may return in the middle of a long entry, and `self.steps` is then not None. In
+        that case, call `resume` until the entry is complete, and pass the remaining entries again.
         """
         assert self.steps is None, "an entry is paused"
         self.work = self.wide.work = 0
@@ -368,8 +371,8 @@ class StateMachine(Applier):
     def _abort_entry(self, at: Position, error: Exception) -> NoReturn:
         """Block all further storage commits after an entry failed midway, and raise.
 
-        The write buffer holds half of the entry, while the position is still before it. If that reached storage, a
-        replay would apply it twice.
+        The write buffer holds half of the entry, while the applied position is still before the entry. If the buffer
+        were committed, a log replay would apply that half twice.
         """
         self._is_aborted = True
         if isinstance(error, RaftkvError):
@@ -379,8 +382,9 @@ class StateMachine(Applier):
     def _check_epoch(self, history_id: bytes, commands: Sequence[bytes]) -> None:
         """Raise MachineFault for an entry from a different Raft log (epoch), unless it is a genesis command.
 
-        On a store with an epoch, a genesis alone in its entry is refused as a command: a leader that missed the
-        outcome of its first genesis proposes another, with a new epoch id.
+        Genesis is the command that starts an epoch. A leader that missed the outcome of its first genesis proposes
+        another, with a new epoch id. So if the store already has an epoch, an entry that holds only a genesis is no
+        fault: the command is merely refused.
         """
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
@@ -441,10 +445,11 @@ class StateMachine(Applier):
         return layer
 
     def write_commit(self, layer: Layer, *, sync: bool, trim_rows_max: int | None = None) -> None:
-        """Write the layer, trim a limited amount of history, commit, and sync if requested. Runs in the writer
-        thread.
+        """Write the buffered rows, trim a limited amount of history, commit, and sync if requested.
 
-        Raises StorageError. The state machine must not be used after that: stop, and replay the log.
+        Runs in the writer thread.
+
+        Raises StorageError. The state machine must not be used after that error: stop, and replay the log.
         """
         state = layer.state
         assert state is not None

@@ -1,10 +1,12 @@
 """Connects the consensus engine to the state machine, its commits and the waiting clients.
 
-Applying an entry answers its proposers (`Proposer`), starts commits (`Committer`) and notifies the parts of the node
-that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is acknowledged.
+Applying an entry delivers its outcomes to the callers (`Proposer`), starts commits (`Committer`) and notifies the
+parts of the node that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is
+acknowledged.
 
-A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. Engines do
-not notice: for them the entry and those after it count as applied, and there is no `room` until they really are.
+A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. The
+consensus engine does not notice: it sees that entry and later ones as applied. Until they really are, `room` (the
+capacity for more entries) is zero.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
 
 
 class NodeMachine:
-    """Implements `raftkv_core.interfaces.consensus.Machine`."""
+    """The state machine as the consensus engine sees it. Implements `raftkv_core.interfaces.consensus.Machine`."""
 
     def __init__(
         self,
@@ -55,8 +57,12 @@ class NodeMachine:
         fatal: Fatal,
         blame: Blame,
     ) -> None:
-        """`on_epoch(cluster id, epoch id)` makes both durable where the node keeps them. It is called before
-        anything of that epoch is committed to storage. `thread(name)` makes an executor with one thread."""
+        """Create the adapter between the consensus engine and the state machine.
+
+        `on_epoch(cluster_id, history_id)` must durably record the ids of the cluster and of its Raft log (epoch). It
+        is called before any entry of that log is committed to storage. `thread(name)` must return an executor with
+        one thread.
+        """
         self._machine = machine
         self._storage = storage
         self._committer = committer
@@ -73,7 +79,7 @@ class NodeMachine:
         self.applied = machine.applied
         """The last entry that was applied or is in the backlog."""
         self._backlog: deque[Callable[[], None]] = deque()
-        """Calls that wait for a paused entry, beginning with the one that brought it."""
+        """Calls queued behind an entry that is applied in steps, starting with the call that delivered that entry."""
         self._working: asyncio.Task[None] | None = None
         """Works through the backlog."""
         self._storage_waiters = 0
@@ -93,8 +99,9 @@ class NodeMachine:
         self.leader_changes = 0
         self.is_alone = False
         self.on_acknowledged: Callable[[int], None] = lambda _index: None
-        """Called before outcomes are sent, while this node decides alone, with the index that they reach; called with
-        0 when it no longer does."""
+        """Called with the applied index before results are sent, while this node commits without peers; then once
+        with 0.
+        """
         proposer.applied((), machine.applied)
         proposer.set_history(machine.history_id)
 
@@ -260,8 +267,10 @@ class NodeMachine:
     # ---------------------------------------------------------------- snapshots
 
     async def snapshot(self, begin: BeginSnapshot | None = None) -> Snapshot:
-        """Pin a snapshot, by default for another member. Its label is at least the index applied at the time of the
-        call."""
+        """Pin a snapshot, by default for another member.
+
+        Its position is at least the index applied at the time of the call.
+        """
         label = self.applied
         await self._committer.make_durable(label.index)
         snapshot = await (begin or self._begin_snapshot)(self._storage.read)
@@ -271,9 +280,9 @@ class NodeMachine:
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
         """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
 
-        The engine may go on applying entries meanwhile. Entries that arrive while the store is being switched are
-        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the
-        disk has no room for it.
+        The engine may continue applying entries meanwhile. Entries that arrive while the store is being switched are
+        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the disk
+        has no space for the snapshot.
         """
         async with self._restoring:
             try:
@@ -338,8 +347,12 @@ class NodeMachine:
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:
-        """Replace the store. The order makes it crash-safe: first the log records the epoch, then the store has it,
-        then the engine resets the log. A start accepts a store that is ahead of its log in the same epoch."""
+        """Replace the store with the one filled from a snapshot.
+
+        The order of the steps makes this crash-safe. First the log records the snapshot's log id (epoch), then the
+        new store is activated, and then the engine resets the log. At startup, a node accepts a store that is ahead
+        of its log if both have the same epoch.
+        """
         self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
         try:
             await self._committer.pause()

@@ -1,7 +1,8 @@
 """Finds out whether this node was removed from its cluster.
 
-A removed node gets no more entries, so its own log may never show that. While it knows no leader, it asks the others.
-With `auto_join`, all of them may have been replaced too; it then asks at `join_addr`.
+A removed node gets no more entries, so its own log may never show the removal. While it knows no leader, it queries
+the other members. With `auto_join`, all members that it knows may have been replaced too; it then queries
+`join_addr`.
 """
 
 from __future__ import annotations
@@ -21,19 +22,21 @@ INTERVAL_S: Final = 3.0
 
 
 class RemovalCheck:
-    """Asks for as long as `run` is running."""
+    """Polls the peers, while no leader is known, to detect that this node was removed from the cluster."""
 
     def __init__(self, node: NodeSettings, engine: Consensus, clock: Clock) -> None:
         self._node = node
         self._engine = engine
         self._clock = clock
         self._newer_members: list[str] = []
-        """The members at a peer that has applied all that this node knows of; empty if none has answered."""
+        """The members at a peer that has applied all that this node knows of; empty if none has responded."""
         self._serving_members: list[str] = []
-        """The members at `join_addr`, while no peer answers. They may be those of a restored or a new cluster."""
+        """The members at `join_addr`, while no peer responds. They may be those of a restored or a new cluster."""
 
     async def run(self, is_starved: Callable[[], bool]) -> None:
-        """A starved node hears its leader now and then, but gets no entries. Statuses would block its other links."""
+        """Check periodically, except while `is_starved`: the node hears from its leader but receives no entries,
+        and large status responses would block its other connections.
+        """
         while True:
             await self._clock.sleep(INTERVAL_S)
             if not is_starved():
@@ -53,7 +56,10 @@ class RemovalCheck:
         self._serving_members = await find_serving_members(self._node) if asks_further else []
 
     def findings(self) -> Iterator[Finding]:
-        """Call this only while no leader is known. A member stays listed until its removal is committed."""
+        """Report that this node was removed.
+
+        Call it only while no leader is known. A member stays listed until its removal is committed.
+        """
         members = self._newer_members or [member.node_id for member in self._engine.member_statuses()]
         if members and self._node.id not in members:
             yield self._finding(f"it was removed; the members are {', '.join(members)}")

@@ -7,7 +7,7 @@
         await runtime.serve_until_stopped(stop) # until the event is set; raises NodeFailed after a fault
 
 The start order is: storage, state machine and log; the node socket; consensus, which replays the log; transports that
-run in this process. A stop reverses it: it waits for commands in flight, hands over leadership and makes storage
+run in this process. A stop reverses it: it waits for commands in flight, transfers leadership and makes storage
 durable, so that the next start has nothing to replay. Before and after the repair of a damaged store, the parts are
 stopped and built anew (`damage/DESIGN.md`).
 """
@@ -56,7 +56,7 @@ STEP_S: Final = 3.0
 CANCEL_INTERVAL_S: Final = 0.5
 
 ANNOUNCE_S: Final = 5.0
-"""Time for the listeners of a node that is to begin a cluster to start, so that two such nodes find each other."""
+"""Time for a bootstrapping node's listeners to start, so that two nodes bootstrapping at once detect each other."""
 
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which a leader's ticker checks its clock."""
@@ -87,8 +87,10 @@ FINAL: Final = (ConfigError, IdentityMismatch, LogDamaged, MachineFault)
 
 
 class NodeFailed(RaftkvError):
-    """The node cannot go on; the message says why. A restart replays the log, unless `exit_code` belongs to an error
-    that a restart cannot fix."""
+    """A fatal node error; the message says why.
+
+    A restart replays the log, unless `exit_code` belongs to an error that a restart cannot fix.
+    """
 
     def __init__(self, message: str, cause: BaseException | None = None) -> None:
         super().__init__(message)
@@ -136,9 +138,11 @@ class NodeRuntime:
     # ---------------------------------------------------------------- start
 
     async def start(self, on_waiting: Callable[[], None] = lambda: None) -> None:
-        """Start the node. Returns when it is ready or is waiting for a leader; the node socket answers much earlier.
-        A bootstrap waits for all other members, which may take hours: it calls `on_waiting`, so that transports can
-        start and say for whom.
+        """Start the node.
+
+        Returns when it is ready or is waiting for a leader; the node socket responds much earlier. A bootstrap waits
+        for all other members, which may take hours: it calls `on_waiting`, so that transports can start and report
+        which members are missing.
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
@@ -154,7 +158,7 @@ class NodeRuntime:
                     raise
 
     def _retries_after(self, error: Exception) -> bool:
-        """Return whether to start again, because a damaged store caused the error."""
+        """Return whether to restart the node's components, because store corruption caused the error."""
         if not self._triage.after_failure(error if self._failure is None else self._cause):
             return False
         self._forget_failure()
@@ -245,7 +249,10 @@ class NodeRuntime:
         self._logger.info("started", index=parts.machine.applied.index, revision=parts.machine.revision)
 
     async def _start_for_repair(self, parts: Assembly) -> None:
-        """Let the engine vote and keep its log, without a store. Raises StorageDamaged if no repair is possible."""
+        """Start the engine without a store, so that it votes and keeps its log.
+
+        Raises StorageDamaged if no repair is possible.
+        """
         with parts.consensus.blame.refusing("start"):
             await parts.engine.start(parts.damage.repair.machine_for(await parts.surviving_log()))
             parts.reads.digest_check.begin()
@@ -261,14 +268,19 @@ class NodeRuntime:
             self._restart.set_result(between)
 
     def _join_if_configured(self, parts: Assembly) -> None:
-        """Ask to join, if the configuration says so. A node that has its data but no vote yet asks again, because a
-        new leader does not know about it."""
+        """Start sending join requests, if configured.
+
+        A learner that already has the data requests again, because a new leader does not know about it.
+        """
         config, data = self._env.config, self._env.data
         named_by: float = inf
 
         def is_member() -> bool:
-            """Return whether this node is a member for good. An entry that adds it can still be lost with its leader
-            until it is applied. With `auto_join`, its predecessor must have left too."""
+            """Return whether this node is a committed member.
+
+            The log entry that adds this node counts only once it is applied; until then it can be lost if the leader
+            fails. With `auto_join`, the previous member at this node's address must also have been removed.
+            """
             nonlocal named_by
             addresses = {
                 member.node_id: member.address for member in (*parts.engine.members(), *parts.engine.observers())
@@ -340,8 +352,10 @@ class NodeRuntime:
     # ---------------------------------------------------------------- run
 
     async def serve_until_stopped(self, stop: asyncio.Event) -> None:
-        """Serve until `stop` is set, then shut down in order. Raises NodeFailed after a fault, with nothing left
-        open."""
+        """Serve until `stop` is set, then shut down gracefully.
+
+        Raises NodeFailed after a fault, with nothing left open.
+        """
         while True:
             try:
                 await self._serve(stop)
@@ -384,7 +398,7 @@ class NodeRuntime:
     async def _abandon(self) -> None:
         """Close everything after a fault: acknowledge nothing more, and leave storage as it is.
 
-        Clients are answered first, because the part that failed may be slow to stop.
+        Pending client requests are failed first, because the part that failed may be slow to stop.
         """
         await self._stop_transports(0.0)
         if self._parts is not None:
@@ -414,7 +428,7 @@ class NodeRuntime:
             self._logger.warning("the consensus engine did not stop in order", error=repr(error))
 
     async def _end_requests(self) -> None:
-        """Answer all waiting clients truthfully, and close the connections."""
+        """Fail all pending requests with their true outcome (not applied or unknown), and close the connections."""
         parts = self.parts
         await parts.proposer.stop()
         await parts.writes.removals.close()
@@ -434,7 +448,8 @@ class NodeRuntime:
 
     async def _cancel_tasks(self) -> None:
         """Cancel all tasks, repeatedly: before Python 3.12 `asyncio.wait_for` may lose a cancellation, so that its
-        task goes on."""
+        task keeps running.
+        """
         me = asyncio.current_task()
         while tasks := [task for task in self._tasks if task is not me and not task.done()]:
             for task in tasks:
@@ -509,14 +524,16 @@ class NodeRuntime:
             parts.damage.scrubber.poll()
             parts.damage.repair.poll()
             await parts.damage.member_service.drop_if_abandoned()
-            if self._read_only and self._has_room(parts):
+            if self._read_only and self._has_space_to_restart(parts):
                 self._fatal("there is space again: starting anew to replay the log")
             if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
                 await parts.state.maintain()
             await self._env.clock.sleep(HOUSEKEEPING_S)
 
-    def _has_room(self, parts: Assembly) -> bool:
-        """Return whether a restart may succeed now. It may need a new log segment, whatever the space threshold
-        is."""
+    def _has_space_to_restart(self, parts: Assembly) -> bool:
+        """Return whether there is enough free space for a restart.
+
+        A restart may need a new log segment, whatever the space threshold is.
+        """
         return not parts.writes.space.low and parts.writes.space.free_bytes >= self._env.config.log.segment_bytes

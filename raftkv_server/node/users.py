@@ -1,8 +1,8 @@
-"""Sends the users to workers, and finds out when all members enforce a change of them.
+"""Distributes the user database to workers, and tracks when all members enforce a change to it.
 
-A worker asks for users again and again; each request confirms that it enforces the last answer. Once all its workers
-have, a member reports that through the log. Each answer says how long it may be trusted, so a worker that is cut off
-from the leader, or from its node, stops admitting users by itself.
+Workers long-poll for the users; each request confirms that the worker enforces the previous response. Once all its
+workers have confirmed, a member reports that through the log. Each response has an expiry, so a worker that is cut
+off from the leader or from its node stops admitting users by itself.
 """
 
 from __future__ import annotations
@@ -20,20 +20,26 @@ from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 __all__ = ["UserPublisher"]
 
 LONG_POLL_S: Final = 1.0
-"""How long a worker's request waits for a change. Its answer also extends the worker's trust."""
+"""How long a worker's request waits for a change. The response also extends the validity of the worker's copy."""
 POLL_INTERVAL_S: Final = 0.05
-"""The same wait while the node cannot confirm its users, so that workers admit them soon after it can."""
+"""The long-poll wait while the node's user list may be out of date.
+
+It is short, so that workers accept users again soon after the list is known to be current.
+"""
 CONFIRM_S: Final = 0.005
 """Interval at which a change checks for confirmations."""
 FORGET_S: Final = 30.0
-"""A worker that has not asked for this long is taken for dead."""
+"""A worker that has not polled for this long is considered dead."""
 RECONNECT_S: Final = 1.5
 """Time that the workers of an earlier node process need to find this one."""
 TIMEOUT_S: Final = 5.0
 
 
 class UserPublisher:
-    """Call `poll` after entries that changed more than keys, and about once a second."""
+    """Serves the user database to workers, and reports which version they enforce.
+
+    Call `poll` after entries that changed more than keys, and about once a second.
+    """
 
     def __init__(
         self,
@@ -46,8 +52,12 @@ class UserPublisher:
         confirmed_at: Callable[[], float | None],
         cut_off_s: float,
     ) -> None:
-        """`now` is the boot time. `confirmed_at` returns the boot time before which all acknowledged writes are
-        applied here; None if there is none yet. A `cut_off_s` of 0 trusts them for ever."""
+        """Create the publisher. `now` reads the boot-time clock.
+
+        `confirmed_at` returns a time on that clock such that all writes acknowledged before it are applied on this
+        node, or None if no such time is known yet. Workers may trust the user list for `cut_off_s` after that time; 0
+        means forever.
+        """
         self._machine = machine
         self._reports = OwnCommands(propose, TIMEOUT_S)
         self._node_id = node_id
@@ -57,26 +67,26 @@ class UserPublisher:
         self._cut_off_s = cut_off_s
         self._complete_at = now() + RECONNECT_S if machine.history_id else -inf
         self._workers: dict[int, tuple[int, float]] = {}
-        """The number of the change that each worker enforces, and when it said so."""
+        """The version of the user list that each worker enforces, and when the worker reported it."""
         self._number = machine.users.number
-        self._asking: set[asyncio.Future[None]] = set()
+        self._long_polls: set[asyncio.Future[None]] = set()
 
     async def names(self, known: int = -1, *, follower: int = 0) -> NamesNews:
-        """Implement `Store.names`."""
+        """Long-poll for a user database newer than version `known`. Implements `Store.names`."""
         if follower:
             self._workers[follower] = known, self._now()
             self.poll()
         if known == self._machine.users.number:
             is_trusted = self._trusted_until() > self._now()
             asking: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._asking.add(asking)
+            self._long_polls.add(asking)
             try:
                 await asyncio.wait([asking], timeout=LONG_POLL_S if is_trusted or not known else POLL_INTERVAL_S)
-            except asyncio.CancelledError:  # the worker has ended
+            except asyncio.CancelledError:  # the worker has exited
                 self._workers.pop(follower, None)
                 raise
             finally:
-                self._asking.discard(asking)
+                self._long_polls.discard(asking)
         users = self._machine.users
         return NamesNews(users.number, b"" if known == users.number else users.row, self._trusted_until())
 
@@ -85,9 +95,9 @@ class UserPublisher:
         return self._machine.users.number
 
     def answer_now(self) -> None:
-        """Answer the workers that wait for a change."""
-        while self._asking:
-            self._asking.pop().set_result(None)
+        """Complete all pending long polls of workers."""
+        while self._long_polls:
+            self._long_polls.pop().set_result(None)
 
     def _trusted_until(self) -> float:
         if not self._cut_off_s:
@@ -96,7 +106,9 @@ class UserPublisher:
         return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
 
     async def unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Implement `Store.names_unconfirmed`."""
+        """Wait until all members enforce user change `number`, and return those that still do not after
+        `timeout_s`.
+        """
         deadline = self._now() + timeout_s
         while True:
             seen = {**self._machine.users_seen, self._node_id: self._enforced()}
@@ -106,7 +118,7 @@ class UserPublisher:
             await asyncio.sleep(CONFIRM_S)
 
     def _enforced(self) -> int:
-        """Return the number of the newest change that all workers of this node enforce."""
+        """Return the newest version of the user list that all workers of this node enforce."""
         now = self._now()
         if now < self._complete_at:
             return 0

@@ -1,8 +1,8 @@
 """A shared table in which each process of a node records heartbeats, and sees which others have stopped.
 
 It is a file in memory, which the supervisor makes. A process owns a row by locking its first byte. So the kernel
-frees the row when the process exits, and names the owner's pid, which is never out of date. Far behind the rows, each
-has space for a stack dump. The sidecar writes its row in Go (`internal/heartbeat`).
+frees the row when the process exits, and names the owner's pid, which is never out of date. Further on in the file,
+each row has space for a stack dump. The sidecar writes its row in Go (`internal/heartbeat`).
 """
 
 from __future__ import annotations
@@ -173,7 +173,7 @@ class HeartbeatTable:
             os.lseek(self.descriptor, _stack_offset(row), os.SEEK_SET)  # faulthandler writes there
 
     def _owner(self, row: int) -> int:
-        """Return the pid of the other process that has the row, or 0."""
+        """Return the pid of the other process that holds the lock on this row of the heartbeat table, or 0."""
         asked = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, row * _ROW.size, 1, 0)
         lock, *_range, pid = _FLOCK.unpack(fcntl.fcntl(self.descriptor, fcntl.F_GETLK, asked))
         return 0 if lock == fcntl.F_UNLCK else max(0, int(pid))

@@ -3,8 +3,8 @@
     logger.error("the sidecar ended", check="crashes")              # with `logging`: extra={"check": "crashes"}
     report("overload", "clients were refused")                      # without a line in the log
 
-Every logged traceback counts too, as the check `errors`. The first incidents of a check are notes, because the node
-has coped with them; the third in ten minutes is a warning.
+Every logged traceback counts too, as the check `errors`. The first incidents of a check have the severity `note`,
+because the node has coped with them; the third in ten minutes is a warning.
 
 Incidents travel through a pipe that the supervisor makes and all processes inherit. Unlike the node's socket, it also
 serves the supervisor and a transport's first process, and it keeps what they write while the node is down. Unlike a
@@ -101,7 +101,10 @@ class IncidentPipe:
 
 @cache
 def inherited_pipe() -> IncidentPipe | None:
-    """Return the supervisor's pipe; None without one, or in a grandchild that got only the variable."""
+    """Return the supervisor's pipe for incident reports.
+
+    Returns None without a supervisor, or in a grandchild that inherited the environment variable but not the pipe.
+    """
     with suppress(KeyError, ValueError, OSError):
         read, write, inode = map(int, os.environ[INCIDENTS_FD].split(","))
         if os.fstat(write).st_ino == inode:

@@ -119,7 +119,9 @@ class TlsMonitor:
         ]
 
     def findings(self) -> Iterator[Finding]:
-        """Yield alarms for what has expired, expires soon or cannot be loaded, and warnings for other faults."""
+        """Yield alarms for certificates that have expired, expire soon or cannot be loaded; warnings for other
+        faults.
+        """
         remedy = "Replace the files; no restart is needed. If `raftkv init` made them, it also renews them"
         alarm = partial(
             Finding, "certificates", remedy=remedy, command="raftkv init FOLDER --renew", listed_in="alarms"
@@ -219,7 +221,8 @@ def _hosts(addresses: Iterable[str]) -> list[str]:
 def _client_hosts(binds: list[str], own: list[str]) -> list[str]:
     """Return the host names that clients may use for a transport without `advertise`.
 
-    `own` is the name that members use. Empty if the configuration does not tell.
+    `own` holds the host name by which other members reach this node. The result is empty if the configuration does
+    not reveal any usable name.
     """
     hosts = [*_hosts(binds), *own]
     remote = [host for host in hosts if not Address(host, 0).is_loopback]

@@ -1,5 +1,6 @@
-"""The on-disk format of frames. A frame holds one group of entries, protected against damage and against leftovers of
-earlier frames.
+"""The on-disk format of frames.
+
+A frame holds one group of entries, protected against corruption and against leftovers of earlier frames.
 
 A frame starts at a multiple of `FRAME_ALIGN` and is padded with zeros to the next one. So a write never touches a
 page that an earlier sync made durable, and frames can be found without knowing where the previous one ended.
@@ -66,7 +67,7 @@ _ROOM_AFTER: Final = 8
 
 
 class Ballot(NamedTuple):
-    """The small durable state of a Raft node. `vote` is the id of the node voted for in `term`, or None."""
+    """Raft's hard state. `vote` is the id of the node voted for in `term`, or None."""
 
     term: int
     vote: str | None
@@ -100,7 +101,10 @@ class Header(NamedTuple):
 
     @property
     def room_after(self) -> bool:
-        """Whether the file durably had room for another frame. Releases up to 0.1.4 neither set nor read this."""
+        """Whether the segment file had durable space for another frame after this frame.
+
+        Releases up to 0.1.4 neither set nor read this flag.
+        """
         return bool(self.flags & _ROOM_AFTER)
 
 
@@ -170,8 +174,10 @@ def decode_header(seed: int, data: bytes) -> Header | None:
 
 
 def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
-    """Decode a payload. Returns None if it does not match the header's checksum. Raises ValueError if it does, but
-    its parts do not add up: no crash leaves that behind."""
+    """Decode a frame's payload. Returns None if the payload does not match the header's checksum.
+
+    Raises ValueError if the checksum matches but the payload is malformed, which no crash can cause.
+    """
     if len(payload) != header.payload_bytes or zlib.crc32(payload, seed) != header.payload_crc:
         return None
     try:

@@ -36,8 +36,10 @@ SEGMENT_BYTES: Final = 64 << 20
 CACHE_BYTES: Final = 16 << 20
 STALL_S: Final = 30.0
 STALL_RECHECK_S: Final = 1.0
-"""The last part of `stall_s`, at most half of it. It begins only when this process runs: one that was suspended has
-not read the disk's answer yet."""
+"""Grace period at the end of `stall_s`, at most half of it.
+
+It starts only while this process runs, because a suspended process may not have seen the write complete yet.
+"""
 
 
 class DurableLog(Contents):
@@ -62,7 +64,7 @@ class DurableLog(Contents):
 
         With `sync=False` writes are not synced: a killed process loses nothing, but a power loss may lose any number
         of the newest entries. `cache_bytes` of entries are kept in memory, and `reserve_bytes` of disk space are held
-        back (see `release_reserve`). A group that takes longer than `stall_s` counts as a failure.
+        back (see `release_reserve`). A group commit that takes longer than `stall_s` counts as a failure.
 
         Raises LogDamaged if synced data cannot be read back, DirectoryFull if there is no space for the first writes,
         and DataDirectoryError if the directory cannot be used or has the format of another release.
@@ -78,7 +80,7 @@ class DurableLog(Contents):
         self.history_id = pointer.value.history_id
         """16 bytes, or b"" until `set_history` or `reset` has set one."""
         self.cuts = recovered.cuts
-        """Places where unfinished writes were cut off after a crash, as text for the log."""
+        """Log messages that locate the torn writes truncated during recovery."""
         self._on_failed = on_failed
         self._executor = executor
         self._pointer = pointer
@@ -98,9 +100,9 @@ class DurableLog(Contents):
         self._recheck_s = min(STALL_RECHECK_S, stall_s / 2)
         self._suspect_s = stall_s - self._recheck_s
         self._flushed = 0
-        """The newest durable ticket."""
-        self._moved_at = 0.0
-        """When the disk last answered, or was first asked, while an answer is pending."""
+        """The sequence number (ticket) of the newest durable write request."""
+        self._progress_at = 0.0
+        """When the disk last made progress, or when the pending write was submitted."""
         self._rechecked = False
         self._timer: Timer | None = None
         self._waiters: deque[tuple[int, Callable[[], None], asyncio.Future[None] | None]] = deque()
@@ -132,7 +134,7 @@ class DurableLog(Contents):
     def append(self, entries: Sequence[Entry]) -> None:
         self._extend(entries)
         if entries:
-            self._expect_answer()
+            self._start_stall_timer()
             self._writer.hand_over(entries)
 
     def set_state(self, term: int, vote: str | None) -> None:
@@ -141,7 +143,7 @@ class DurableLog(Contents):
         if vote is not None and len(vote.encode()) > VOTE_BYTES_MAX:
             raise ValueError(f"a node id must have at most {VOTE_BYTES_MAX} bytes")
         self.term, self.vote = term, vote
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.hand_over(state=Ballot(term, vote))
 
     def truncate(self, index: int) -> None:
@@ -150,7 +152,7 @@ class DurableLog(Contents):
         if index > self.last_index:
             return
         self._cut(index)
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.cut(index, self._terms.last)
         self._cuts.append((self._writer.ticket, index))
 
@@ -166,17 +168,22 @@ class DurableLog(Contents):
             self._writer.trim(first)
 
     def reset(self, base: Position, history_id: bytes | None = None) -> None:
-        """Begin a new log after `base`, in another epoch if `history_id` is given. After a crash before it is
-        durable, the old log and the old epoch are still there."""
+        """Discard all entries, and begin a new log after the position `base`.
+
+        If `history_id` is given, it replaces the cluster-wide id of the log (the epoch). A crash before the reset is
+        durable leaves the old entries and the old id.
+        """
         self._begin(base)
         if history_id is not None:
             self.history_id = history_id
         self._resets += 1
-        self._expect_answer()
+        self._start_stall_timer()
         self._writer.reset(base, Ballot(self.term, self.vote), history_id)
 
     def set_history(self, history_id: bytes) -> None:
-        """Set the epoch that the log belongs to. Blocks until that is durable, which takes about 1 ms.
+        """Record `history_id`, the cluster-wide id of this Raft log (the epoch).
+
+        Blocks until the id is durable, which takes about 1 ms.
 
         Raises DataDirectoryError if it cannot be written, after calling `on_failed`.
         """
@@ -221,7 +228,7 @@ class DurableLog(Contents):
 
     @property
     def waiting_s(self) -> float:
-        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._moved_at
+        return 0.0 if self._flushed == self._writer.ticket else self._executor.time() - self._progress_at
 
     # Disk space, metrics and closing.
 
@@ -246,7 +253,7 @@ class DurableLog(Contents):
         return self._reserve.missing_bytes
 
     def restore_reserve(self) -> bool:
-        """Reserve the disk space again. Blocks. Returns whether there was enough."""
+        """Reallocate the disk space that `release_reserve` freed. Blocks. Returns whether enough space was free."""
         return self._reserve.hold()
 
     def figures(self) -> dict[str, int | float]:
@@ -279,10 +286,10 @@ class DurableLog(Contents):
 
     # Internals.
 
-    def _expect_answer(self) -> None:
+    def _start_stall_timer(self) -> None:
         """Start the stall timer, before something is passed to the writer."""
         if self._flushed == self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         if self._timer is None and self._ended is None:
             self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
@@ -310,13 +317,13 @@ class DurableLog(Contents):
         self._rechecked = False
         self._flushed = max(self._flushed, report.flushed)
         if self._flushed < self._writer.ticket:
-            self._moved_at = self._executor.time()
+            self._progress_at = self._executor.time()
         self.on_synced(self.synced_index)
         while self._waiters and self._waiters[0][0] <= self._flushed:
             self._waiters.popleft()[1]()
 
     def _check_stall(self) -> None:
-        """Fail the log if the disk has not answered for too long."""
+        """Fail the log if a disk write has been pending for too long."""
         self._timer = None
         if self._flushed == self._writer.ticket:
             return
@@ -336,7 +343,7 @@ class DurableLog(Contents):
             self._on_failed(reason)
 
     def _end(self, reason: str) -> None:
-        """End all waits, because nothing more will be flushed."""
+        """Fail all pending flush waiters, because nothing more will be flushed."""
         self._ended = self._ended or reason
         if self._timer is not None:
             self._timer.cancel()

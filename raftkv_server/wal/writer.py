@@ -1,8 +1,8 @@
 """Does all disk work of an open log, one step at a time, as jobs of the executor.
 
 Entries passed by the event loop gather here while the writer is busy, so that one sync covers all of them. Entries
-that are truncated before they were written are never written. Tickets number the calls from the loop, so that a
-ticket can state up to where everything is durable.
+that are truncated before they were written are never written. Each call from the event loop gets a sequence number (a
+*ticket*), so the writer can report up to which call everything is durable.
 
 The writer chooses its next step itself, so that one sync follows another without waiting for the event loop. When
 there is nothing to write, it creates and fills the next segment. After the first failure it stops: nobody knows what
@@ -27,11 +27,11 @@ from raftkv_server.wal.segments import Segment, SegmentFiles, is_full
 __all__ = ["GROUP_BYTES_MAX", "Failed", "Report", "ResetDone", "Writer", "WriterState", "Written"]
 
 GROUP_BYTES_MAX: Final = 1 << 20
-"""Size at which a group takes no further entry. A single entry may be larger."""
+"""Size limit of a group commit. A single entry may be larger."""
 
 
 class Written(NamedTuple):
-    """Reports that a group is on disk, in one frame, which cut the log at `first`."""
+    """Reports that a batch of entries is on disk as one frame, replacing any entries from index `first` on."""
 
     reset_count: int
     """Number of resets. Reports from before a reset do not apply to the new log."""
@@ -71,7 +71,7 @@ Report = Written | ResetDone | Failed
 
 @dataclass
 class WriterState:
-    """The place where writing continues."""
+    """The position in the segment files at which the next frame is written."""
 
     segments: list[Segment]
     """Oldest first. The last one is being written."""
@@ -79,7 +79,7 @@ class WriterState:
     sequence: int
     """Sequence number of the last frame."""
     state: Ballot
-    """The newest ballot written in a frame."""
+    """The newest term and vote written in a frame."""
 
 
 class Writer:
@@ -109,7 +109,7 @@ class Writer:
         self._lock = threading.RLock()
         """Protects the fields below. Held for microseconds."""
         self.ticket = 0
-        """The newest ticket. Only the event loop changes it."""
+        """The sequence number of the newest write request. Only the event loop changes it."""
         self.reset_count = 0
         self._first = last.index + 1
         """Index at which the next group begins, and cuts the log."""
@@ -119,12 +119,12 @@ class Writer:
         self._state: Ballot | None = None
         self._changed = False
         """Whether a group must be written, even one without entries."""
-        self._orders: deque[Callable[[], None]] = deque()
+        self._trims_and_resets: deque[Callable[[], None]] = deque()
         """Trims and resets, to be done before the next group."""
         self._scheduled = False
 
     def hand_over(self, entries: Sequence[Entry] = (), state: Ballot | None = None) -> None:
-        """Write entries and state after everything passed earlier."""
+        """Queue entries and hard state for writing, after everything queued earlier."""
         with self._lock:
             self.ticket += 1
             self._entries.extend(entries)
@@ -143,8 +143,8 @@ class Writer:
             self.hand_over()
 
     def trim(self, first: Segment) -> None:
-        """Make the log begin with this segment."""
-        self._orders.append(partial(self._trim, first))
+        """Queue the removal of all segments before `first`."""
+        self._trims_and_resets.append(partial(self._trim, first))
         self.wake()
 
     def reset(self, base: Position, state: Ballot, history_id: bytes | None) -> None:
@@ -154,23 +154,25 @@ class Writer:
             self.reset_count += 1
             self._first, self._prior_term = base.index + 1, base.term
             self._entries, self._state, self._changed = [], None, False
-            self._orders.append(partial(self._reset, self.reset_count, self.ticket, base, state, history_id))
+            self._trims_and_resets.append(
+                partial(self._reset, self.reset_count, self.ticket, base, state, history_id)
+            )
             self.wake()
 
     def wake(self) -> None:
-        """Schedule a step, because there may be work."""
+        """Schedule the writer's next step on the executor, unless one is already scheduled."""
         with self._lock:
             if not (self._scheduled or self._stopped):
                 self._scheduled = True
                 self._executor.submit(self._step)
 
     def stop(self) -> None:
-        """Start no further step."""
+        """Stop the writer after its current step."""
         self._stopped = True
 
     def finish(self) -> None:
         """Write everything that is left and close the files. This must be the last job."""
-        while not self._stopped and (self._orders or self._changed):
+        while not self._stopped and (self._trims_and_resets or self._changed):
             self._step()
         self._stopped = True
         self._files.close()
@@ -183,8 +185,8 @@ class Writer:
         ahead = False
         try:
             worked = self._write_group()
-            if not worked and self._orders:
-                self._orders.popleft()()
+            if not worked and self._trims_and_resets:
+                self._trims_and_resets.popleft()()
                 worked = True
             ahead = not self._files.prepared and (
                 worked or self._files.prepare(self._at.segments[-1], self._at.offset, fill=self._sync)
@@ -197,7 +199,7 @@ class Writer:
             self._fail(f"the log cannot be written: {error!r}")
         with self._lock:
             self._scheduled = False
-            if ahead or self._changed or self._orders:
+            if ahead or self._changed or self._trims_and_resets:
                 self.wake()
 
     def _fail(self, reason: str, *, full: bool = False) -> None:
@@ -208,7 +210,7 @@ class Writer:
         """Write the gathered entries, up to the size of one group. Returns False if there are none, or if a trim or
         reset comes first."""
         with self._lock:
-            if self._orders or not self._changed:
+            if self._trims_and_resets or not self._changed:
                 return False
             reset_count, ticket, first, prior_term = self.reset_count, self.ticket, self._first, self._prior_term
             entries, state = self._entries, self._state

@@ -1,4 +1,4 @@
-"""A machine that records its entries, and a referee that compares the machines of all members.
+"""A state machine that records its entries, and a checker (`Referee`) that compares all members' state machines.
 
     referee = Referee()
     machine = RecordingMachine("node1", referee, Stored())
@@ -31,21 +31,21 @@ __all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
 
 @dataclass(eq=False)
 class Submission:
-    """One call of `submit` by a client, whose outcome comes from its own node's machine."""
+    """One client call of `submit`, whose outcome comes from the state machine of the same node."""
 
     data: bytes
     life: int
-    """Number of the machine that will report the outcome."""
+    """The incarnation number of the state machine that will report the outcome."""
     position: Position | None = None
     error: Exception | None = None
     returned: bool = False
     applied: Position | None = None
-    """The position at which that machine applied the entry, which acknowledges it."""
+    """The position at which that state machine applied the entry, which acknowledges it."""
     acknowledged: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Referee:
-    """Sees every entry that reaches any machine, across all restarts of all members."""
+    """Checks Raft's safety properties on every entry applied by any member, across all restarts."""
 
     def __init__(self) -> None:
         self.complaints: list[str] = []
@@ -158,7 +158,7 @@ class _Pending:
 
 
 class RecordingMachine:
-    """Implements `raftkv_core.interfaces.consensus.Machine` for one process of one node.
+    """A fake state machine for one node process, which records all calls and reports contract violations.
 
     `synced`, if given, returns the last index that the node's log has synced. `on_epoch` is called before anything
     is stored, when an epoch begins with the first command or is joined through a snapshot.
@@ -178,7 +178,7 @@ class RecordingMachine:
         self.applied = stored.position
         self.commands = list(stored.commands)
         self.handed: list[Entry] = []
-        """All entries that this machine received, of every kind."""
+        """All entries that this state machine received, of every kind."""
         self.runs: list[int] = []
         """Number of entries in each call of `apply`."""
         self.roles: list[tuple[Role, int, str | None]] = []
@@ -216,7 +216,7 @@ class RecordingMachine:
 
     @property
     def dead(self) -> bool:
-        """The process has ended, or is about to because of a fault."""
+        """Whether the node's process has exited, or is about to because of a fatal error."""
         return self._ended or bool(self.faults)
 
     @property

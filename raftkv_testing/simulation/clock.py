@@ -2,11 +2,12 @@
 
     clock = SimulatedClock()
     clock.freeze()                  # SIGSTOP, or a suspended machine: nothing reaches the node any more
-    clock.thaw(suspended=True)      # it continues; CLOCK_MONOTONIC stood still meanwhile, CLOCK_BOOTTIME did not
+    clock.thaw(suspended=True)      # the node resumes; CLOCK_BOOTTIME counted the pause, CLOCK_MONOTONIC did not
 
-Time comes from the running loop; on a `VirtualLoop` it is simulated. All events for a simulated node (from its clock,
-network or disk) pass through `when_running`, so a frozen node does nothing. An engine that uses the loop's own timers
-(`asyncio.wait_for`) instead of its clock keeps running there.
+The clock reads the time of the running event loop, which is simulated on a `VirtualLoop`. All events for a simulated
+node (from its clock, network or disk) pass through `when_running`, so a frozen node does nothing. The exception is
+timers that a consensus engine sets directly on the event loop, as with `asyncio.wait_for`: they bypass this clock,
+and fire even while the node is frozen.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class SimulatedTimer:
 
 
 class SimulatedClock:
-    """Implements `raftkv_core.interfaces.consensus.Clock`."""
+    """A simulated node's `Clock`, which can be offset, drift and freeze."""
 
     def __init__(self, *, ahead_s: float = 0.0, rate: float = 1.0) -> None:
         """The clock is `ahead_s` ahead of the loop's and runs `rate` times as fast."""
@@ -85,12 +86,12 @@ class SimulatedClock:
             callback()
 
     def freeze(self) -> None:
-        """Stop the node."""
+        """Pause the node, like SIGSTOP."""
         if self._frozen_at is None:
             self._frozen_at = self.boottime()
 
     def thaw(self, *, suspended: bool = False) -> None:
-        """Let the node continue. `suspended`: the whole machine stood still, and so did `monotonic`."""
+        """Resume the node. With `suspended`, the whole machine was suspended, so `monotonic` did not advance."""
         if self._frozen_at is None:
             return
         if suspended:

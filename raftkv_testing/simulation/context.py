@@ -9,7 +9,7 @@
         await engine.start(machine)
         ...
         node.disk.fail("sync")                           # see disk.py
-        node.executor.stalled = True                     # its disk does not answer
+        node.executor.stalled = True                     # its disk does not respond
         node.clock.freeze()                              # see clock.py
         simulation.network.partition(["node1"], ["node2", "node3"])     # see network.py
         node.kill()                                      # kill -9
@@ -18,10 +18,10 @@
 
     run_virtual(scenario())
 
-Use `RecordingMachine` (recording.py) as the machine, unless you simulate a whole node. A single seeded random source
-determines network delays, disk latencies, the data that survives a power loss, and the engines' own randomness. The
-same seed therefore gives the same run on any machine, as long as the engine takes time, randomness, files, sockets
-and tasks only from its context. The contract suite `raftkv_testing.consensus` is built on this.
+Use `RecordingMachine` (recording.py) as the state machine, unless you simulate a whole node. A single seeded random
+source determines network delays, disk latencies, the data that survives a power loss, and the engines' own
+randomness. The same seed therefore gives the same run on any machine, as long as the engine takes time, randomness,
+files, sockets and tasks only from its context. The contract suite `raftkv_testing.consensus` is built on this.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ EMPTY: Final = Stored()
 
 
 class Simulation:
-    """The shared parts of all nodes. Create it inside a running loop."""
+    """A simulated cluster: its nodes, network and seeded random source. Create it inside a running event loop."""
 
     def __init__(self, seed: int = 0) -> None:
         self.random = seeded(seed)
@@ -104,7 +104,7 @@ class Simulation:
 
 
 class SimulatedNode:
-    """The machine under a node, which persists when the node's process ends."""
+    """A simulated host with a disk and a clock, which outlives the node's process."""
 
     def __init__(self, node_id: str, address: str, simulation: Simulation) -> None:
         self.node_id = node_id
@@ -150,7 +150,7 @@ class SimulatedNode:
         self.disk.power_loss(choice)
 
     def end(self) -> None:
-        """The process ends by itself."""
+        """Simulate a normal exit of the node's process."""
         self._end(silently=False)
 
     def crashed(self) -> None:

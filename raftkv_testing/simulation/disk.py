@@ -160,7 +160,7 @@ class _SimFile:
 
 
 class SimDisk:
-    """Implements `raftkv_server.wal.disk.Disk`. One thread only."""
+    """An in-memory `raftkv_server.wal.disk.Disk` that can fail, fill up and lose power. Not thread-safe."""
 
     def __init__(self, *, capacity_bytes: int | None = None) -> None:
         self.capacity_bytes = capacity_bytes
@@ -226,7 +226,7 @@ class SimDisk:
         self._failures[operation] = times
 
     def kill(self) -> None:
-        """End the process but not the machine: no data is lost, and unsynced data stays unsynced."""
+        """Simulate a process crash without a power loss: no data is lost, and unsynced data stays unsynced."""
         self._restart()
 
     def power_loss(self, choice: random.Random | None = None) -> None:
@@ -265,7 +265,7 @@ class SimDisk:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
     def point(self) -> None:
-        """A possible crash point."""
+        """Count a possible crash point, and raise SimulatedCrash if it is `crash_at`."""
         self._check_up()
         crashes = self.calls == self.crash_at
         self.calls += 1

@@ -3,7 +3,7 @@
     run_virtual(work())             # an hour of `asyncio.sleep` takes no real time
 
 Everything runs in one thread, in a reproducible order: this loop has no sockets, signals or threads.
-`run_in_executor` runs functions on the loop, at its next turn, in no time; with a `SimulatedThread` they take
+`run_in_executor` runs functions on the loop, at its next iteration, in no time; with a `SimulatedThread` they take
 simulated time.
 
 Instead of hanging, a test fails with an AssertionError if a wait can never end, if the loop never lets time pass, or
@@ -29,7 +29,7 @@ __all__ = ["VirtualLoop", "run_virtual"]
 T = TypeVar("T")
 
 TURNS_MAX: Final = 100_000
-"""Maximum number of turns without time passing; more indicate an endless loop."""
+"""Maximum number of loop iterations without time passing; more indicate an endless loop."""
 
 WHEN, NUMBER, CALLBACK, ARGUMENTS, CONTEXT = range(5)
 """Positions in a handle."""
@@ -98,7 +98,7 @@ class VirtualLoop(BaseEventLoop):
         return timer
 
     def _run_once(self) -> None:
-        """Turn until the loop is stopped. No events come from outside."""
+        """Run iterations until the loop is stopped. There are no external events to poll."""
         while True:
             self._turn()
             if self._stopping:  # type: ignore[attr-defined]

@@ -103,11 +103,11 @@ class StandInNode:
             connection.abort()
 
     def is_found(self) -> bool:
-        """Return whether as many connections as before the death are back and ready."""
-        return sum(map(_knows, self._server.connections)) >= self._before_death
+        """Return whether as many connections are ready again as existed before the simulated node crash."""
+        return sum(map(_is_worker_ready, self._server.connections)) >= self._before_death
 
 
-def _knows(connection: Any) -> bool:
+def _is_worker_ready(connection: Any) -> bool:
     """Return whether the worker was greeted and has read everything; before that, it reports the node as
     unavailable."""
     transport = connection._transport

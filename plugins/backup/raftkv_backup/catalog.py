@@ -1,4 +1,7 @@
-"""Lists an epoch's backups, and works out which can be restored. A *cut* is a full or incremental backup."""
+"""Lists the backups of one series (epoch), and works out which can be restored.
+
+A *cut* is a full or incremental backup.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +21,8 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
     """Map each restorable backup, oldest first, to the backup that it builds on; None for a full backup.
 
     An increment builds on the newest full backup that was taken while it ran, or else on the increment before it. Two
-    leaders may both continue from one cut, and the increments of one need not fit the other's full backup. `twins`
-    maps the index of a lost full backup to that of an earlier cut with the same data.
+    leaders may both continue from the same backup, and one leader's increments need not fit the other's full backup.
+    `twins` maps the index of a lost full backup to that of an earlier backup with the same data.
     """
     links: dict[Cut, Cut | None] = {}
     fulls: list[Cut] = []
@@ -71,7 +74,7 @@ def _cuts(names: Iterable[str]) -> list[Cut]:
 
 @dataclass(frozen=True)
 class Catalog:
-    """A listing of one epoch's backups and data objects in the target."""
+    """A listing of the backups and data objects of one backup series (epoch) in the target."""
 
     cuts: list[Cut]
     """All full and incremental backups, oldest first."""
@@ -80,7 +83,7 @@ class Catalog:
 
     @classmethod
     def read(cls, target: Target, epoch: str) -> Catalog:
-        """List an epoch's objects.
+        """List the objects in `target` that belong to the backup series with the id `epoch`.
 
         A backup being uploaded or deleted never looks incomplete: its manifest is written last and deleted first.
         """

@@ -209,7 +209,8 @@ class Leader:
     def _note_saved(self, position: BackupPosition | None) -> None:
         """Record a restorable position if it is the newest.
 
-        A full backup may overtake increments. Revisions order them, because the previous leader's clock may differ.
+        A full backup may finish before older increments do. Positions are compared by revision and not by time,
+        because the previous leader's clock may differ.
         """
         if position and (self.saved is None or position.revision >= self.saved.revision):
             self.saved = position
@@ -229,7 +230,10 @@ class Leader:
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
     async def _has_new_request(self) -> bool:
-        """Return whether `raftkv backups now` was run since the last poll. That also cuts a backoff short."""
+        """Return whether `raftkv backups now` was run since the last poll.
+
+        Such a request also cuts a backoff short.
+        """
         before = self._requested_revision
         if (revision := self.revision) != self._seen_revision:
             with suppress(RequestError):  # the next poll finds the request
@@ -314,7 +318,7 @@ class Leader:
                 retries.reset()
 
     async def _inspect(self) -> None:
-        """Check that the target still has what was saved, and delete what has expired."""
+        """Check that the backup target still holds the uploaded backups, and delete the expired ones."""
         saved, full, status = self.saved, self.full, await self._store.status()
         voters = [each for each in status["members"] if each.get("role") != "observer"]  # an observer never leads
         others = [each["node_id"] for each in voters if each["node_id"] != status["node_id"]]

@@ -36,8 +36,10 @@ class _Config(NamedTuple):
 
 
 class Membership:
-    """Every membership that truncating the log could restore. As in Raft, a change is in force once it is
-    appended."""
+    """The current cluster membership, and the earlier ones that a log truncation could restore.
+
+    As in Raft, a change takes effect once it is appended.
+    """
 
     def __init__(self) -> None:
         self._configs: list[_Config] = []
@@ -54,18 +56,24 @@ class Membership:
 
     @property
     def committed(self) -> dict[str, str]:
-        """As `now`, but without changes that could still be undone, as far as this node has applied the log. The
-        first membership counts once it is appended."""
+        """The members' addresses by node id, excluding membership changes that could still be undone.
+
+        Unlike in `now`, a change counts only once this node has applied it. The initial membership counts as soon as
+        it is appended.
+        """
         return self._configs[0].members if self._configs else {}
 
     @property
     def directories(self) -> dict[str, str]:
-        """Data directory ids of the members. A node with another one has lost its disk, and with it the votes and
-        acknowledgements that it had given."""
+        """Data directory ids of the members.
+
+        A node with a member's node id but a different directory id has lost its disk, and with it the votes and
+        acknowledgements that it had given.
+        """
         return self._configs[-1].directories if self._configs else {}
 
     def begin(self, at: Position, stored: bytes) -> None:
-        """Start from the membership in the store alone."""
+        """Initialize the membership from the store, without the changes in the log."""
         self._configs = [_Config(at.index, *decode_members(stored))] if stored else []
 
     def note(self, entry: Entry) -> bool:
@@ -81,6 +89,6 @@ class Membership:
         return len(self._configs) < len(known)
 
     def applied(self, index: int) -> None:
-        """Forget older memberships: entries up to `index` can no longer be truncated."""
+        """Discard superseded memberships, since applied entries up to `index` can no longer be truncated."""
         while len(self._configs) > 1 and self._configs[1].index <= index:
             del self._configs[0]

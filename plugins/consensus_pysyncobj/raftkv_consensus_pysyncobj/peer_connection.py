@@ -43,7 +43,7 @@ class WireError(Exception):
 
 
 class SpeaksTls(WireError):
-    """The other end began a TLS handshake in the place of a frame."""
+    """The peer started a TLS handshake where a plaintext frame was expected."""
 
 
 def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
@@ -83,12 +83,13 @@ class PeerConnection:
         self.directory_id = ""
         """Data directory id of the other end, if this node opened the connection."""
         self.process = b""
-        """Its process, likewise; b"" before release 0.1.5."""
+        """Process id of the other end, if this node opened the connection; b"" before release 0.1.5."""
 
     def end_when_silent(self, seconds: float) -> None:
-        """Have the kernel close the connection when the other machine stops answering for `seconds`. A cut cable
-        closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle for as long
-        again as the outage lasted.
+        """Have the kernel close the connection when the other machine stops responding for `seconds`.
+
+        A cut cable closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle
+        for as long again as the outage lasted.
         """
         connection = self._writer.get_extra_info("socket")
         if connection is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
@@ -123,7 +124,7 @@ class PeerConnection:
                 self._writer.write(unsent)
 
     async def _skip_challenge(self) -> None:
-        """A listener that accepts clear text sends a challenge before it knows that the caller speaks TLS."""
+        """Discard the cleartext challenge that a listener may send before it sees that this side uses TLS."""
         await self._read_more(READ_BYTES)
         if not self._unread[0]:
             await self.receive_bytes(CHALLENGE_BYTES_MAX)
@@ -143,7 +144,7 @@ class PeerConnection:
         return frame
 
     async def give_to(self, protocol: FrameProtocol[Any, Any]) -> None:
-        """Hand the connection over to `protocol`, which only reads, with the bytes that have arrived already."""
+        """Transfer the connection and its buffered input to `protocol`, which only reads."""
         protocol.connection_made(self.transport)
         protocol.data_received(bytes(self._unread))
         outer = protocol if self._tls is None else DecryptingProtocol(self._tls, protocol)
@@ -176,15 +177,17 @@ class PeerConnection:
         await self._writer.drain()
 
     async def read_some(self) -> bool:
-        """Wait for any data, as sent by `send_keepalive`; False at the end of the stream. The data is discarded,
-        with TLS unread, so no frame can follow."""
+        """Wait for any data, as sent by `send_keepalive`. Returns False if the peer has closed the connection.
+
+        The data is discarded without passing through TLS, so no frame can be read afterwards.
+        """
         if self._unread:
             self._unread.clear()
             return True
         return bool(await self._reader.read(1_024))
 
     async def until_closed(self) -> None:
-        """Wait for the end of the stream, and discard data before it."""
+        """Wait until the peer closes the connection, and discard any data that arrives."""
         while await self.read_some():
             pass
 

@@ -1,6 +1,6 @@
-"""Find the index that a read must see, by asking the leader. If it goes away before it answers, ask the next one.
+"""ReadIndex: request from the leader the index that a read must see, retrying if the leader changes.
 
-Asking changes nothing, so it is repeated until the deadline.
+The request has no side effects, so it is repeated until the deadline.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv_core.interfaces.consensus import Level
 __all__ = ["answer_read", "read_index"]
 
 RETRY_INTERVAL_S: Final = 0.05
-"""Wait before asking the same leader again after a refusal, unless another one is elected earlier."""
+"""Backoff before retrying a refused request at the same leader. The election of a new leader cuts it short."""
 
 
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
@@ -55,7 +55,10 @@ async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, ove
 
 
 async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
-    """Return the index as the leader. `confirmed_by` was still in this term after the read had begun."""
+    """Confirm leadership, and return the read index.
+
+    The peer `confirmed_by` was in this term after the read began.
+    """
     raft, rounds, term = engine.raft, engine.rounds, engine.raft.term
     if raft.commit < raft.term_start:
         await engine.until(lambda: not engine.leads_in(term) or raft.commit >= raft.term_start, deadline)
@@ -66,7 +69,8 @@ async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: s
         return index
     if level == "lease" and rounds.has_lease():
         return index
-    engine.replicator.begin_read_round()  # begin at once: waiting for the next turn would delay the read
+    # begin at once: waiting for the next event loop iteration would delay the read
+    engine.replicator.begin_read_round()
     asked = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
     if not engine.leads_in(term) or rounds.agreed() < asked:

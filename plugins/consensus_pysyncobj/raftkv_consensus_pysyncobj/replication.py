@@ -5,7 +5,7 @@
 - Entries that are present already are skipped, so a log that agrees is never cut.
 - A peer's acknowledgement counts only up to where the leader's own log is synced, as the leader counts itself too.
 
-Puts often travel alone, so each further function call here adds some microseconds to a put.
+A message often carries a single put, so each further function call here adds some microseconds to a put.
 """
 
 from __future__ import annotations
@@ -40,8 +40,11 @@ N = TypeVar("N", int, float)
 
 
 def quorum_value(others: Sequence[N], mine: N) -> N:
-    """The highest value that a majority has reached. The leader counts as one of them, as its own value is the
-    highest."""
+    """Return the highest value, such as a log index, that a majority of the voters has reached.
+
+    `others` are the followers' values. The leader's value `mine` is taken to be the highest, so the leader is always
+    part of that majority.
+    """
     needed = (len(others) + 1) // 2
     return sorted(others, reverse=True)[needed - 1] if needed else mine
 
@@ -78,7 +81,7 @@ class Replicator(Votes):
         self._stopped = False
         self.terms_led = 0
         self.rounds_begun = 0
-        """Number of rounds begun since the start."""
+        """Number of replication rounds started since startup."""
         self.round_trips = 0
         self.round_trips_s = 0.0
         """Total time from the start of rounds to each follower's first response."""
@@ -86,7 +89,7 @@ class Replicator(Votes):
         """Whether a round is due because there are unsent entries."""
         self.sent_commit = 0
         self._led_by: tuple[Any, ...] = ()
-        """The leader, its term, and the election's `state` after it learned of them."""
+        """The leader and term being followed, and the election's `state` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
         """In that term, this log matches the leader's up to that index."""
         self._newest_ack = Ack(0, 0, True, 0)
@@ -126,7 +129,7 @@ class Replicator(Votes):
         return self.raft.sent_at + self._heartbeat_s if self.raft.leads else self._election.deadline
 
     def tick(self) -> None:
-        """Act on deadlines that have passed. A leader begins a round, or resigns if no majority answers."""
+        """Act on deadlines that have passed. A leader sends heartbeats, or steps down if no quorum responds."""
         if not self.raft.leads:
             self._election.tick()
         elif (now := self._context.clock.monotonic()) > self.next_deadline:
@@ -168,8 +171,10 @@ class Replicator(Votes):
         self._once_synced(partial(self._acknowledge, peer, ack))
 
     def _compare(self, peer: str, append: Append) -> list[Entry] | None:
-        """Return the entries that are missing here, after cutting those that conflict; None if they cannot be
-        appended."""
+        """Truncate conflicting entries, and return the received entries that the log lacks.
+
+        Returns None if they cannot be appended.
+        """
         log, raft, prev, known = self._log, self.raft, append.prev_index, 0
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
@@ -251,7 +256,7 @@ class Replicator(Votes):
         self.begin_round()
 
     def append(self, kind: EntryKind, data: bytes) -> Position:
-        """Append an entry. The next turn of the event loop sends it, along with all others appended until then."""
+        """Append an entry. The next event loop iteration sends it, along with all others appended until then."""
         raft, log = self.raft, self._log
         assert raft.leads
         position = Position(log.last_index + 1, raft.term)
@@ -310,8 +315,10 @@ class Replicator(Votes):
                     self._serve(follower, append, size)
 
     def _entries(self, first: int) -> tuple[Append | None, int]:
-        """Return a message with entries from `first` on, and their size; None if the log no longer has them. Limited
-        to one batch: the rest follows in the next turn, so that other peers need not wait for all of it."""
+        """Return a message with entries from `first` on, and their size; None if the log no longer has them.
+
+        Limited to one batch: the rest follows in the next step, so that other peers need not wait for all of it.
+        """
         raft, log = self.raft, self._log
         prev_term = log.term_at(first - 1)
         if prev_term is None:
@@ -339,8 +346,9 @@ class Replicator(Votes):
         self._send(peer, append)
 
     def _probe(self, follower: Follower) -> Append | None:
-        """Ask a follower with too much in flight whether its entries arrived. If they were lost, nothing else would
-        make it answer.
+        """Return an empty append to probe a follower with a full in-flight window.
+
+        If its entries were lost, nothing else would make it respond.
         """
         if not self._inflight_is_full(follower):
             return None
@@ -404,15 +412,17 @@ class Replicator(Votes):
             self._changed()
 
     def count(self) -> None:
-        """Commit entries that are durable on a majority, this node included. A leader counts only from its own first
-        entry on; that one commits all entries before it."""
+        """Advance the commit index to the last entry that is durable on a majority, including this leader.
+
+        Only entries of the current term are counted; committing one also commits all earlier entries.
+        """
         raft, synced_index = self.raft, self._log.synced_index
         agreed = min(synced_index, quorum_value([each.acknowledged for each in raft.voters], synced_index))
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed
 
     def _hears_majority(self, now: float) -> bool:
-        """Whether a majority has answered within an election timeout."""
+        """Whether a majority has responded within an election timeout."""
         return quorum_value([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
 
     def send_commit(self) -> None:

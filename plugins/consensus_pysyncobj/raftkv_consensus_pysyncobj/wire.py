@@ -64,7 +64,7 @@ class Link:
         self.directory_id = ""
         """Data directory id of the peer, once it has connected."""
         self.process = b""
-        """Its process, likewise."""
+        """Process id of the peer, once it has connected."""
         self.lost_disk = False
         """Whether the node there has another data directory than the member."""
         self._wire = wire
@@ -73,7 +73,7 @@ class Link:
         self.write: Callable[[bytes], None]
         """Sends bytes, while the link is connected."""
         self._closed = False
-        self.task = wire.context.spawn(self._keep(), f"link to {node_id}")
+        self.task = wire.context.spawn(self._keep_connected(), f"link to {node_id}")
 
     @property
     def connected(self) -> bool:
@@ -85,7 +85,7 @@ class Link:
         self._lost()
 
     def leads_to_other(self, hello: Hello) -> bool:
-        """Whether the link is connected to another process than this caller, with the same data directory."""
+        """Return whether this link reaches the same member as the sender of `hello`, but in a different process."""
         is_same_member = (self.node_id, self.directory_id) == (hello.node_id, hello.directory_id)
         return self.connected and is_same_member and self.process != hello.process
 
@@ -100,7 +100,7 @@ class Link:
         lose a cancellation."""
         return self._closed
 
-    async def _keep(self) -> None:
+    async def _keep_connected(self) -> None:
         delay = BACKOFF_S[0]
         while not self._is_closed():
             try:
@@ -132,8 +132,10 @@ class Link:
             await self._wire.context.clock.sleep(delay)
 
     async def _connect(self) -> PeerConnection:
-        """Try all addresses in their order. Raises the first error, but prefers the one that says that the peer
-        lost its disk."""
+        """Try the peer's addresses in order.
+
+        If all fail, raise the error that reports a lost disk, or else the first error.
+        """
         errors: list[Exception] = []
         for address in self.addresses:
             try:
@@ -160,13 +162,17 @@ class Link:
 
 
 class _Inbox(FrameProtocol[list[Message], Message]):
-    """Dispatches a member's messages as soon as they arrive; a reading task would have to wait for its turn."""
+    """Dispatches a member's messages as soon as they arrive; a reading task would have to wait to be scheduled."""
 
     def __init__(self, wire: Wire, hello: Hello) -> None:
         super().__init__(DECODER, frame_bytes_max=FRAME_BYTES_MAX)
         self.hello = hello
         self.ended: asyncio.Future[Exception] = self._loop.create_future()
-        """Why it ended; a result, because nobody awaits it if the connection breaks before its first message."""
+        """Why the connection closed.
+
+        It is a result and not an exception, because nobody awaits it if the connection breaks before its first
+        message.
+        """
         self._wire = wire
 
     def data_received(self, data: bytes) -> None:
@@ -204,8 +210,9 @@ class Wire:
         queue_bytes_max: int,
         tls: MemberTlsSettings = _NO_TLS,
     ) -> None:
-        """Reconnect when a peer's machine has answered nothing for `silence_s`, or when more than `queue_bytes_max`
-        wait to be sent."""
+        """Reconnect when a peer's host has not responded for `silence_s`, or when more than `queue_bytes_max` wait
+        to be sent.
+        """
         self.context = context
         self.queue_bytes_max = queue_bytes_max
         self._silence_s = silence_s
@@ -215,7 +222,7 @@ class Wire:
         self.on_known: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""
         self.standing: Callable[[], bytes] = lambda: b""
-        """Returns the answer for a node that asks whether this one belongs to a cluster."""
+        """Returns the response for a node that asks whether this one belongs to a cluster."""
         self.is_wanted: Callable[[str], bool] = lambda _node_id: True
         """Whether to keep trying to connect to a peer."""
         self.is_member: Callable[[str], bool] = lambda _node_id: False
@@ -252,7 +259,10 @@ class Wire:
                 task.cancel()
 
     def link(self, node_id: str, *addresses: str) -> Link:
-        """Return the link to a peer; replace it if its address is none of these, or if there is a new likeliest."""
+        """Return the link to a peer.
+
+        It is replaced if its address is not in `addresses`, or the preferred one changed.
+        """
         link = self.links.get(node_id)
         if link is not None and link.address in addresses and addresses[0] in (link.address, link.addresses[0]):
             link.addresses = addresses
@@ -268,7 +278,7 @@ class Wire:
             link.close()
 
     def hang_up(self, node_id: str) -> None:
-        """End the connections with a peer in both directions, and call it again at once."""
+        """Close the connections to a peer in both directions, and redial at once."""
         for inbox in self._inboxes:
             if inbox.hello.node_id == node_id:
                 inbox.end(ConnectionResetError())
@@ -294,7 +304,7 @@ class Wire:
         return 0 if link is None or link.transport is None else int(link.transport.get_write_buffer_size())
 
     def check_directories(self) -> None:
-        """Disconnect nodes whose data directory is not the member's, after the members have changed."""
+        """After a membership change, disconnect peers whose data directory id differs from the recorded id."""
         for inbox in self._inboxes:
             if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
                 inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
@@ -305,7 +315,9 @@ class Wire:
         self._linked.set()
 
     def _drop_other_processes(self, link: Link) -> None:
-        """Disconnect a member's other processes: an earlier one, or a clone, whose next call is refused."""
+        """Close the connections from a member's other processes: a predecessor, or a clone, which cannot
+        reconnect.
+        """
         for inbox in self._inboxes:
             if link.leads_to_other(inbox.hello):
                 inbox.end(ConnectionResetError())
@@ -357,8 +369,11 @@ class Wire:
         return connection
 
     async def _receive_greeting(self, connection: PeerConnection) -> Hello:
-        """Run the handshakes as the listening side. A caller without TLS waits for the challenge, so a node that
-        accepts both sends it first, and sees from the answer which kind of caller it has."""
+        """Run the handshakes as the listening side.
+
+        A caller without TLS waits for the challenge, so a node that accepts both TLS and clear text sends the
+        challenge first, and sees from the response which kind of caller it has.
+        """
         if not self._requires_tls:
             try:
                 return await self.greeting.receive(connection)
@@ -405,7 +420,11 @@ class Wire:
             connection.close()
 
     def _is_called_back(self, hello: Hello) -> bool:
-        """Whether to read a caller's messages. A node that the members lack may bring the entry that adds it."""
+        """Return whether to accept an inbound peer's messages.
+
+        A member must first be verified by dialling back; an unknown node is accepted, as it may send the entry that
+        adds it.
+        """
         link = self.links.get(hello.node_id)
         is_linked = link is not None and link.connected and link.process == hello.process
         return is_linked or not self.is_member(hello.node_id)

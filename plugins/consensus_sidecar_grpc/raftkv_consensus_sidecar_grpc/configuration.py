@@ -18,11 +18,11 @@ _NOT_PASSED_ON: Final = {"tcp", "node_bind", "sidecar_bind", "token_file", "prog
 """Settings that only the node uses. The TLS files are passed as `tls`, all other settings under their own name."""
 _TAIL_ENTRIES: Final = 10_000
 _TAIL_BYTES: Final = 64 << 20
-"""What the log keeps by default while all members keep up."""
+"""The default log retention while all members keep up."""
 
 
 class Configuration:
-    """The configuration that all sidecars of one node share."""
+    """The configuration that a node passes to its sidecar process at every start."""
 
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         identity = context.identity
@@ -51,12 +51,15 @@ class Configuration:
             },
             "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
             "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
-            # Raft's heartbeats may be rarer than a short lease, which then lives on these messages alone.
+            # Raft's heartbeats may be rarer than a short lease, which only these messages then renew.
             "commit_timeout_ms": settings.commit_timeout_ms or min(25, settings.leader_lease_timeout_ms // 10),
         }
 
     def line(self, *, session: str, cluster_id: bytes, sidecar_address: str, node_address: str) -> bytes:
-        """Return the line for one sidecar. `cluster_id` comes from the store; b"" if it has none yet."""
+        """Return the JSON configuration line for one sidecar.
+
+        `cluster_id` comes from the store; b"" if it has none yet.
+        """
         own = {
             "session": session,
             "cluster_id": cluster_id.hex() or self._cluster_id,

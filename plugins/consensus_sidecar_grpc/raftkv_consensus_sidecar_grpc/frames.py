@@ -35,8 +35,10 @@ _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 
 
 class CallFailed(RaftkvError):
-    """Error for a call without an answer. `code` is gRPC's status; None if the sidecar ended. Unless `refused`, the
-    call may have had effects."""
+    """A failed RPC between node and sidecar.
+
+    `code` is gRPC's status; None if the sidecar exited. Unless `refused`, the call may have had effects.
+    """
 
     def __init__(self, message: str, code: grpc.StatusCode | None = None) -> None:
         super().__init__(message)
@@ -53,7 +55,7 @@ class CallFailed(RaftkvError):
 
 
 class FrameSocket(asyncio.Protocol):
-    """The node's end of the socket."""
+    """The node's end of the framed request/response socket to the sidecar."""
 
     def __init__(self, answer: Callable[[int, bytes], Awaitable[Message]]) -> None:
         """`answer` handles each incoming request, given its kind and message. It may raise CallFailed with a code."""
@@ -62,21 +64,21 @@ class FrameSocket(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         """None before the connection is made and after it is closed."""
         self._received = bytearray()
-        self._asked: dict[int, asyncio.Future[bytes]] = {}
+        self._pending_responses: dict[int, asyncio.Future[bytes]] = {}
         self._deadlines: dict[int, float] = {}
         self._timer: asyncio.TimerHandle | None = None
-        """All requests share it, as a timer for each would slow a lone request down."""
+        """The deadline timer. All requests share it, as a timer for each would slow a lone request down."""
         self._timer_due = inf
         self._newest = 0
-        self._answering: set[asyncio.Task[None]] = set()
+        self._handler_tasks: set[asyncio.Task[None]] = set()
 
     # ---------------------------------------------------------------- sending
 
     async def ask(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
-        """Send a request and return the message that answers it. Raises CallFailed."""
+        """Send a request and return the response message. Raises CallFailed."""
         self._newest = number = (self._newest + 1) % _NUMBERS
         answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._asked[number] = answer
+        self._pending_responses[number] = answer
         self._deadlines[number] = deadline = self._loop.time() + timeout_s
         try:
             self._send(kind, number, request)
@@ -84,10 +86,10 @@ class FrameSocket(asyncio.Protocol):
                 self._set_timer(deadline)
             return await answer
         finally:
-            del self._asked[number], self._deadlines[number]
+            del self._pending_responses[number], self._deadlines[number]
 
     def _set_timer(self, due: float) -> None:
-        """Move the timer; `inf` stops it."""
+        """Reschedule the shared deadline timer; `inf` stops it."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer_due = due
@@ -97,7 +99,7 @@ class FrameSocket(asyncio.Protocol):
         next_due = inf
         for number, deadline in self._deadlines.items():
             if deadline <= self._timer_due:
-                _give_up(self._asked[number])
+                _give_up(self._pending_responses[number])
             else:
                 next_due = min(next_due, deadline)
         self._set_timer(next_due)
@@ -131,7 +133,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _take(self, kind: int, number: int, message: bytes) -> None:
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
-            answer = self._asked.get(number)
+            answer = self._pending_responses.get(number)
             if answer is None or answer.done():
                 return  # the caller has given up
             if kind == pb.FRAME_ANSWER:
@@ -141,8 +143,8 @@ class FrameSocket(asyncio.Protocol):
                 answer.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
         task = self._loop.create_task(self._serve(kind, number, message))
-        self._answering.add(task)
-        task.add_done_callback(self._answering.discard)
+        self._handler_tasks.add(task)
+        task.add_done_callback(self._handler_tasks.discard)
 
     async def _serve(self, kind: int, number: int, message: bytes) -> None:
         try:
@@ -162,7 +164,7 @@ class FrameSocket(asyncio.Protocol):
         self.close()
 
     def begin(self, line: bytes) -> None:
-        """Write the line of configuration, before any frame."""
+        """Send the sidecar its configuration, as one line that precedes all frames."""
         assert self._transport is not None
         self._transport.write(line)
 
@@ -173,10 +175,10 @@ class FrameSocket(asyncio.Protocol):
         self._transport.abort()
         self._transport = None
         self._set_timer(inf)
-        for answer in self._asked.values():
+        for answer in self._pending_responses.values():
             if not answer.done():
                 answer.set_exception(CallFailed("the sidecar hung up"))
-        for task in self._answering:
+        for task in self._handler_tasks:
             task.cancel()
 
 

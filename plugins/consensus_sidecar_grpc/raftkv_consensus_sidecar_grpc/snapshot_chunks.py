@@ -1,4 +1,4 @@
-"""Send a snapshot to another node's sidecar, and install one from there."""
+"""Send a snapshot to another node's sidecar, and install a snapshot received from another node."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ QUEUED_CHUNKS_MAX: Final = 4
 
 
 async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
-    """Yield a header, then exactly as many bytes as it announces. Raises StorageError."""
+    """Yield a snapshot's header, then exactly as many bytes as it announces. Raises StorageError."""
     snapshot = await machine.snapshot()
     try:
         label, left = position_to(snapshot.label), snapshot.length_bytes
@@ -58,7 +58,7 @@ async def install(
 
     # A separate task: once the snapshot is complete, a lost client must not interrupt the switch to the new store.
     installing = asyncio.ensure_future(machine.restore(fed()))
-    installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # perhaps nobody else reads it
+    installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
     begun(installing)
     try:
         left = await _header(requests)
@@ -94,7 +94,7 @@ async def _put(
     chunk: bytes | BaseException | None,
     installing: asyncio.Future[Position],
 ) -> None:
-    """Pass on a chunk. If the installation has ended already, raise its error."""
+    """Pass a chunk to the task that installs the snapshot. If that task has already finished, raise its error."""
     putting = asyncio.ensure_future(chunks.put(chunk))
     try:
         await asyncio.wait((putting, installing), return_when=asyncio.FIRST_COMPLETED)

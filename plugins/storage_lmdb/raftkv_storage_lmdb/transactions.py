@@ -265,7 +265,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         try:
             yield from walk(self._live(), db, start, end, reverse)
         except lmdb.Error as error:
-            self._live()  # raises if it has ended
+            self._live()  # raises if the transaction is closed
             raise to_storage_error(error, "reading") from error
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
@@ -361,8 +361,11 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             self._txn, to_do = self._owner.begin_larger(), self._written
 
     def _abort(self) -> None:
-        """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen. Without
-        references, a transaction ends at once; only if a cursor or a traceback still has one, call `abort`."""
+        """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
+
+        A transaction without references ends at once, so this method drops its reference, and calls `abort` only if a
+        cursor or a traceback still holds another.
+        """
         txn, self._txn = weakref.ref(self._live()), None
         if (held := txn()) is not None:
             held.abort()
@@ -428,8 +431,10 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     # ---------------------------------------------------------------- admission
 
     def _admit(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
-        """Refuse rows that exceed the format's limits, or would use the reserve. Returns the size of the longest key,
-        and the sizes of the values."""
+        """Refuse rows that exceed RaftKV's size limits, or would use the reserved space.
+
+        Returns the size of the longest key, and the sizes of the values.
+        """
         if not rows:
             return 0, []
         key_sizes, value_sizes = [len(key) for key, _value in rows], [len(value) for _key, value in rows]

@@ -1,8 +1,8 @@
 """The options and requests that `raftkv token` and `raftkv role` share.
 
 Each command sends its request to the management listener of any node. With --config it uses the socket of a node on
-this machine instead, which needs no token; that is how the first admin gets one. Only the server can do that, so it
-passes a `Local` function as the object of the command's context.
+this machine instead, which needs no token; that is how the first admin gets a token. Only the server package can use
+that socket, so it passes a `Local` function as the object of the command's context.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Request(NamedTuple):
 
 
 def collect_rules(team: list[str] | None, read: list[str] | None, write: list[str] | None) -> dict[str, Any]:
-    """Return the `read` and `write` rules of the three options."""
+    """Convert the options `--team`, `--read` and `--write` to the `read` and `write` permissions of a request."""
     return {"read": read or [], "write": [*team_rules(team or []), *(write or [])]}
 
 

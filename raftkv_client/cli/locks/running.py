@@ -48,11 +48,11 @@ def run(
     lost: Flag | None = None,
     ttl: float = math.inf,
 ) -> int:
-    """Run a command. Returns its exit status, or 128 plus the number of the signal that ended it.
+    """Run a command. Returns its exit status, or 128 plus the number of the signal that killed it.
 
-    By then, all processes that it started have ended. Only a command that ends by itself may leave processes behind,
-    in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was ended
-    because of `lost`.
+    By then, all processes that it started have exited. Only a command that exits by itself may leave processes
+    behind, in sessions of their own, as daemons do. Raises InvalidRequest if it cannot be run, and Lost if it was
+    terminated because of `lost`.
 
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
     describe the lock that it needs. All its processes end before the time to live is over.
@@ -140,9 +140,11 @@ def _terminate_when_lost(
     terminate: Callable[[], object],
     kill: Callable[[], object],
 ) -> bool:
-    """Wait for the command to exit, or terminate it when the lock is about to be lost. Returns True in that case.
+    """Wait for the command to exit, or terminate it when the lock is about to be lost.
 
-    `has_ended` takes the seconds to wait.
+    Returns True if the command was terminated.
+
+    `has_ended(seconds)` waits up to that long, and returns whether the command has exited.
     """
     warning_s = min(_LOST_GRACE_S, ttl / _WARNING_PART)
     while (left_s := lost.left) > warning_s and not lost:
@@ -151,7 +153,7 @@ def _terminate_when_lost(
     # If the claim was removed, the next holder may have started already, so the usual grace time does no more harm.
     grace_s = _LOST_GRACE_S if left_s == -math.inf else max(0.0, left_s)
     for end, wait_s in ((terminate, grace_s), (kill, 0.0)):
-        with suppress(OSError):  # it has just ended
+        with suppress(OSError):  # the process has just exited
             end()
         if has_ended(wait_s):
             break
@@ -165,7 +167,7 @@ def _can_read(reaping: socket.socket, wait_s: float | None) -> bool:
 def _read_all(reaping: socket.socket) -> bytes:
     """Read from the reaper process until it exits. Returns its error message if the command could not be started."""
     reason = b""
-    with suppress(ConnectionResetError):  # it ended before it read all signals
+    with suppress(ConnectionResetError):  # the process exited before it read all signals
         while _can_read(reaping, None) and (part := reaping.recv(_READ_BYTES)):
             reason += part
     return reason

@@ -1,9 +1,10 @@
 """Scans the history and proves that no change is missing.
 
-A checksum cannot: corruption may lead a scan past whole rows.
+Row checksums cannot prove this, because corruption may make a scan skip whole rows.
 
-Above the compacted revision, each revision has changes, and each change states the bytes of all before it. A restore
-or an import that skips revisions also compacts them, so an intact store has no gap there.
+Above the compacted revision, each revision has changes, and each change records the total size of all earlier
+changes. A restore or an import that skips revisions also compacts them, so an intact store has no gap above the
+compacted revision.
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ def scan_changes(
 ) -> Iterator[tuple[int, int, ChangeRow]]:
     """Yield (revision, sub-revision, change) from the given position to the end of the history.
 
-    `revision` must be above the compacted one. Raises StorageDamaged at a gap, so a revision is known to be complete
-    only at the next one, or at the end.
+    `revision` must be above the compacted revision. Raises StorageDamaged on reaching a gap. So the caller knows that
+    it has all changes of a revision only once the next revision begins or the iteration ends.
     """
     if revision > state.revision:
         return

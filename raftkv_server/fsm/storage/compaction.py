@@ -1,12 +1,12 @@
-"""Decides how much history is kept, and removes the rest.
+"""Compaction: decides how many old revisions of the keys are kept, and deletes the older history from storage.
 
-The compacted revision C is part of apply, so it depends only on the commands and the replicated settings. Storage
-commits remove the rows at or below C later, a limited number each time. Nothing that apply computes depends on
-whether those rows still exist.
+The state machine advances the compacted revision while it applies commands, so that revision depends only on the log
+and the replicated settings. Later storage commits delete the history rows at or below it, a limited number each time.
+No command's result depends on whether those rows still exist.
 
-Each change of C itself leaves a stub, with its key and without a value, until C moves on. From these, a watch that
-starts exactly at C learns its deletes. Stubs are local: they are in no digest, no snapshot and no count of history
-bytes.
+Changes made exactly at the compacted revision are reduced to stubs (the key without the value), until the next
+compaction. A watch that starts at that revision needs the stubs to report its deletes. Stubs are local to a node:
+digests, snapshots and the history's byte count exclude them.
 """
 
 from __future__ import annotations
@@ -65,8 +65,9 @@ def total_before(get: Get, state: State, revision: int) -> int:
 class HistoryBound:
     """Computes how far to compact so that the history stays within its revision and size limits.
 
-    `floor` caches the total before some revision at or below C + 1. It gives an upper limit on the bytes kept, so
-    most commands need not read any row. The result never depends on it.
+    `floor` caches the total bytes of history written before some revision at or below the compacted revision + 1.
+    That gives an upper bound on the size of the retained history, so most commands need not read any row. The result
+    never depends on the cached value.
     """
 
     def __init__(self, get: Get, state: State) -> None:
@@ -102,10 +103,10 @@ class HistoryBound:
 
 
 def without_forgotten_preimages(rows: dict[bytes, bytes | None], compacted: int) -> dict[bytes, bytes | None]:
-    """Remove the replaced records from pending changes at or below `compacted`.
+    """Return the pending history `rows`, without the previous records of changes at or below `compacted`.
 
-    They can no longer be read, and a full store may have no space for them, even until it is trimmed. `rows` must be
-    ordered by revision.
+    Clients can no longer read those records, and a full store may have no space to hold them even temporarily. `rows`
+    must be ordered by revision.
     """
     end = change_key(compacted + 1, 0)
     if next(iter(rows)) >= end:
@@ -123,8 +124,8 @@ def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
 
     The changes of revision `compacted` itself are reduced to stubs without values.
 
-    If an older release removed the first change of `compacted`, the others are of no use and are removed too. So are
-    all of them if one is corrupt.
+    The changes of revision `compacted` are deleted instead if one of them is corrupt, or if an older release has
+    removed the first of them, which makes the rest useless.
     """
     kept = change_key(compacted, 0)
     rows = _heads_below(txn, kept, rows_max)

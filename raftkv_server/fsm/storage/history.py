@@ -56,8 +56,8 @@ def _first_step(
 ) -> tuple[bytes | None, tuple[int, int]]:
     """Find where to start walking a key's history: a record (None if deleted) and the change that wrote it.
 
-    That is the newest version, unless the key changed at `before` or soon after. So paging through a busy key does
-    not step over all later versions.
+    The walk starts at the key's newest version, unless the key changed at revision `before` or soon after. So paging
+    through a busy key does not step over all later versions.
     """
     if before is not None and (first := max(before, compacted + 1)) <= (state := read_state(txn)).revision:
         for searched, (revision, _sub, change) in enumerate(scan_changes(txn, state, first)):
@@ -76,7 +76,11 @@ def _first_step(
 def _walk_back(
     txn: ReadTransaction, key: bytes, before: int | None, compacted: int
 ) -> Iterator[tuple[int, bytes | None, str]]:
-    """Yield changes of a key, newest first: the revision, and the record that it wrote or who deleted the key."""
+    """Yield (revision, record, user) for each change of `key`, newest first.
+
+    For a put, `record` is the encoded record that was written. For a delete, `record` is None and `user` names who
+    deleted the key.
+    """
     row, at = _first_step(txn, key, before, compacted)
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))

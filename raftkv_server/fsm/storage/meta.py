@@ -1,7 +1,8 @@
 """The store's metadata in the `meta` table: position, counters, digests, identity and settings.
 
 Each storage transaction writes `State` as one row, so it always matches the data. The identity, the settings and the
-engine's state change rarely and have their own rows. A sealed store also has a row that names the next epoch.
+engine's state change rarely and have their own rows. A store that is sealed (read-only for a change of consensus
+engine) also has a row with the id of its next Raft log (epoch).
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class State:
 
     @property
     def sealed(self) -> Position:
-        """The position at which the Raft log was sealed; (0, 0) if it is not sealed."""
+        """The log position at which `raftkv seal` stopped all writes; (0, 0) if the store is not sealed."""
         return Position(self.sealed_index, self.sealed_term)
 
     @property
@@ -145,7 +146,7 @@ class MoveState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EpochIdentity:
-    """Identifies the cluster and its current Raft log (the epoch). Ids have 16 bytes, or are b"" before genesis."""
+    """Identifies the cluster and its current Raft log (the epoch). Ids have 16 bytes, or are b"" before bootstrap."""
 
     cluster_id: bytes = b""
     history_id: bytes = b""
@@ -176,8 +177,11 @@ class EpochIdentity:
 
 
 def encode_seal(next_history_id: bytes) -> bytes:
-    """Encode the row of a sealed store: the id of the epoch that `raftkv migrate` begins, which is the same on
-    every member."""
+    """Encode the record that marks a store as sealed (read-only) for a change of engine.
+
+    `next_history_id` is the id of the Raft log (epoch) that `raftkv migrate` will start, which is the same on every
+    member.
+    """
     return bytes((FORMAT, 0)) + next_history_id
 
 
@@ -187,8 +191,11 @@ def decode_seal(row: bytes) -> bytes:
 
 
 def encode_settings(settings: Mapping[str, int]) -> bytes:
-    """Encode settings in canonical form: sorted by name, and without later additions that still have their first
-    value. So the digest of a store made by the first release stays the same."""
+    """Encode the cluster settings in canonical form, sorted by name.
+
+    Settings introduced after the first release are omitted while they have their initial value, so that the digest of
+    a store made by the first release stays the same.
+    """
     stated = [(name, value) for name, value in sorted(settings.items()) if SETTINGS_ADDED.get(name) != value]
     packed: bytes = msgpack.packb(stated)
     return bytes((FORMAT, 0)) + packed

@@ -220,8 +220,9 @@ def changes(
 def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> bool:
     """Return whether the changes after revision `after` are cheap to read.
 
-    That requires few revisions, none with many changes, and no large replaced values. The page reads those whole,
-    whatever their keys, to verify their checksums.
+    They are cheap if they span at most `revisions_max` revisions, no revision has many changes, and no large value
+    was replaced. `changes` reads every replaced value in full, even outside the requested range, to verify its
+    checksum.
     """
     state = read_state(txn)
     newest = state.revision
@@ -239,8 +240,10 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
     """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
 
-    A store that was filled from a snapshot lacks these rows, and older releases removed them. They began with the
-    first, so that one proves that all are there. The base revision of an epoch has no changes."""
+    A store that was filled from a snapshot lacks these rows, and older releases deleted them. Those releases deleted
+    a revision's first row first, so if that row exists, all rows do. The revision at which a Raft log (epoch) started
+    has no changes.
+    """
     has_first = txn.get("changes", change_key(compacted, 0)) is not None
     if not has_first and compacted != read_meta(txn).identity.base_revision:
         raise _compacted(compacted - 1, compacted)
@@ -265,11 +268,11 @@ def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: 
 def change_of(get_row: Get, revision: int, sub: int, change: ChangeRow) -> Change:
     """Build a watch event, with the new and previous records, from a history row."""
     previous = None if change.preimage is None else decode_record(change.preimage)
-    made = None if change.op == CHANGE_DELETE else _record_made(get_row, change.key, revision, sub)
+    made = None if change.op == CHANGE_DELETE else _record_written_by(get_row, change.key, revision, sub)
     return Change(revision, sub, change.key, made, previous)
 
 
-def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
+def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
     """Return the record that the change (revision, sub) wrote: the key's newest one, or the one that the key's next
     change replaced."""
     if (follower := get_row("next", change_key(revision, sub))) is not None:
@@ -283,8 +286,11 @@ def _record_made(get_row: Get, key: bytes, revision: int, sub: int) -> Record:
 
 
 def _replaced_later(get_row: Get, key: bytes, revision: int, sub: int) -> bytes | None:
-    """Search the later changes for the key's next one, and return the row that it replaced. This is for changes that
-    were compacted before their commit, to which apply adds no `next` pointer."""
+    """Return the record that the next change of `key` after (`revision`, `sub`) replaced; None if there is none.
+
+    This scans the later changes. It is needed for changes that were compacted before their storage commit, because
+    those get no pointer in the table `next`.
+    """
     while True:
         sub += 1
         if (row := get_row("changes", change_key(revision, sub))) is None:

@@ -6,8 +6,9 @@
             scrub.step(txn)         # between two commits; before each commit, call `follow_commit`
     scrub.damage                    # "" if the store is intact
 
-Each step may use a newer view, so a scrub pins no pages. The sums cover the rows behind the cursor, and
-`follow_commit` corrects them for those that a commit replaces. At the end they are the sums of the newest view.
+Each step may use a newer read transaction, so this check (a *scrub*) does not keep storage from reusing pages. Its
+running counters and digests cover the rows scanned so far, and `follow_commit` corrects them when a commit replaces
+such rows. At the end, they describe the store as the newest transaction sees it.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ __all__ = ["UNREADABLE", "Scrub", "find_damage", "read_step"]
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 256 << 10
 UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowError)
-"""What the decoders raise for a corrupt row that has no checksum."""
+"""The exceptions that decoding raises for a corrupt row without a checksum."""
 _EXPIRY: Final = slice(10, 18)
 """Offset of the expiry time in the rows of leases and idempotency keys."""
 _ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)

@@ -1,4 +1,4 @@
-"""Builds the parts that know how fresh and how right this node's data and users are."""
+"""Builds the read-side components: read barriers, lag and health monitors, digest checks and user publishing."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class ReadParts:
         )
 
     def make_apply_barrier(self) -> ReadBarrier:
-        """Return a barrier that waits for apply, and not for storage."""
+        """Return a read barrier that waits until entries are applied, but not until storage has committed them."""
         return ReadBarrier(self._read_index, self._state.committer.when_applied)
 
     def metrics(self) -> dict[str, int | float]:
@@ -118,7 +118,10 @@ class ReadParts:
         return self._consensus.engine.read_index(level, timeout_s)
 
     def _users_confirmed_at(self) -> float | None:
-        """A node that has not applied its own log, or whose data is faulty, cannot vouch for its users."""
+        """Return when this node's user list was last known to be up to date.
+
+        Returns None before the log is replayed, or if the node's data is corrupt or differs from the majority's.
+        """
         if (
             self._consensus.started
             and self._consensus.replays

@@ -1,4 +1,4 @@
-"""Decides whether a node has failed because its store is damaged. It outlasts the restarts of the node's parts."""
+"""Decides whether a node failed because its store is corrupt. Its state survives in-process restarts."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def last_resort(damage: str) -> str:
 
 
 class Triage:
-    """Call `before_start` and `after_failure` while the node's parts are closed."""
+    """Diagnoses node failures, and quarantines a corrupt store for repair.
+
+    Call `before_start` and `after_failure` while the node's components are closed.
+    """
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, logger: Any) -> None:
         self._config = config
@@ -51,13 +54,13 @@ class Triage:
         self._offered = capabilities(config, registry)
         self.files = RepairFiles(data, is_durable="durable" in self._offered)
         self.met = ""
-        """Damage that a read of this process has met since the last scrub began. Any thread may set it."""
+        """Corruption that a read in this process has hit since the last scrub began. Any thread may set it."""
         self.is_repairing = False
-        """The store is set aside, and the node runs on an empty one."""
+        """Whether the corrupt store is quarantined, and the node runs on an empty store."""
         self.is_unusable = False
-        """The node cannot run on the store that is set aside, so putting it back is of no use."""
+        """Whether the node cannot run on the quarantined store, so that putting it back is pointless."""
         self.scans_crash = False
-        """Reading the whole store would end this process."""
+        """Whether a full scan of the store would crash this process."""
         self.has_old_entries = False
         """An earlier process has logged more than the first entry, which a bootstrap writes."""
         self._failures = 0
@@ -66,7 +69,10 @@ class Triage:
         self.met = str(error)
 
     def before_start(self) -> None:
-        """Continue a repair, or begin one after crashes. Raises StorageDamaged if none is possible."""
+        """Resume an unfinished repair of the store, or begin a repair if storage has crashed the process.
+
+        Raises StorageDamaged if a repair is needed but impossible.
+        """
         if self.files.has_unrecorded_repair:
             self.files.record_repair()
             self.scans_crash, self._failures = False, 0
@@ -83,8 +89,10 @@ class Triage:
                 self._give_up_store(CRASHED)
 
     def after_failure(self, error: BaseException | None) -> bool:
-        """Return whether to start again, because damage caused the failure. `error` is None if its type is unknown.
-        Raises StorageDamaged if no repair is possible."""
+        """Return whether to restart, because corruption caused the failure.
+
+        `error` is None if its type is unknown. Raises StorageDamaged if no repair is possible.
+        """
         if self.is_repairing:
             if isinstance(error, StorageDamaged) and self.files.is_set_aside:
                 self.files.put_back()
@@ -102,8 +110,11 @@ class Triage:
         return True
 
     def repairs_loss(self, error: BaseException | None) -> bool:
-        """Return whether the error shows a lost store that a repair can replace. Even a complete log lacks the data
-        that a cluster was restored from; but a new member that never had them must get them from the backup."""
+        """Return whether the error means that the store is lost and can be restored from another member.
+
+        Even a complete log lacks the data that a cluster was restored from. A new member that never had that data
+        must get it from the backup instead.
+        """
         data = self._data
         had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
         return (
@@ -138,7 +149,10 @@ class Triage:
         return ""
 
     def _scrub(self) -> str:
-        """Look for damage behind an error that names none: a row without a checksum can cause any."""
+        """Scan the store for corruption after an unexplained error.
+
+        A corrupt row without a checksum can cause any error.
+        """
         try:
             storage, _snapshot_file = make_storage(self._config, self._registry, self._data, self._logger)
             with closing(storage), storage.read() as txn:

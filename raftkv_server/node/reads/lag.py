@@ -1,8 +1,8 @@
 """Finds out whether this node has applied everything its cluster has committed.
 
 A follower learns of commits only up to the end of its own log, so after an absence it does not know which entries it
-lacks. The leader does: it returns the index that a linearizable read would wait for. A node that keeps up reaches
-that index quickly.
+lacks. So the follower queries the leader, which returns the index that a linearizable read would wait for. A node
+that keeps up reaches that index quickly.
 """
 
 from __future__ import annotations
@@ -80,8 +80,11 @@ class LagMonitor:
 
     @property
     def behind_s(self) -> float | None:
-        """Age in seconds of the newest state known to be complete here: every write acknowledged before it is
-        applied. None until the first check after a start."""
+        """An upper bound, in seconds, on how stale this node's data is.
+
+        Every write that was acknowledged longer ago than that has been applied here. None until the first check after
+        a start.
+        """
         return None if self._complete_at is None else round(self._clock.boottime() - self._complete_at, 3)
 
     @property

@@ -1,8 +1,8 @@
 """Backup and restore: copies a running node's data to a file, and a file into an empty data directory.
 
-A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with a label
-(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a new epoch (`raftkv_server.fsm.snapshots.epochs`), so
-nodes of the old epoch cannot join in, and no revision is used twice.
+A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with timestamps
+(`raftkv_server.fsm.snapshots.labels`). Restoring it begins a Raft log with a new id (an epoch, see
+`raftkv_server.fsm.snapshots.epochs`), so nodes of the old epoch cannot join in, and no revision is used twice.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _BBOLT_MAGIC: Final = b"\xed\xda\x0c\xed"
 
 
 class Backup(NamedTuple):
-    """The header and the label of a backup file."""
+    """The snapshot header and the timestamps (`label`) of a backup file."""
 
     header: SnapshotHeader
     label: Label | None
@@ -55,8 +55,8 @@ async def backup(
 
     The backup contains every write acknowledged before the call. If the node cannot confirm that with a majority, it
     fails, or with `stale` backs up the data it has. The node keeps serving meanwhile. Raises Unavailable if no node
-    is running, if it goes away during the backup, and, without `stale`, if it may lack acknowledged writes.
-    Without `replace`, raises FileExistsError if `to` exists when the backup is complete.
+    is running, if it stops during the backup, and, without `stale`, if it may lack acknowledged writes. Without
+    `replace`, raises FileExistsError if `to` exists when the backup is complete.
     """
     client = NodeClient(Layout(config.node.data_dir).node_socket, config.node.id, pending_max=1)
     await client.start(CONNECT_WITHIN_S)
@@ -84,7 +84,10 @@ def check_backup(source: Path, min_revision: int | None = None, *, short: bool =
 
 
 def read_backup(source: Path) -> Backup:
-    """Return the header and label of a backup. Raises OSError, or StreamInvalid if the file is no complete backup."""
+    """Return the header and timestamps of a backup.
+
+    Raises OSError, or StreamInvalid if the file is not a complete backup.
+    """
     with source.open("rb") as file:
         begin = file.read(LABEL_BYTES_MAX)
         if begin[16:20] == _BBOLT_MAGIC:
@@ -114,7 +117,7 @@ def _size_from_etcdctl(length_bytes: int) -> int:
 
 
 def snapshot_in(source: Path) -> Iterator[bytes]:
-    """Yield the file without the end that etcdctl needs. The snapshot has a checksum of its own."""
+    """Yield the backup's chunks without etcdctl's padding and hash trailer. The snapshot has its own checksum."""
     left = read_backup(source).header.length_bytes
     for chunk in chunks_of(source):
         if left > 0:
@@ -137,10 +140,11 @@ def restore(
     New revisions begin above `min_revision` and above those of the backup. Without `min_revision` they follow the
     clock; a clock that is behind the backup's is refused with ConfigError. `short` keeps them below 10^14.
 
-    A directory that holds data is refused. A member that was started before it was restored holds none: it keeps its
-    log and its identity, by which the other members know it. Nor does a node with `auto_join` that has never got
-    any; at its next start it begins the cluster, alone. After any error (StreamInvalid, StorageError, OSError, or
-    StorageTooSmall before any key is written) the directory is as it was before.
+    A directory that holds data is refused. Two kinds of used directory count as empty. The first is that of a member
+    that was started before it was restored; it keeps its log and its identity, by which the other members know it.
+    The second is that of a node with `auto_join` that has never received data; at its next start, that node
+    bootstraps a single-node cluster. After any error (StreamInvalid, StorageError, OSError, or StorageTooSmall before
+    any key is written) the directory is as it was before.
     """
     layout = Layout(config.node.data_dir)
     was_empty, was_marked = not layout.holds_data(), layout.unrestored_file.exists()

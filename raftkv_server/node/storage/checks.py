@@ -43,7 +43,7 @@ READ_BYTES: Final = 1 << 20
 
 
 class StoreLost(DataDirectoryError):
-    """The store is empty, and the log cannot fill it. A member can repair that (`damage/triage.py`)."""
+    """The store is empty, and the log cannot rebuild it. A member can repair that (`damage/triage.py`)."""
 
 
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
@@ -53,7 +53,7 @@ def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:
 
 
 def describe_log(log: Log) -> SurvivingLog:
-    """Describe the core's log as an engine describes its own."""
+    """Describe the built-in write-ahead log as a `SurvivingLog`, as engines with their own log do."""
 
     async def read(index: int) -> AsyncIterator[Sequence[Entry]]:
         while index <= log.last_index:
@@ -73,8 +73,11 @@ def describe_log(log: Log) -> SurvivingLog:
 
 
 def check_core_log(log: Log, directory: Path, store: Position, store_history: bytes) -> bool:
-    """Raise DataDirectoryError unless the core's log in `directory` continues the store. Returns False if the store
-    came with a snapshot, so that the log must restart at the store's position."""
+    """Raise DataDirectoryError unless the core's log in `directory` continues the store.
+
+    Returns True if the log can be used as it is. Returns False if the store was installed from a snapshot, so that
+    the log must restart at the store's position.
+    """
     name = f"the log in {directory}"
     if store_history and not log.history_id:
         raise _lost(name, "has no history", store)
@@ -123,7 +126,10 @@ def _check_term(name: str, term: int | None, store: Position) -> None:
 
 
 def check_limits(name: str, storage: Storage) -> None:
-    """Raise PluginError if the storage cannot hold the format's largest row; otherwise a replay could fail later."""
+    """Raise PluginError if `storage` cannot hold rows of the standard maximum size.
+
+    Without this check, a log replay could fail later.
+    """
     if storage.key_bytes_max < TABLE_KEY_BYTES_MAX or storage.value_bytes_max < ROW_BYTES_MAX:
         raise PluginError(
             f"storage {name!r} allows keys of {storage.key_bytes_max} and values of {storage.value_bytes_max} bytes; "

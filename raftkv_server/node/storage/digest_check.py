@@ -4,14 +4,14 @@ The state machine computes digests after every 1,024th index. A member proposes 
 When a check is applied, every member compares the digests it has for that index. All members applied the same
 entries, so a difference means damaged data or a bug:
 
-- A node that differs from a majority of the members marks itself faulty. The mark is kept in the
-  data directory. A faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its
-  data is left unchanged, unless its scrub finds damage. It still votes and keeps its log, which is sound.
+- A node that differs from a majority of the members marks itself faulty. The mark is kept in the data directory. A
+  faulty node is not ready, refuses writes and all reads except stale ones, and never leads. Its data is left
+  unchanged, unless its integrity check (scrub) finds corruption. It still votes and keeps its log, which is sound.
 - All other members raise an alarm until it agrees with a majority again. Without a majority, every member does.
 - Only voters count. An observer reports nothing; it compares its own digests with those of their majority.
 
 A quiet cluster may not reach the next such index for days. So members also ask each other for the digests after their
-last entry, past the log (`compare_newest`).
+last entry, directly instead of through the log (`compare_newest`).
 """
 
 from __future__ import annotations
@@ -41,16 +41,18 @@ Digests = tuple[int, int]
 
 
 class _Difference(NamedTuple):
-    """Members hold different data. `differing` names those outside the majority; without a majority, all that
-    reported."""
+    """Describes a digest mismatch between members.
 
-    index: int  # type: ignore[assignment]  # hides tuple.index, which nobody needs here
+    `differing` names the members outside the majority or, if there is no majority, all members that reported.
+    """
+
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is unused here
     majority: bool
     differing: list[str]
 
 
 class DigestCheck:
-    """Call `poll` after entries that changed more than keys."""
+    """Detects diverged replicas by comparing data digests. Call `poll` after entries that changed more than keys."""
 
     def __init__(
         self,
@@ -65,8 +67,11 @@ class DigestCheck:
         on_faulty: Callable[[str], None],
         logger: Any,
     ) -> None:
-        """`members` returns the voters. `faulty` is the reason that an earlier run stored with `mark_faulty`, which
-        may raise OSError; "" if there is none. `on_faulty` receives the reason once the engine runs."""
+        """Create the check. `members` must return the ids of the voters.
+
+        `mark_faulty(reason)` persists that this node's data has diverged, and may raise OSError. `faulty` is the
+        reason that an earlier run persisted, or "". `on_faulty` receives the reason once the consensus engine runs.
+        """
         self._machine = machine
         self._propose = propose
         self._node_id = node_id
@@ -94,16 +99,16 @@ class DigestCheck:
             self._on_faulty(self.faulty)
 
     def set_damaged(self, reason: str) -> None:
-        """Make the node faulty because of damage, until it is called with ""."""
+        """Mark the node as faulty (unfit to serve) because of the corruption `reason`; "" clears that mark."""
         self.faulty = reason or self._differs
 
     def refuse(self) -> None:
-        """Raise Unavailable if this node is faulty, because its answers may be wrong."""
+        """Raise Unavailable if this node's data is corrupt or has diverged, because its responses may be wrong."""
         if self.faulty:
             raise self.refusal()
 
     def refusal(self) -> Unavailable:
-        """Make the error that a faulty node answers with."""
+        """Return the error with which a node rejects requests while its data is corrupt or has diverged."""
         return Unavailable(f"{self.faulty}; ask another node", code="faulty")
 
     def findings(self) -> Iterator[Finding]:
@@ -122,7 +127,7 @@ class DigestCheck:
 
     @property
     def _differing(self) -> list[str]:
-        """Members that differ, until they or all have agreed again."""
+        """The members whose digests differ and have not matched again since."""
         return self._found.differing if self._found.index > self.agreed_index else []
 
     def metrics(self) -> dict[str, int]:
@@ -150,8 +155,11 @@ class DigestCheck:
         ask: Callable[[str, bytes, Position], Awaitable[Digests | None]],
         clock: Clock,
     ) -> None:
-        """Keep comparing with those of `others` that stand at the same entry. One that agrees is not asked again
-        before the next entry. `ask` returns a member's `StateMachine.digests_at`, or raises Unavailable."""
+        """Periodically compare digests with the members at the same applied entry.
+
+        A member that matches is not queried again before the next entry. `ask` returns a member's
+        `StateMachine.digests_at`, or raises Unavailable.
+        """
         machine, position = self._machine, Position(0, 0)
         reported: dict[str, Digests] = {}
 
@@ -169,7 +177,7 @@ class DigestCheck:
             await asyncio.gather(*(hear(each) for each in asked if each not in reported))
             members = self._members()
             heard = {each: reported[each] for each in members if each in reported}
-            # Of two that differ, neither is blamed before a third is heard. An alarm that names one says more.
+            # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
             if len(heard) == len(members) or max(Counter(heard.values()).values(), default=0) > len(members) // 2:
                 self._compare(position.index, heard, len(members))
                 self._compare_observer(position.index, own, heard, members)
@@ -202,7 +210,9 @@ class DigestCheck:
     def _compare_observer(
         self, index: int, own: Digests, heard: Mapping[str, Digests], voters: Sequence[str]
     ) -> None:
-        """Become faulty if this node has no vote, and a majority of the voters agrees on other digests."""
+        """On a non-voting node, mark the store as faulty if its digests differ from those of a majority of the
+        voters.
+        """
         if self._node_id not in voters and not self._differs:
             for commonest, count in Counter(heard.values()).most_common(1):
                 if count > len(voters) // 2 and commonest != own:
@@ -236,7 +246,7 @@ class DigestCheck:
             self._become_faulty(index)
 
     def _note_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
-        """End the alarm about members of a majority that agrees, even while another is away."""
+        """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)
         if (left := [each for each in self._differing if each not in reported]) != self._differing:

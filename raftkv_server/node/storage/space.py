@@ -6,10 +6,10 @@ that grow the store. `compact` is still accepted, and so are deletes within the 
 (`removal_space.py`). The leader then compacts all history but that of the last seconds, because deleted records are
 kept as history, and free their space only then.
 
-A member that is away cannot withdraw its report of low space, so the leader does that after a while. The same report
-lists the formats that a member reads and the sizes that it holds; the leader leaves those unchanged. A member that
-returns reports its current state. The leader deletes the reports of former members, so a backup tells who its
-cluster's members were.
+A member that is down cannot withdraw its report of low space, so the leader does that after a while. The same report
+lists the data format versions and the key and value sizes that a member supports; the leader leaves those unchanged.
+A member that returns reports its current state. The leader deletes the reports of former members, so a backup tells
+who its cluster's members were.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ MEASUREMENTS_MIN: Final = 8
 """Least number of measurements of free space while as many bytes as the threshold are written."""
 BUFFER_BYTES_MIN: Final = 64 << 10
 QUEUE_BYTES_MIN: Final = COMMAND_BYTES_MAX + (64 << 10)
-"""Room for the largest command, and small ones besides."""
+"""Queue capacity for the largest command, and small ones besides."""
 SHRINK_BYTES_MIN: Final = 256 << 20
 """Free pages that are worth a restart: more than a compaction of the default history leaves."""
 LOW_BYTES_MIN: Final = 8 << 20
@@ -88,8 +88,11 @@ def commit_bytes_max(limits: LimitSettings, low_bytes: int) -> int:
 
 
 def queue_bytes_max(limits: LimitSettings, low_bytes: int, members: int) -> int:
-    """Return how many bytes of commands may wait for their outcome. They were admitted before growth was refused and
-    must still be stored. Each member admits its own, and stores those of all members."""
+    """Return the limit on the total bytes of commands that wait for their outcome on this node.
+
+    Such commands must still be stored even if free space falls below `low_bytes` meanwhile. The limit shrinks with
+    the number of `members`, because each member admits its own commands but stores those of all members.
+    """
     if not low_bytes:
         return limits.queue_bytes
     return min(limits.queue_bytes, max(QUEUE_BYTES_MIN, low_bytes // (COMMITS_IN_ROOM * members)))
@@ -124,7 +127,7 @@ class Reserves:
         return max(0, free)
 
     def follow(self, *, low: bool) -> None:
-        """Refill the reserves unless space is low. Existing reserves stay as they are."""
+        """Reserve emergency disk space for storage and the log again, unless space is low. Existing reserves stay."""
         if self._snapshot_file is not None:
             self._snapshot_file.is_space_low = low
         if not low:
@@ -134,7 +137,10 @@ class Reserves:
 
 
 class SpaceMonitor:
-    """Call `poll` about once a second, and `check` after entries, as `NodeMachine.on_applied` describes."""
+    """Measures free space, reports it to the cluster, and decides when writes that grow the store are rejected.
+
+    Call `poll` about once a second, and `check` from `NodeMachine.on_applied`.
+    """
 
     def __init__(
         self,
@@ -154,9 +160,13 @@ class SpaceMonitor:
         committer: Committer,
     ) -> None:
         """`members` returns the current members; `statuses` also the nodes that are being added, and whether this
-        node reaches them. `directories` are the other places it writes to, such as its log. Unless storage
-        `is_durable`, they hold its snapshot file too. `low_bytes` is the threshold there, and `store_low_bytes` that
-        of storage. `committer` knows how much has been logged."""
+        node reaches them.
+
+        `directories` are the directories outside of storage that the node writes to, such as that of its log. Unless
+        storage `is_durable`, they hold the snapshot file too. `low_bytes` is the low-space threshold for these
+        directories, and `store_low_bytes` the threshold for storage. `committer` reports how many bytes have been
+        logged.
+        """
         self._machine = machine
         self._storage = storage
         self._reports = OwnCommands(propose)
@@ -186,7 +196,7 @@ class SpaceMonitor:
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
-        """A member has reported low space, or this one is low: ask `growth_refused` before admitting growth."""
+        """A member has reported low space, or this one is low: call `growth_refused` before admitting growth."""
         self.removal_budget: int | None = None
         """The space that the removals of one entry may need, here and on every voter; None if all have plenty."""
         self._own_budget: int | None = None
@@ -198,7 +208,7 @@ class SpaceMonitor:
         self.file_bytes = 0
         self.free_bytes = 0
         self._lacking_bytes = 0
-        """How much must be freed until space is no longer low, in the place that lacks most."""
+        """The bytes to free until space is no longer low, at the location with the largest shortfall."""
         self._room_bytes = 0
         """How much the history may grow until space is low."""
 
@@ -223,20 +233,26 @@ class SpaceMonitor:
         return self._is_history_in_reserve() or (self._machine.is_trimming and self.is_exhausted())
 
     def is_exhausted(self) -> bool:
-        """Return whether a voter is far below its threshold, as when another program has filled its disk."""
+        """Return whether a voter is far below its free-space threshold, as when another program has filled its
+        disk.
+        """
         return self._is_critical(self.removal_budget) and bool(self._low_members())
 
     def _is_critical(self, budget: int | None) -> bool:
         return budget is not None and budget <= self.store_low_bytes // 2
 
     def _is_history_in_reserve(self) -> bool:
-        """Return whether the history takes space that the next removals need. Removing scattered keys frees no page,
-        so their history adds up."""
+        """Return whether old revisions occupy the space that the next deletes need.
+
+        Deleting scattered keys frees no page, so their history accumulates.
+        """
         return self._machine.history_bytes > (self.removal_budget or 0) // KEPT_SHARE and self.is_exhausted()
 
     def history_alarm(self) -> str | None:
-        """Return an alarm once the history has taken half of its room, if its limit was raised beyond that room. Who
-        leaves compaction to a client thus learns in time that the client has stopped."""
+        """Return an alarm once the history uses half of its available space, if its limit exceeds that space.
+
+        This warns in time that an external compactor has stopped.
+        """
         if self.low:
             return None
         kept_bytes, limit_bytes = self._machine.history_bytes, self._machine.settings.get("history_bytes", 0)
@@ -250,7 +266,7 @@ class SpaceMonitor:
         )
 
     def file_findings(self) -> Iterator[Finding]:
-        """Say when `raftkv shrink` would give back much."""
+        """Report when `raftkv shrink` would reclaim a lot of disk space."""
         if self.file_bytes - self.used_bytes >= max(SHRINK_BYTES_MIN, self.used_bytes):
             yield Finding(
                 "file_size",
@@ -262,8 +278,11 @@ class SpaceMonitor:
             )
 
     def accepts_claims(self) -> bool:
-        """Return whether leases and locks can still be acquired while growth is refused. They take space only while
-        they are held. One lease may have any number of claims, so their bytes have a limit too."""
+        """Return whether leases and locks can still be acquired while low space blocks other writes that add data.
+
+        Leases and locks take space only while they are held. One lease may have any number of lock keys, so the
+        stored bytes are limited as well as the number of leases.
+        """
         state = self._machine.state
         return state.leases < self._leases_max and state.live_bytes <= self._live_bytes_max
 
@@ -307,8 +326,10 @@ class SpaceMonitor:
         self._update_limits()
 
     def _update_limits(self) -> None:
-        """Update `may_refuse`, which is read for each command, and when to `check` again: after the next entry,
-        unless all is well."""
+        """Recompute `may_refuse` and the delete budget, and schedule the next `check`.
+
+        That check runs after the next entry unless space is ample and no report is pending.
+        """
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
             self._leases_max = machine.state.leases + EXTRA_LEASES_MAX
@@ -327,8 +348,11 @@ class SpaceMonitor:
                 yield budget
 
     def check(self) -> None:
-        """Measure and report after applied entries. Between two polls, a fast writer could use up all remaining
-        space, and deletes may need more than that. In a new epoch, requests wait for the first report."""
+        """Measure and report free space after applied entries.
+
+        Between two polls, a fast writer could use up all remaining space, and deletes may need more than that. At the
+        start of a new Raft log (epoch), requests wait for the first report.
+        """
         logged_bytes = self._committer.logged_bytes - self._measured_at_bytes
         history_bytes = self._machine.state.history_total - self._measured_history_total
         if max(logged_bytes, history_bytes) >= self._check_every_bytes:
@@ -342,29 +366,34 @@ class SpaceMonitor:
         self.measure()
         if self._leads and self._machine.accepts_commands:
             statuses = self._statuses()
-            self._report_away([each.node_id for each in statuses if each.reachable is False])
-            self._report_gone({*self._members(), *(each.node_id for each in statuses)})
+            self._clear_unreachable_reports([each.node_id for each in statuses if each.reachable is False])
+            self._delete_former_reports({*self._members(), *(each.node_id for each in statuses)})
         self._polled.append(self._machine.revision)
         self._sizes_before = None
         self.check()
 
     def report(self) -> None:
-        """Propose a report unless the members table already has this node's current state. Called again until it
-        has."""
+        """Propose a report of this member's supported data format versions and free space status.
+
+        Does nothing if the store already has the same report. Called repeatedly until it does.
+        """
         if not self._machine.accepts_commands:
             return
         reported = self._machine.members.get(self._node_id)
         formats = FORMATS_REPORTED + to_report(held_by(self._storage))
-        is_low = self.low and self._node_id in self._members()  # an observer's disk is no concern of the others
+        # an observer's full disk must not block the cluster's writes
+        is_low = self.low and self._node_id in self._members()
         if self._own_budget is not None and self._node_id in self._members():
             formats += encode_budget(self._own_budget)
         if self._reports.in_flight or (reported is not None and reported[:2] == (formats, is_low)):
             return
         self._reports.send(commands.report(self._node_id, formats, low_space=is_low))
 
-    def _report_away(self, away: Sequence[str]) -> None:
-        """As the leader, withdraw the reports of members that went away while low on space. Otherwise they would
-        block growth until they return or are removed."""
+    def _clear_unreachable_reports(self, away: Sequence[str]) -> None:
+        """As the leader, clear the low-space flag of members that stay unreachable.
+
+        Otherwise they would block growth until they return or are removed.
+        """
         self._missed = {each: self._missed.get(each, 0) + 1 for each in self._low_members() if each in away}
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
@@ -372,8 +401,11 @@ class SpaceMonitor:
                 formats = without_budget(self._machine.members[node_id].formats)
                 self._withdrawals.send(commands.report(node_id, formats, low_space=False))
 
-    def _report_gone(self, present: Collection[str]) -> None:
-        """As the leader, delete the reports of former members. A node that is deleted wrongly reports again."""
+    def _delete_former_reports(self, present: Collection[str]) -> None:
+        """As the leader, delete the format and space reports of former members.
+
+        If a current member's report is deleted by mistake, that member reports again.
+        """
         if self._node_id in present and not self._withdrawals.in_flight:
             for node_id in [each for each in self._machine.members if each not in present]:
                 self._withdrawals.send(commands.report(node_id, FORMATS_REPORTED, low_space=False, gone=True))

@@ -1,7 +1,8 @@
 """Batches of commands waiting in a queue, and the log entries built from them.
 
-A batch holds the commands that one sink proposed together. An entry takes whole batches and splits the last one if
-only part of it fits. These classes only track which sink waits for which command; the proposer decides when to act.
+A batch holds the commands that one caller proposed together, and their *sink*: the object that receives the commands'
+outcomes or errors. A log entry is filled with whole batches; the last batch is split if only part of it fits. These
+classes only track which sink waits for which command. `Proposer` decides when to act.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Sink(Protocol):
         """Deliver the outcomes of the batch's commands."""
 
     def failed(self, batch: Batch, error: RequestError) -> None:
-        """Report that all commands of the batch ended with `error`."""
+        """Report that all commands of the batch failed with `error`."""
 
 
 class FutureSink:
@@ -57,7 +58,10 @@ class FutureSink:
 
 
 class Batch:
-    """Commands that one sink proposes together. `weights` is None while every command weighs 1."""
+    """Commands that one caller proposes together; results go to `sink`.
+
+    `weights` is None if every command weighs 1.
+    """
 
     __slots__ = (
         "bytes",
@@ -76,7 +80,10 @@ class Batch:
     def __init__(
         self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
     ) -> None:
-        """`deadline` is in `Clock.boottime` seconds. `token` is the sink's number for the first command."""
+        """Create a batch whose outcomes or errors are delivered to `sink`.
+
+        `token` is the number by which `sink` identifies the first command. `deadline` is in `Clock.boottime` seconds.
+        """
         self.sink = sink
         self.token = token
         self.commands = commands
@@ -86,7 +93,7 @@ class Batch:
         self.cost = 0
         """Above 0 for a batch of one command that may take long: see `costly.py`."""
         self.growth: Callable[[], int] | None = None
-        """Says by how much `cost` may have grown since it was set."""
+        """Returns by how much `cost` may have grown since it was set."""
         self.queued_at = inf
         """When the proposer queued a client's batch, in `Clock.boottime` seconds."""
         self.renews = False
@@ -95,7 +102,7 @@ class Batch:
         """Whether the batch has failed and its sink was informed."""
 
     def fitting(self, room_commands: int, room_bytes: int, room_weight: int) -> int:
-        """Return how many of the commands fit."""
+        """Return how many leading commands fit within the given count, size and weight."""
         for place, command in enumerate(self.commands[: max(0, room_commands)]):
             room_bytes -= len(command) + COMMAND_OVERHEAD_BYTES
             room_weight -= 1 if self.weights is None else self.weights[place]
@@ -114,7 +121,10 @@ class Batch:
         return first, others
 
     def fail(self, error: RequestError) -> int:
-        """Report the error to the sink, unless it already got one. Returns how many commands were affected."""
+        """Report `error` to the receiver of this batch's results (`sink`), unless the batch has already failed.
+
+        Returns the number of commands that this call failed.
+        """
         if self.ended:
             return 0
         self.ended = True
@@ -146,7 +156,7 @@ class Proposal:
         self.began = 0.0
         """Loop time at which the engine got it."""
         self.totals: WaitTotals | None = None
-        """The node's totals at about that time."""
+        """The node's cumulative fsync and storage wait times when the entry was submitted."""
         self.position: Position | None = None
         """Position that `Consensus.submit` returned."""
         self.restored_index = 0
@@ -157,7 +167,7 @@ class Proposal:
         """Its commands may be proposed again if they were not applied."""
 
     def resolve(self, outcomes: list[Outcome]) -> None:
-        """Give every sink its outcomes; there is one for each command of the entry."""
+        """Deliver the applied entry's outcomes, one per command, to the callers that proposed them."""
         start = 0
         for batch in self.batches:
             end = start + len(batch.commands)
@@ -178,9 +188,11 @@ class Proposal:
 
 
 def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: int | None = None) -> Proposal:
-    """Take as much from the queue, which must not be empty, as fits into one entry. Only its first command may
-    exceed `bytes_max`. The engine has one timeout for the entry, so a batch stays in the queue if no timeout suits
-    both it and the others."""
+    """Remove as many commands from `queue` as fit into one log entry, and return them as a proposal.
+
+    `queue` must not be empty. Only the entry's first command may exceed `bytes_max`. The engine has one timeout for
+    the whole entry, so a batch stays in the queue if no timeout suits both that batch and those already taken.
+    """
     commands: list[bytes] = []
     batches: list[Batch] = []
     size = 0

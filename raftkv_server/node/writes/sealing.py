@@ -1,4 +1,4 @@
-"""Seals a store, which ends its epoch so that `raftkv migrate` can continue it with another engine.
+"""Seals a store: stops all writes to its Raft log, so that `raftkv migrate` can change the consensus engine.
 
     sealed = await seal(config)          # asks the running node of `config`; the cluster seals once
 
@@ -36,7 +36,10 @@ RETRY_INTERVAL_S: Final = 0.1
 
 
 class Sealed(Struct, frozen=True):
-    """The position at which an epoch ended. Ids have 32 hex digits, the digest 16."""
+    """The final log position of a store that was sealed (made read-only) for a change of consensus engine.
+
+    Ids have 32 hex digits, the digest 16.
+    """
 
     index: int
     term: int
@@ -47,7 +50,7 @@ class Sealed(Struct, frozen=True):
 
 
 class Sealing:
-    """The node's side: proposes the seal, and reports where the epoch ended."""
+    """Proposes the command that seals the store against writes, and reports the final log position."""
 
     def __init__(
         self,
@@ -60,7 +63,7 @@ class Sealing:
         self._draw_id = draw_id
 
     async def now(self) -> Sealed | None:
-        """Return the seal, or None if the store is not sealed."""
+        """Return the details of the seal that made the store read-only, or None if the store is not sealed."""
         machine = self._machine
         if not machine.is_sealed:
             return None
@@ -73,8 +76,10 @@ class Sealing:
         )
 
     async def seal(self, timeout_s: float) -> Sealed:
-        """Seal the store, retrying during an election. Raises NotApplied or OutcomeUnknown; the caller may then try
-        again."""
+        """Make the store read-only for a change of engine, retrying during an election.
+
+        Raises NotApplied or OutcomeUnknown; the caller may then try again.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         while not self._machine.is_sealed:
@@ -99,8 +104,10 @@ async def seal(config: Config) -> Sealed:
 
 
 async def members_and_seal(config: Config) -> tuple[list[MemberStatus], Sealed | None]:
-    """Return the members as the leader sees them, and the seal, or None if the store is not sealed. Raises
-    Unavailable."""
+    """Return the members as the leader sees them, and the position at which `raftkv seal` stopped all writes.
+
+    The second item is None if the store is not sealed. Raises Unavailable.
+    """
     members = await _ask(config, MembersCall(), ASK_S)
     return members, msgspec.msgpack.decode(await _ask(config, SealedCall(), ASK_S), type=Sealed | None)
 

@@ -1,7 +1,8 @@
 """Raises the store's limits before its first long key or large value (`fsm/sizes.py`).
 
-Storage is chosen for each node, so each member reports what it can hold (`node/storage/space.py`). Unless all can,
-also those that are down, the command is refused. Once the limits are raised, commands pass without a check.
+Storage is chosen for each node, so each member reports what it can hold (`node/storage/space.py`). Unless all
+members, including those that are down, can hold the key or value, the command is refused. Once the limits are raised,
+commands pass without a check.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ _BY: Final = int(Op.BY)
 _IN_TURN: Final = int(Op.IN_TURN)
 _NIL: Final = 0xC0
 _LONGEST_HEAD: Final = b"\xc5" + KEY_BYTES_MAX.to_bytes(2, "big")
-"""What precedes the longest short key in msgpack. The heads of shorter keys sort before it, and all others after."""
+"""The msgpack header of the longest key within the default size limit.
+
+Headers of shorter keys sort before it, and all others after.
+"""
 
 
 class SizeGate:
@@ -64,7 +68,9 @@ class SizeGate:
                 )
 
     def add(self, batch: Batch, sizes: int, principal_id: bytes) -> None:
-        """Raise the limits in the sender's name, and then pass on a batch of one command that `check` has allowed."""
+        """Raise the store's size limits on behalf of the sender, then propose the single command that `check`
+        allowed.
+        """
         raising = self._proposer.propose(
             as_principal(principal_id, commands.raise_limits(sizes)), batch.deadline - self._now()
         )
@@ -72,7 +78,7 @@ class SizeGate:
 
     def _pass_on(self, batch: Batch, sizes: int, raising: asyncio.Future[Outcome]) -> None:
         failure = raising.exception()
-        # Apply refuses the command for the same reason, and its worker tries again with the new rights.
+        # Apply refuses the command for the same reason, and its worker tries again with the new permissions.
         is_outdated = not failure and raising.result().status == Status.RIGHTS_CHANGED
         if is_outdated or not sizes & ~self._machine.state.sizes:
             self._proposer.add(batch)
@@ -82,8 +88,11 @@ class SizeGate:
 
 
 def has_short_key(put: bytes) -> bool:
-    """Return whether the key of an encoded put needs no raised limit. This reads only its head, which takes a
-    fraction of the time to decode it. Raises IndexError for some malformed commands."""
+    """Return whether the key of an encoded put is within the default size limit.
+
+    This reads only the key's header, which is much faster than decoding the command. Raises IndexError for some
+    malformed commands.
+    """
     at = PRINCIPAL_OFFSET + put[3] if put[1] == _BY else 0
     if put[at + 1] == _IN_TURN:
         at += INNER_OFFSET

@@ -21,7 +21,7 @@ _EXPLANATIONS: Final = {
 
 
 class WaitTotals(NamedTuple):
-    """Seconds since the node started."""
+    """Cumulative seconds spent waiting for the log and for storage since the node started."""
 
     log_sync_s: float = 0.0
     """Spent in completed syncs of this node's log."""
@@ -38,7 +38,7 @@ class SlowWrites:
         self._sample_until = -inf
 
     def sample(self, now: float) -> WaitTotals:
-        """Return recent totals, to keep with an entry that is handed to the engine."""
+        """Return recently sampled cumulative wait times, to store with an entry when it is submitted."""
         if now >= self._sample_until:
             self._sample, self._sample_until = self._read_totals(), now + self.threshold_s / SAMPLES_PER_THRESHOLD
         return self._sample
@@ -46,7 +46,11 @@ class SlowWrites:
     def report(
         self, outcome: str, commands: int, duration_s: float, engine_s: float = 0.0, before: WaitTotals | None = None
     ) -> None:
-        """Log a slow write. If the engine got it, `engine_s` is the time since, and `before` the sample from then."""
+        """Log a slow write that took `duration_s` in total.
+
+        If the write reached the consensus engine, `engine_s` is the time since it did, and `before` holds the wait
+        totals sampled at that time.
+        """
         after = self._read_totals()
         before = before or after
         storage_s = min(engine_s, after.storage_s - before.storage_s)

@@ -73,7 +73,10 @@ class Findings:
             say(f"differs: {line}")
 
     def confirm(self, *, accept: bool, remedy: str = "Pass --accept to go on with them") -> None:
-        """Raise ConfigError unless there is no finding, or the operator accepts them."""
+        """Have the operator confirm the incompatibilities found before a migration.
+
+        Raises ConfigError if declined.
+        """
         if not (self.obstacles or self.differences) or accept:
             return
         if not (sys.stdin.isatty() and typer.confirm("Accept these differences?", err=True)):
@@ -151,7 +154,8 @@ def _warn_of_silent_members(raftkv: Server) -> None:
 def _check_other_ports(raftkv: Server) -> Iterator[str]:
     """Yield a message if any RaftKV port accepts unauthenticated clients.
 
-    This calls AuthEnable, which changes nothing in RaftKV. It checks the reachable members first, then `root`.
+    This calls AuthEnable, which changes nothing in RaftKV. That RPC checks the ports of the reachable members first,
+    and then the user `root`.
     """
     try:
         raftkv.call("Auth/AuthEnable", pb.AuthEmptyRequest(), pb.AuthChangeResponse)

@@ -32,7 +32,7 @@ class Streams:
         self._counts: dict[int, int] = {}
 
     def find_open(self) -> str:
-        """Read the metrics, and say how many streams are open at which member; "" if none is."""
+        """Describe the open streams of each etcd member, according to its metrics; "" if there are none."""
         counts = self._read(self._given)
         others = {urlsplit(url) for each in self._members if each.ID not in counts for url in each.clientURLs}
         counts |= self._read({url for url in others - self._given if url.scheme in ("http", "https")})
@@ -50,7 +50,10 @@ class Streams:
         ]
 
     def _read(self, urls: Collection[SplitResult]) -> dict[int, int]:
-        """Return the stream counts by responding member id, because a URL may reach any member."""
+        """Return the number of open watch and keep-alive streams of each etcd member that responds at `urls`.
+
+        The result is keyed by member id, because a URL may reach any member.
+        """
         with ThreadPoolExecutor() as threads:
             pages = threads.map(lambda url: read_page(url, "/metrics", self._credentials, TIMEOUT_S).text, urls)
         counts = {}
