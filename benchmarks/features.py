@@ -101,5 +101,6 @@ FEATURES: Final[Mapping[str, Feature]] = {
     "timeouts": Feature(
         Arm("four timeouts", work={"operation": "mixed"}), Arm("one timeout", work={"operation": "same"})
     ),
+    # Compare only the rates: the CPU time includes creating the watches in each round.
     "watches": Feature(Arm("5,000 watches", work={"watches": 5_000}), work=[GrpcWork("put", "put", 64)]),
 }
