@@ -21,7 +21,10 @@ class Guard:
     __slots__ = ("_check", "_entered", "_error", "_task")
 
     def __init__(self, check: Callable[[], None], entered: set[Guard]) -> None:
-        """The guard is in `entered` while a task is inside it."""
+        """Create a guard for the condition `check`, which raises RequestError once the condition fails.
+
+        The guard adds itself to the set `entered` while a task is inside its `with` block.
+        """
         self._check = check
         self._entered = entered
         self._error: RequestError | None = None
@@ -37,7 +40,7 @@ class Guard:
         self._entered.add(self)
 
     def review(self) -> None:
-        """Interrupt the task if the check fails now."""
+        """Run the guard's check again, and interrupt the guarded task if the check raises RequestError."""
         try:
             self._check()
         except RequestError as error:

@@ -40,7 +40,7 @@ def resolved_config(path: Path | str | None = None) -> Config:
 
 
 def own_config() -> Config | None:
-    """Like `resolved_config`, but None in a process that belongs to no node, such as a test's."""
+    """Return the configuration of the node that this process belongs to; None if there is none, as in a test."""
     return resolved_config() if os.environ.get(RESOLVED) else None
 
 

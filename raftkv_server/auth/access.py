@@ -60,7 +60,10 @@ class Access:
     """The authentication and authorization state of one process. Use it only on the event loop's thread."""
 
     def __init__(self, store: Store, sign_ins: Mapping[str, SignIn] | None = None) -> None:
-        """`sign_ins` are the authentication plugins by name; by default the configured ones. Raises ConfigError."""
+        """Set up this process's user cache, password verification and usage metering for `store`.
+
+        `sign_ins` are the authentication plugins by name; by default the configured ones. Raises ConfigError.
+        """
         self._store = store
         sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
         self._sign_ins = SignIns(store, sign_ins)
@@ -150,7 +153,11 @@ class Authenticator:
         catch_up: Callable[[bytes], object] | None = None,
         passwords: Passwords | None = None,
     ) -> None:
-        """`catch_up` raises SignInPending until `users` has all changes from before its first call with a token."""
+        """Create an authenticator that accepts the tokens in `file` and, with `names`, stored users.
+
+        With neither, every client is an admin. `catch_up(token)` raises SignInPending until the cache `users` has all
+        changes made before the first call with that token.
+        """
         self._exchange = exchange
         self._catch_up = catch_up
         self._passwords = passwords

@@ -50,7 +50,10 @@ class Forbidden(InvalidRequest):
 
 @dataclass(slots=True)
 class Validity:
-    """The `boottime` until which a group of cached callers stays valid without a new lookup."""
+    """The time, on the `boottime` clock, until which cached permissions may be used without a new lookup.
+
+    A group of `Caller` objects shares one instance.
+    """
 
     until: float
 

@@ -27,7 +27,7 @@ class Checks(Protocol):
 
     @property
     def shown_rules(self) -> Sequence[str]:
-        """The rule prefixes of the checks that set `WriteCheck.shows_rules`."""
+        """The key prefixes under which validation plugins that set `WriteCheck.shows_rules` store their rules."""
 
     @property
     def propose(self) -> Propose:

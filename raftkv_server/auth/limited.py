@@ -104,7 +104,11 @@ class LimitedStore:
         meter: Meter | None = None,
         address: str = "",
     ) -> None:
-        """`claims` and `meter` are shared by all callers of the process. `find` looks the caller up, or raises."""
+        """Wrap `store` for one caller, and load the caller's permissions.
+
+        `find` looks the caller up, or raises. `claims` (the interfaces to locks, elections and semaphores) and
+        `meter` (usage accounting) are shared by all callers of the process.
+        """
         self._meter = meter or Meter(store)
         self._address = address
         self._by_address: dict[str, LimitedStore] = {}
@@ -353,7 +357,10 @@ class LimitedStore:
         return self._guarded(self._metered.watch, after, start=start, end=end, **options)
 
     def follow(self, after: int, **options: Any) -> AsyncIterator[ChangesPage]:
-        """Like `watch`, but exempt from the watch limit, for transports that count watches with `open_watch`."""
+        """Watch for changes after revision `after`, without counting against the caller's limit on watches.
+
+        Otherwise the same as `watch`. For transports that count their watches themselves, with `open_watch`.
+        """
         return self._guarded(self._store.watch, after, **options)
 
     async def _guarded(

@@ -51,7 +51,10 @@ async def store_login(store: Store, users: UserCache, caller: Caller, secret: by
 
 
 def _plan_eviction(users: UserCache) -> bytes | None:
-    """Build a command that evicts an unused 0.1.6 session token from the user with the most, or return None."""
+    """Build a command that frees space in the user list by removing a session token; None if there is no candidate.
+
+    The candidates are unused tokens issued by release 0.1.6. The token is taken from the user who has the most.
+    """
     spare = {name: [*filter(_is_random, tokens)] for name, tokens in users.unused_logins().items()}
     name = max(spare, key=lambda each: len(spare[each]), default="")
     if not spare.get(name) or (owner := users.with_password(name)) is None:

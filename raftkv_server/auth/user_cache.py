@@ -85,7 +85,11 @@ class UserCache:
         shown_rules: Sequence[str] = (),
         on_issuers: Callable[[Set[str]], Awaitable[None]] | None = None,
     ) -> None:
-        """`on_issuers` gets the issuers of the stored tokens when they change, and after the node was down."""
+        """Create an empty cache of the users and roles in `store`.
+
+        `on_issuers` receives the external identity providers (issuers) for which tokens are stored. It is called when
+        that set changes, and after the node was down.
+        """
         self._on_issuers = on_issuers
         self._issuers: Set[str] = set()
         self._shown_rules = shown_rules
@@ -162,7 +166,10 @@ class UserCache:
         return self._make_caller(name, identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person)
 
     def with_password(self, name: str) -> Caller | None:
-        """Return the user if it has a password. Raises Unavailable like `caller`."""
+        """Return the user `name` with its permissions; None unless the user exists and has a password.
+
+        Raises Unavailable if the cached user list may be out of date.
+        """
         if not (name in self._users and self._users[name].password_hash):
             return None
         self._require_confirmed(name)

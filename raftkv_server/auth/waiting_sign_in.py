@@ -40,7 +40,10 @@ class WaitingSignIn:
     def __init__(
         self, name: str, identify: Callable[[bytes], Awaitable[SignedIn | None]], log_fault: Callable[[str], str]
     ) -> None:
-        """`log_fault` logs the current exception of the named plugin, and returns the client's error message."""
+        """Wrap `identify`, the asynchronous credential check of the authentication plugin `name`.
+
+        `log_fault` logs the current exception of the named plugin, and returns the client's error message.
+        """
         self._name = name
         self._identify = identify
         self._log_fault = log_fault
@@ -90,7 +93,11 @@ class WaitingSignIn:
         kept[digest] = result
 
     def _failure(self, digest: bytes, why: str) -> _CachedResult:
-        """Return the cache entry after a failed check: the earlier result while it is valid, else a brief error."""
+        """Return what to cache for a credential after the authentication plugin failed to verify it.
+
+        That is the earlier result while it remains valid, and otherwise a short-lived Unavailable error with the text
+        `why`.
+        """
         retry_at = boottime() + FAILURE_KEEP_S
         earlier = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
         if earlier.until > retry_at:

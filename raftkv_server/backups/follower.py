@@ -1,4 +1,7 @@
-"""Produces incremental backups, and the full backups that they build on. Each increment ends at a *cut*."""
+"""Produces incremental backups, and the full backups that they build on.
+
+The store position at which an incremental backup ends is called a *cut*.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +163,7 @@ class Follower:
         self._members = [key for table, key, _row in end.rows if table == "members"]
 
     async def _cut(self, request: PageRequest, has_begun: bool) -> Page:
-        """Read the next page, and finish the incremental backup if it has caught up.
+        """Read the next page of changed rows, and finish the incremental backup if no changes are left.
 
         If the returned page has `end` set but no rows, nothing has changed.
         """
@@ -204,7 +207,10 @@ async def _read_meta(chunks: AsyncIterator[bytes]) -> tuple[list[bytes], dict[by
 
 
 def _without_history(whole: FullBackup, meta_rows: dict[bytes, bytes]) -> FullBackup:
-    """Return the backup as if the store had just been compacted. A restore would drop the history anyway."""
+    """Return the full backup `whole` without old revisions, as if the store had just been compacted.
+
+    A restore would drop the old revisions anyway.
+    """
     meta = meta_from(meta_rows)
     state = meta.state
     state.compacted = state.revision

@@ -178,7 +178,7 @@ class _Merge:
             yield key, record
 
     def _leases(self, old: Iterable[Row]) -> Iterator[Row]:
-        """Yield all leases as if they had just been renewed."""
+        """Yield the lease rows of the merged backup, with each expiry set as if the lease had just been renewed."""
         scratch, meta = self._scratch, self._meta
         scratch.keep_own_leases()
         scratch.keep_used_leases((key, row) for key, row in old if is_own(row))

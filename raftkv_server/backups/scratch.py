@@ -54,7 +54,7 @@ class Scratch:
         self._run_each = database.executemany
 
     def add(self, rows: Rows) -> None:
-        """Apply one frame of an incremental backup."""
+        """Store a batch of changed and deleted rows from an incremental backup, replacing earlier versions."""
         records = {**rows.records, **dict.fromkeys(rows.deleted)}
         self._run_each(
             "INSERT OR REPLACE INTO records VALUES (?, ?, ?)",
@@ -81,7 +81,7 @@ class Scratch:
         self._run("INSERT OR REPLACE INTO kept SELECT name, key, row FROM unversioned")
 
     def keep_own_leases(self) -> None:
-        """Stage the single-key leases that the incremental backups stored with their keys."""
+        """Add to the merged backup the single-key leases (of puts with a TTL) from the incremental backups."""
         place = LEASE_OF_RECORD.start + 1, LEASE_OF_RECORD.stop - LEASE_OF_RECORD.start
         self._run(
             "INSERT OR REPLACE INTO kept SELECT 'lease', substr(row, ?, ?), own_lease "
@@ -90,7 +90,7 @@ class Scratch:
         )
 
     def keep_used_leases(self, leases: Iterable[Row]) -> None:
-        """Stage each of these leases that still has a key and is not staged yet."""
+        """Add to the merged backup each of `leases` that still has a key, unless it was already added."""
         self._run_each(
             "INSERT OR IGNORE INTO kept SELECT 'lease', :lease, :row WHERE :lease = (SELECT substr(key, 1, 8) "
             "FROM kept WHERE name = 'lease_keys' AND key > :lease ORDER BY key LIMIT 1)",
@@ -98,7 +98,7 @@ class Scratch:
         )
 
     def kept(self, table: str, start: bytes = b"", end: bytes | None = None) -> Iterator[Row]:
-        """Iterate over a table's staged rows with start <= key < end, in order."""
+        """Iterate in order over the rows of `table` collected for the merged backup, with start <= key < end."""
         return self._run(
             "SELECT key, row FROM kept WHERE name = :table AND key >= :start AND (:end ISNULL OR key < :end) "
             "ORDER BY key",

@@ -161,7 +161,7 @@ class _Writer:
 
 
 def _checked(name: str, field: Field, value: Any) -> Any:
-    """Return the value unchanged if it is valid for the field."""
+    """Return `value` unchanged if it is valid for the configuration option `name`; otherwise raise ConfigError."""
     try:
         convert_value(field, value)
     except ValueError as error:

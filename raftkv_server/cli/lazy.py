@@ -106,7 +106,10 @@ def _client_commands() -> Sequence[tuple[str, str, str]]:
 
 
 def _with_plain_help(command: Any) -> Any:
-    """Turn off typer's boxes: at 80 columns, they leave an option's description a third of the line."""
+    """Switch a command and its subcommands to plain-text help, and return the command.
+
+    At 80 columns, typer's boxes leave an option's description only a third of the line.
+    """
     command.rich_markup_mode = None
     for each in getattr(command, "commands", {}).values():
         each.short_help = each.short_help or (each.help or "").partition("\n\n")[0]  # wrapped instead of cut off

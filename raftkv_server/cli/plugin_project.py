@@ -133,7 +133,10 @@ def _rename(text: str, old: str, name: str) -> str:
 
 
 def _require_this_raftkv(files: dict[str, str]) -> None:
-    """Let the project depend on this release, and let tox install it from where this installation came."""
+    """Edit a new plugin project's `files` to depend on the running RaftKV release.
+
+    tox is configured to install RaftKV from the same source as this installation.
+    """
     source = installed_from()
     requirement = f"raftkv[testing] @ {source}" if source else f"raftkv[testing]=={__version__}"
     files["tox.ini"] = re.sub(r"(?m)^deps = .*", lambda _line: f"deps = {requirement}", files["tox.ini"])

@@ -75,7 +75,10 @@ def new(
 
 
 def _checked(row: PluginRow, registry: Registry) -> PluginRow:
-    """Check the settings of a plugin too. Other commands skip this because it is slow."""
+    """Validate a plugin's settings schema and defaults; return its row, marked "broken" or "incomplete" on failure.
+
+    Only `raftkv plugins` does this, because it is slow.
+    """
     from raftkv_core.config.loading import settings_of  # noqa: PLC0415
 
     if row.status == "ok" and row.kind not in {"command", "plugin"}:
@@ -127,7 +130,7 @@ def _print_table(rows: list[PluginRow]) -> None:
 
 
 def _folded(rows: list[PluginRow]) -> list[PluginRow]:
-    """Merge the working commands of each distribution into one row."""
+    """Shorten the plugin table: list all usable command plugins of one distribution in a single row."""
     working = [row for row in rows if row.kind == "command" and row.status == "ok"]
     names = {
         row.distribution: " ".join(each.name for each in working if each.distribution == row.distribution)

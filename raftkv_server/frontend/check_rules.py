@@ -43,7 +43,10 @@ class CheckRules:
     """Caches the stored rules of a worker's write-check plugins, and the key prefixes that they cover."""
 
     def __init__(self, store: Store, checks: Mapping[str, WriteCheck]) -> None:
-        """Raises PluginError if a write-validation plugin declares invalid key prefixes."""
+        """Create an empty cache for the rules that the validation plugins `checks` keep in `store`.
+
+        Raises PluginError if a plugin declares invalid key prefixes.
+        """
         self._store = store
         self._checks = checks
         self._known: dict[str, list[tuple[bytes, int]]] = {}

@@ -61,7 +61,7 @@ class Input:
             self._transport.resume_reading()
 
     def discard(self) -> None:
-        """Parse nothing more, because the connection is lost."""
+        """Drop the unparsed input and stop parsing, because the connection is lost."""
         self._parse, self._rest = None, b""
 
     def _parse_step(self) -> None:
@@ -112,7 +112,7 @@ class Output(Account):
         self._count_buffered(self._transport.get_write_buffer_size())
 
     def resume(self) -> None:
-        """Write the backlog. The socket may be full again afterwards."""
+        """Send the queued response data, now that the socket is writable. The socket may be full again afterwards."""
         self.is_full, self._stalled_since = False, None
         self._count_buffered(0)
         while self.backlog.size and not self.is_full and not self._transport.is_closing():

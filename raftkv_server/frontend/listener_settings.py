@@ -95,7 +95,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
             raise ValueError("tls_client_ca_file needs tls_cert_file and tls_key_file")
 
     def _address(self, field: str) -> Address:
-        """Parse an address. Raises ValueError, which names the key."""
+        """Parse the option `field` as `host:port`. Raises ValueError, which names the option."""
         try:
             address = Address.parse(getattr(self, field))
         except ValueError as error:

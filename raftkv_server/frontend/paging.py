@@ -79,7 +79,10 @@ async def read_page(
     count: bool = False,
     **options: Any,
 ) -> Range:
-    """Read up to `limit` rows of one revision. The page ends with the row that reaches `bytes_max` bytes."""
+    """Read up to `limit` keys of a range at one revision, in several small reads, and return them as one page.
+
+    The page ends with the row at which its size reaches `bytes_max` bytes.
+    """
     piece_bytes = min(bytes_max, PIECE_BYTES)
     page = await read(start, end, limit=limit, bytes_max=piece_bytes, reverse=reverse, count=count, **options)
     options.setdefault("revision", page.info.revision)

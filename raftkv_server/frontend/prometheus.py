@@ -85,7 +85,10 @@ async def quota_metrics(store: DataStore) -> list[Any]:
 
 
 def _members(members: Sequence[Mapping[str, Any]]) -> Iterator[Any]:
-    """Yield metrics on the members as this node sees them, without unknown values."""
+    """Yield Prometheus gauges of each member's replication lag and reachability, as this node sees them.
+
+    Unknown values are left out.
+    """
     from prometheus_client.metrics_core import GaugeMetricFamily  # noqa: PLC0415
 
     for field, help_text in (

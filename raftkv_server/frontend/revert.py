@@ -159,7 +159,10 @@ def _content(record: Record | None) -> tuple[bytes, Mapping[str, str]] | None:
 
 
 def _attributes(record: Record) -> dict[str, str]:
-    """Return the attributes without the writer: whoever reverts a key is its new writer."""
+    """Return a record's attributes without the name of the user who wrote it.
+
+    The user who reverts a key is recorded as its writer instead.
+    """
     return {name: text for name, text in (record.attributes or {}).items() if name != WRITER}
 
 
@@ -238,7 +241,10 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
 
 
 def _ranges_between_gaps(part: RevertPart, untouched: list[tuple[bytes, int]]) -> list[tuple[bytes, bytes | None]]:
-    """Return the subranges without leased keys, as many as fit into a command that also compares `untouched`."""
+    """Return the key ranges that a revert transaction checks for concurrent writes: those without leased keys.
+
+    Only as many ranges are returned as fit into a command that also compares the keys in `untouched`.
+    """
     if not part.gaps:
         return [(part.start, part.end)]
     left_bytes = COMMAND_BYTES_MAX - 2 * KEY_BYTES_MAX - sum(len(key) + _ENCODING_BYTES for key, _mod in untouched)

@@ -33,7 +33,7 @@ class ServingSettings(ListenerSettings, kw_only=True):
     request_timeout_s: Annotated[Seconds, Meta(description="from a request's first byte to its last")] = 30.0
 
     def figures(self) -> tuple[str, ...]:
-        """Return the names of all counters."""
+        """Return the transport's metric names: the standard connection and request counters, then `counts`."""
         return ("connections", "connections_refused_total", "requests_total", *self.counts)
 
     def tokens(self) -> TokenFile | None:

@@ -70,7 +70,7 @@ class SharedMetrics:
         report_refused()
 
     def highest(self, name: str) -> int:
-        """Return the highest value that any worker has."""
+        """Return the highest value of the counter `name` among all workers."""
         return max(self._rows.column(self._columns[name]))
 
     def total(self, name: str) -> int:

@@ -47,7 +47,10 @@ class Shares(Generic[ConnectionT]):
     """Tracks which user owns each connection, by its last request, to share a full worker fairly."""
 
     def __init__(self, connections: Sized) -> None:
-        """`connections` holds all the worker's connections, including those that have not sent a request yet."""
+        """Start tracking, with no connection attributed to a user yet.
+
+        `connections` holds all the worker's connections, including those that have not sent a request yet.
+        """
         self._connections = connections
         self._owners: dict[ConnectionT, str] = {}
         self._held: dict[str, dict[ConnectionT, None]] = {}
@@ -93,7 +96,11 @@ class Shares(Generic[ConnectionT]):
     def require_room(
         self, connection: ConnectionT, setting: str, used: int, most: int, held_by: Callable[[ConnectionT], int]
     ) -> None:
-        """Raise Overloaded if a worker limit is nearly reached, and this user holds more of it than is still free."""
+        """Keep one user from exhausting a per-worker limit: the option `setting`, of which `used` of `most` is taken.
+
+        Raises Overloaded if the limit is nearly reached, and the user of `connection` holds more than is still free.
+        `held_by` returns how much one connection holds.
+        """
         share = self._owners.get(connection) if used > CROWDED * most else ""
         if share and sum(map(held_by, self._held[share])) > most - used:
             raise _refusal(share, setting)

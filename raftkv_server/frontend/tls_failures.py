@@ -54,7 +54,7 @@ class ReportingContext:
         return session
 
     def detach(self) -> None:
-        """Break the reference cycles, once the handshake is over."""
+        """Remove the error-reporting hook from the TLS session after the handshake, to break the reference cycles."""
         if self._session is not None:
             del vars(self._session)["do_handshake"]
         self._session = self._report = None

@@ -53,7 +53,10 @@ class UnreadBudget:
             self.held_bytes -= len(piece)
 
     def enforce(self) -> None:
-        """Close connections until the rest is within the limit: stalled ones first, and the largest of them first."""
+        """Close slow clients' connections until the unread responses fit the memory budget.
+
+        Clients that have stopped reading go first, and among them the client with the most unread bytes.
+        """
         while self.held_bytes > self.bytes_max and len(self.behind) > self._spared:
             stalled_at = monotonic() - STALLED_S
             slowest = max(self.behind, key=lambda each: (each.read_at < stalled_at, each.unread_bytes))
@@ -65,7 +68,11 @@ class Account:
     """Tracks one connection's unread response bytes against the worker's `UnreadBudget`."""
 
     def __init__(self, unread: UnreadBudget, drop: Callable[[str], None]) -> None:
-        """`drop(reason)` must close the connection and release all of its bytes before it returns."""
+        """Start counting a connection's unread response bytes against the budget `unread`.
+
+        The budget calls `drop(reason)` to evict the connection. That function must close the connection and release
+        all of its bytes before it returns.
+        """
         self.unread = unread
         self.drop = drop
         self.unread_bytes = 0
@@ -114,7 +121,7 @@ class Backlog:
         self._account.count(length, own)
 
     def take(self, bytes_max: int) -> bytearray:
-        """Remove and return at least one byte from the start. The backlog must not be empty."""
+        """Dequeue and return between 1 and `bytes_max` bytes of response data. The queue must not be empty."""
         first, unshared = self._pieces.popleft(), 0
         if isinstance(first, bytes):
             self._account.unread.release(first)

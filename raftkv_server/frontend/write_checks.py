@@ -69,7 +69,9 @@ class WriteChecks:
         *,
         timeout_s: float,
     ) -> None:
-        """`recall` fetches a command's stored result by its idempotency key.
+        """Create a wrapper that runs the validation plugins `checks` before it proposes a command with `send`.
+
+        `recall` fetches a command's stored result by its idempotency key.
 
         Raises PluginError for a check with unusable prefixes.
         """
@@ -134,7 +136,10 @@ class WriteChecks:
         return [*self._checks]
 
     def _writes_of(self, command: Command) -> tuple[list[KeyOperation], dict[str, list[KeyOperation]]]:
-        """Return a command's writes that need validation, and by plugin name the writes that may change its rules."""
+        """Return a command's writes that need validation, and its writes to validation plugins' stored rules.
+
+        The second item maps each plugin's name to the writes that may change that plugin's rules.
+        """
         command.check()
         writes, rule_writes = [each for each in command.operation.key_operations() if each.writes], {}
         for name, prefix in self._rule_prefixes.items():

@@ -72,7 +72,11 @@ class ApplyContext:
     """The state that operation handlers work on: write buffer, keys, leases, users and the current log entry."""
 
     def __init__(self, buffer: WriteBuffer, meta: Meta, held_sizes: int) -> None:
-        """Load the store's state. Raises StorageTooSmall if it allows larger keys or values than `held_sizes`."""
+        """Load the store's state from its metadata and the write buffer.
+
+        Raises StorageTooSmall if the cluster allows larger keys or values than this node's storage engine supports
+        according to the bit mask `held_sizes`.
+        """
         check_held(meta.state.sizes, held_sizes)
         self.held_sizes = held_sizes
         self.buffer = buffer

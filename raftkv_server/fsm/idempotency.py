@@ -60,7 +60,7 @@ class IdempotencyTable:
             self._count(key, 1, ROW_OVERHEAD + len(key) + len(row))
 
     def _put(self, key: bytes, row: bytes | None) -> None:
-        """Set or remove a row of the `dedupe` table, and update the usage counters."""
+        """Store an idempotency record, or delete it if `row` is None, and update the usage counters."""
         state = self._state
         rows, size = state.aux_rows, state.aux_bytes
         self._aux.put("dedupe", key, row)
@@ -168,7 +168,10 @@ class IdempotencyTable:
         return key, value, client_id, (number, revision, data, before[3])
 
     def _previous_write(self, client_id: bytes, settings: Mapping[str, int]) -> _LastWrite | None:
-        """Return a client's last sequenced write; None if there is none or its row's expiry needs extending."""
+        """Return the record of a client's last write with a sequence number, for the fast path of puts.
+
+        Returns None if there is no such record, or if its expiry must be extended.
+        """
         row = self._buffer.get("dedupe", client_id) if client_id else None
         if row is None or not (last := _last_sequence(row)) or _expiry(row) < self._expiry(settings):
             return None

@@ -146,7 +146,10 @@ class Quotas:
             changes[slot + 1] = changes.get(slot + 1, 0) + size
 
     def _slots_for_key(self, key: bytes) -> Sequence[int]:
-        """Return the first counter slot of each quota that covers `key` and whose initial count has passed it."""
+        """Return the quotas to charge for a write to `key`, as the indexes of their first counters.
+
+        A new quota that is still counting its existing keys is included only once that count has passed `key`.
+        """
         slots, uncounted = self._slots[bisect_right(self._bounds, key)], self.uncounted
         return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
 
@@ -167,7 +170,7 @@ class Quotas:
         self.forget()
 
     def forget(self) -> None:
-        """Discard the current command's pending usage changes."""
+        """Discard the changes of quota usage that the current command has recorded but not committed."""
         self._changes.clear()
 
     def write_usage(self) -> None:
@@ -247,7 +250,7 @@ class Quotas:
         return [self.prefixes[first // 2] for first in self.uncounted]
 
     def nearly_full(self) -> list[bytes]:
-        """Return the prefixes that use `WARNING_PERCENT` of a limit, or more."""
+        """Return the prefixes whose quota on keys or bytes is at least `WARNING_PERCENT` percent used."""
         slots = compress(count(), map(ge, self._used, self._warning))
         return sorted({self.prefixes[slot // 2] for slot in slots})
 

@@ -85,7 +85,10 @@ def describe(sizes: int) -> str:
 
 
 def largest(sizes: int) -> dict[str, int]:
-    """Return the maximum `key_bytes` and `value_bytes` for the bit mask `sizes`, as shown in the status."""
+    """Return the store's maximum `key_bytes` and `value_bytes`, as shown in the status.
+
+    `sizes` is a bit mask that says which of the two limits have been raised above their defaults.
+    """
     return {
         f"{limit.what}_bytes": limit.raised_bytes if size & sizes else limit.usual_bytes
         for size, limit in _LIMITS.items()
@@ -112,7 +115,10 @@ def cannot_exist(txn: ReadTransaction, key: bytes) -> bool:
 
 
 def check_taken(command: DecodedCommand, sizes: int) -> None:
-    """Raise BadCommand if a key or value of the command exceeds the limits that `sizes` enables."""
+    """Raise BadCommand if a key or value of the command is larger than the store currently allows.
+
+    `sizes` is the bit mask of the size limits that have been raised.
+    """
     if sizes != ALL_SIZES and (lacking := needed_by(command) & ~sizes):
         raise BadCommand(f"the store does not take {describe(lacking)}")
 

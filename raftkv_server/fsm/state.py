@@ -170,12 +170,15 @@ class StateMachine(Applier):
 
     @property
     def engine_pending(self) -> Sequence[tuple[bytes, Position]]:
-        """The changes passed to `set_engine_state` for entries that are not applied yet."""
+        """Updates of the consensus engine's stored state that wait for their log entry to be applied.
+
+        They come from `set_engine_state`.
+        """
         return tuple(self._engine_pending)
 
     @property
     def pending_bytes(self) -> int:
-        """Memory used by both layers of the write buffer."""
+        """Memory used by applied writes that storage has not committed yet, including those of a running commit."""
         return self.buffer.pending_bytes
 
     @property
@@ -209,7 +212,10 @@ class StateMachine(Applier):
         return bool(range_rows(self.buffer.txn, prefix, prefix[:-1] + b"0", limit=1, keys_only=True)[0])
 
     def scan_sizes(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes, int]]:
-        """Iterate over the committed rows of a range of keys, like `ReadTransaction.scan_sizes`."""
+        """Iterate over (storage key, truncated record, full record size) for a key range in storage.
+
+        Writes that storage has not committed yet are not included. See `ReadTransaction.scan_sizes`.
+        """
         return self.buffer.txn.scan_sizes("kv", KEY_PREFIX + start, KEYS_END if end is None else KEY_PREFIX + end, 0)
 
     def changed_since(self, revision: int, limit: int | None = None) -> list[tuple[int, bytes]]:
@@ -490,7 +496,7 @@ class StateMachine(Applier):
                 self.durable = max(self.durable, commits.popleft())
 
     def mark_durable(self, position: Position) -> None:
-        """Advance the durable position, because a snapshot file outside of storage covers `position`."""
+        """Record that the state up to `position` survives a power loss, because a snapshot file holds it."""
         self.durable = max(self.durable, position)
 
     # ---------------------------------------------------------------- reloading and closing

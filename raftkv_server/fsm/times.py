@@ -86,7 +86,7 @@ def time_of(txn: ReadTransaction, revision: int) -> int | None:
 
 
 def last_revision_until(txn: ReadTransaction, time_ms: int) -> int | None:
-    """Return the revision of the newest row whose time is not after `time_ms`; None if there is no such row."""
+    """Return the newest revision with a stored timestamp at or before `time_ms`; None if there is none."""
     rows = txn.scan("meta", TIMES_START, TIMES_END, reverse=True)
     return next((_revision_of(key) for key, row in rows if _decode(row)[1] <= time_ms), None)
 

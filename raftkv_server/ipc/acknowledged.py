@@ -62,7 +62,10 @@ class IndexPublisher:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
     def publish(self, index: int) -> None:
-        """Publish the acknowledged index. 0 means that workers must ask for a barrier."""
+        """Publish the log index that linearizable reads must see.
+
+        With 0, workers must request a read index instead.
+        """
         self._words[_INDEX] = index
 
     def publish_floor(self, revision: int) -> None:
@@ -78,7 +81,7 @@ class IndexPublisher:
         words[_MARKED_UNTIL] = changes[-1][0]
 
     def close(self) -> None:
-        """Publish 0 for workers that still read the memory, and release it."""
+        """Release the shared memory, first clearing the published log index so that workers stop relying on it."""
         self.publish(0)
         self._words.release()
         self._memory.close()

@@ -298,7 +298,11 @@ class Calls:
     """Decodes workers' RPCs and dispatches them to the node's store."""
 
     def __init__(self, store: RowStore, sealing: Sealer | None = None) -> None:
-        """`sealing` enables the `seal` and `sealed` RPCs; only a fully assembled node provides it."""
+        """Build the table that maps RPC names to the methods of `store`.
+
+        `sealing` enables the RPCs `seal` and `sealed`, which stop all writes for a change of consensus engine and
+        report that state. Only a fully assembled node provides it.
+        """
         self._store = store
         functions = {method: _bind(store, method) for method in _CALLS if hasattr(RowStore, method)}
         functions.update(members=self._members, add_member=self._add_member)
@@ -329,11 +333,11 @@ class Calls:
 
 
 def _bind(store: RowStore, name: str) -> Callable[..., Awaitable[Any]]:
-    """Return a method of the store, in a form that takes `timeout_s`."""
+    """Return the store's method `name` as an RPC handler, which always accepts a `timeout_s` argument."""
     method: Callable[..., Awaitable[Any]] = getattr(store, name)
     return method if "timeout_s" in inspect.signature(getattr(RowStore, name)).parameters else _untimed(method)
 
 
 def _untimed(method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """Adapt a method that takes no timeout."""
+    """Wrap `method` so that it accepts and ignores the `timeout_s` argument that every RPC handler receives."""
     return lambda timeout_s, **arguments: method(**arguments)  # noqa: ARG005

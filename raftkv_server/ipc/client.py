@@ -102,9 +102,12 @@ class NodeClient:
         timeout_s: float = 5.0,
         protocol: int = CALLS_PROTOCOL,
     ) -> None:
-        """`socket_path` raises Unavailable while the location of the node's socket is unknown. `timeout_s` applies to
-        commands without their own timeout. `protocol` is the version that the node must speak; watches need
-        `PROTOCOL`."""
+        """Create a client for the node `node_id`, without connecting yet.
+
+        `socket_path` returns the path of the node's socket, or raises Unavailable while that is unknown. `timeout_s`
+        applies to commands without their own timeout. `protocol` is the version that the node must speak; watches
+        need `PROTOCOL`.
+        """
         self._loop = asyncio.get_running_loop()
         self._socket_path = socket_path
         self._hello = Hello(protocol, node_id, os.getpid(), __version__)
@@ -198,7 +201,7 @@ class NodeClient:
         self.feed.fail(self.unavailable(), also_patient=False)
 
     def unavailable(self) -> Unavailable:
-        """Make the error for requests that cannot be sent now."""
+        """Build the error for a request that cannot be sent: the node hangs, or is not connected."""
         if self._is_node_silent:
             return Unavailable("the node process does not respond; use another node, or retry", code="node_away")
         if self._is_node_stuck:
@@ -272,7 +275,10 @@ class NodeClient:
             self._protocol.send(message)
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
-        """Implement `Store.propose`. Commands of the same event loop iteration are sent together."""
+        """Send an encoded command to the node, to be proposed and applied. Implements `Store.propose`.
+
+        Commands of the same event loop iteration are sent together.
+        """
         if self._protocol is None or self._is_node_silent:
             raise self.unavailable()
         if len(self._commands) + len(self._gathered) >= self._pending_max:

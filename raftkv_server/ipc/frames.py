@@ -64,7 +64,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
     """Builds the frame for a list of messages, if it is more than that list."""
 
     def frame_dropped(self) -> None:
-        """Called when the last result of `frame_of` is not sent, because its messages go into smaller frames."""
+        """Called when the frame that `frame_of` last built is discarded, to be split into smaller frames."""
 
     def connected(self) -> None:
         """Called when the connection is established."""
@@ -73,7 +73,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         """Called when the connection is gone, once for each `connected`."""
 
     def writable_changed(self) -> None:
-        """Called when `writable` has changed."""
+        """Called when the socket's send buffer has filled up or drained, which changes `writable`."""
 
     # used by subclasses
 
@@ -197,7 +197,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
 
 
 def _halves(messages: list[Any]) -> tuple[list[Any], list[Any]] | None:
-    """Split the messages into two lists with the same meaning; None if they cannot be split further."""
+    """Split messages that are too large for one frame into two equivalent lists; None if they cannot be split."""
     if len(messages) > 1:
         middle = len(messages) // 2
         return messages[:middle], messages[middle:]

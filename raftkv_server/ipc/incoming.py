@@ -18,7 +18,11 @@ class IncomingSnapshot:
     def __init__(
         self, stream_id: int, send: Callable[[Credit | Cancel], None], forget: Callable[[int], object]
     ) -> None:
-        """`send` sends a message to the node. `forget(stream_id)` ends the delivery of chunks."""
+        """Prepare to receive the snapshot transfer `stream_id`.
+
+        `send` sends flow-control and cancellation messages to the node. `forget(stream_id)` ends the delivery of
+        chunks.
+        """
         self._id = stream_id
         self._send = send
         self._forget = forget

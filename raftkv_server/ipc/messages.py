@@ -112,7 +112,10 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
-    """Starts or stops `News` about new revisions. The current revision is sent first."""
+    """A worker's request to start or stop notifications (`News`) of new revisions.
+
+    The current revision is sent first.
+    """
 
     on: bool
 
@@ -140,7 +143,10 @@ class Cancel(Struct, array_like=True, tag=6, frozen=True):
 
 
 class Watch(Struct, array_like=True, tag=7, frozen=True):
-    """Key ranges to watch from now on, which `Watching` confirms, and ranges to stop watching."""
+    """A worker's request to start watching the key ranges in `begin`, and to stop watching those in `end`.
+
+    The node confirms it with `Watching`.
+    """
 
     begin: list[tuple[bytes, bytes | None]]
     end: list[tuple[bytes, bytes | None]]
@@ -175,7 +181,7 @@ class Refusal(Struct, array_like=True, tag=1, frozen=True):
 
 
 class Outcomes(Struct, array_like=True, tag=2, frozen=True):
-    """The outcomes of consecutive commands, beginning with `first_id`."""
+    """The node's reply with the results of commands whose ids are consecutive, beginning with `first_id`."""
 
     first_id: int
     outcomes: list[Outcome]
@@ -204,7 +210,7 @@ class Reached(Struct, array_like=True, tag=4, frozen=True):
 
 
 class Result(Struct, array_like=True, tag=5, frozen=True):
-    """A call's return value, decoded by the method's own type."""
+    """The node's reply to the RPC `id`: the encoded return value, to be decoded as the method's result type."""
 
     id: int
     value: msgspec.Raw
@@ -235,7 +241,7 @@ class Watching(Struct, array_like=True, tag=8, frozen=True):
 class Changed(Struct, array_like=True, tag=9, frozen=True):
     """Notifies a worker that `revision` is committed to storage.
 
-    `stretches` cover all watched changes since the last such message.
+    `stretches` lists the revision intervals in which watched key ranges changed since the last such message.
     """
 
     revision: int

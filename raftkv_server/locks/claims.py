@@ -228,7 +228,7 @@ class Claims:
             keepalive.cancel()
 
     async def _wait_until(self, until: float, *awaited: asyncio.Future[None]) -> bool:
-        """Wait until `until` for any of the futures.
+        """Wait until one of the `awaited` futures is done, at most until the event loop time `until`.
 
         Returns whether one is done. Raises Unavailable if the node is partitioned, because it would not see a
         release.

@@ -122,7 +122,10 @@ def put_and_list(put: Operation, prefix: bytes) -> bytes:
 
 
 def listed_claims(outcome: Outcome) -> list[tuple[bytes, Record]] | None:
-    """Return the keys and records from the outcome of `put_and_list`; None if there may be more."""
+    """Extract a lock's queue, as (key, record) pairs, from the result of a `put_and_list` transaction.
+
+    Returns None if the list may be truncated.
+    """
     _succeeded, (_previous, rows) = outcome.payload
     return [(key, decode_record(row)) for key, row in rows] if len(rows) < LISTED_MAX else None
 

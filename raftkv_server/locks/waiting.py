@@ -80,7 +80,7 @@ class ClaimWatcher:
     """
 
     def __init__(self, store: Store, start: bytes, end: bytes) -> None:
-        """Watch keys with start <= key < end."""
+        """Prepare to watch the lock keys with start <= key < end. The watch starts with `watch_from`."""
         self._store = store
         self._start = start
         self._end = end

@@ -92,7 +92,7 @@ class AuditLog:
         return {"lines_lost": self.lines_lost}
 
     def write(self, *events: Event) -> None:
-        """Append events.
+        """Append events to the audit log file, if one is configured.
 
         The file is opened each time, so that it can be rotated. If it cannot be written, the node logs that and
         continues.
@@ -119,7 +119,10 @@ class AuditLog:
             self._unlabelled[hash(command)] = count + 1, sender if sender == earlier else {}  # it never guesses
 
     def _label_of(self, command: bytes) -> Event:
-        """Pop the sender that `note_unlabelled` remembered for a command."""
+        """Return and forget the audit fields that identify who sent `command`; {} if none were remembered.
+
+        `note_unlabelled` keeps them if the store's data format cannot record the sender in the command.
+        """
         count, sender = self._unlabelled.pop(hash(command), (0, {}))
         if count > 1:
             self._unlabelled[hash(command)] = count - 1, sender
@@ -268,7 +271,7 @@ def _private(path: str, flags: int) -> int:
 
 
 def _last_entry(path: str) -> _Logged:
-    """Create the file if it is missing. Returns the last entry in it."""
+    """Return the last Raft entry recorded in the audit log at `path`, creating the file if it is missing."""
     owner = other_owner(Path(path))  # `raftkv recover` may run as root
     with open(path, "a+b", opener=_private) as file:
         if owner is not None:

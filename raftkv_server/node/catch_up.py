@@ -42,9 +42,9 @@ class _PeerStatus(msgspec.Struct):
 
 
 class _ProgressSample(NamedTuple):
-    """A progress sample: how much a member had received, and how much was written.
+    """A measurement of a lagging member: how much it had received, and how much the cluster had written.
 
-    Both are entries, or both bytes.
+    The two amounts have the same unit: log entries or bytes.
     """
 
     at: float

@@ -64,7 +64,10 @@ class ClosedTime:
     """
 
     def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
-        """The clock checkpoint file is registered with `opened` for closing."""
+        """Read the clocks at startup, to compute later how long the store was closed.
+
+        The clock checkpoint file is registered with `opened` for closing.
+        """
         self._env = env
         self._machine = machine
         self._proposer = proposer
@@ -136,10 +139,10 @@ class ClosedTime:
         self.note()
 
     async def _tick(self, term: int, left_ms: int) -> bool:
-        """Send one entry of ticks, and return whether the clock advanced.
+        """Propose one log entry that advances the lease clock by up to `left_ms`; return whether the clock advanced.
 
-        To cover a long interval, the entry raises `tick_ms` and restores it; its cost keeps other commands out of it,
-        so it is never split.
+        To cover a long interval, the entry raises the setting `tick_ms` and restores it. The batch has the maximum
+        cost, which keeps other commands out of its entry, so it is never split.
         """
         usual_ms, before_ms = self._machine.settings["tick_ms"], self._machine.state.clock_ms
         step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum

@@ -88,7 +88,7 @@ class Blame:
 
     @contextmanager
     def failing(self, doing: str) -> Iterator[None]:
-        """Turn exceptions that a storage must not raise into StorageError, for callers that have to continue."""
+        """Convert a storage plugin's unexpected exceptions to StorageError, for callers that must continue."""
         try:
             yield
         except (RaftkvError, OSError):
@@ -99,8 +99,11 @@ class Blame:
             raise StorageError(self.reason(error, doing)) from error
 
     def line(self, error: BaseException, doing: str, *, sure: bool = False) -> str:
-        """Describe what happened, and the plugin responsible if that can be known. `doing` names the operation when
-        no line of the plugin appears in the traceback."""
+        """Describe the exception `error` in one line, naming the plugin if it is known to be responsible.
+
+        `doing` names the operation when no line of the plugin appears in the traceback. With `sure`, the plugin is
+        blamed even then.
+        """
         text = " ".join("".join(traceback.format_exception_only(type(error), error)).split())
         frames = list(traceback.walk_tb(error.__traceback__))
         own = [place for place, (frame, _line) in enumerate(frames) if self._owns(frame.f_globals)]

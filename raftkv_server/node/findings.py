@@ -20,7 +20,7 @@ __all__ = ["Findings", "summaries"]
 
 
 def summaries(findings: Iterable[Finding], field: Literal["alarms", "warnings"]) -> list[str]:
-    """Return the summaries of the findings that belong in the status field `field`."""
+    """Return the one-line summaries of the problems (findings) that the status lists as "alarms" or "warnings"."""
     return [finding.summary for finding in findings if finding.listed_in == field]
 
 

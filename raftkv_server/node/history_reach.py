@@ -58,9 +58,9 @@ class HistoryReach:
         return {"reach_s": None if oldest_ms is None else max(0, int(self._now_s() - oldest_ms / 1_000))}
 
     def findings(self) -> Iterator[Finding]:
-        """Report a history that covers less than an hour.
+        """Yield a note for `raftkv doctor` if old revisions are being compacted within less than an hour.
 
-        All members have the same history, so only the leader does.
+        All members retain the same revisions, so only the leader reports this.
         """
         machine = self._machine
         revisions_max, bytes_max = machine.settings["history_revisions"], machine.settings["history_bytes"]
@@ -103,8 +103,11 @@ class HistoryReach:
 
 
 def _half_of_the_rates(revisions_max: int, bytes_max: int, nodes: int) -> dict[str, int]:
-    """Return the rate limits with which a user fills half of the history in an hour, even if it writes at every
-    node.
+    """Return per-node rate limits to suggest for a user whose writes cause old revisions to be compacted too soon.
+
+    The store retains at most `revisions_max` revisions and `bytes_max` bytes of history. At the returned `writes` and
+    `write_bytes` per second, the user takes an hour to use half of that capacity, even when writing through all
+    `nodes`.
     """
     seconds = 2 * WANTED_S * nodes
     writes = min(revisions_max, bytes_max // (2 * CHANGE_BYTES)) // seconds
@@ -112,7 +115,10 @@ def _half_of_the_rates(revisions_max: int, bytes_max: int, nodes: int) -> dict[s
 
 
 def _sample_writers(txn: ReadTransaction, *, by_bytes: bool) -> Counter[str]:
-    """Count the writers at `SAMPLES` points that are spread over the kept revisions, or over their bytes."""
+    """Estimate which users wrote the retained history; return the number of sampled changes per user name.
+
+    The `SAMPLES` samples are spread over the retained revisions, or with `by_bytes` over their bytes.
+    """
     state = read_state(txn)
     kept = range(state.compacted + 1, state.revision + 1)
     if not kept:

@@ -74,8 +74,12 @@ class Joiner:
         is_member: Callable[[], bool] = lambda: False,
         held_sizes: int = 0,
     ) -> None:
-        """`is_member` tells whether the node has become a member by other means, and `held_sizes` what its storage
-        holds (`fsm/sizes.py`). Raises ConfigError for unusable credential files."""
+        """Prepare this node's join request, and validate its credentials.
+
+        `is_member` returns whether the node has become a member by other means. `held_sizes` is the bit mask of
+        raised key and value size limits that its storage supports (`fsm/sizes.py`). Raises ConfigError for unusable
+        credential files.
+        """
         node = config.node
         self._data = data
         self._logger = logger

@@ -68,7 +68,10 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
     eligible = {member: report for member, report in known.items() if report.can_lead}
 
     def is_majority(better: int) -> bool:
-        """Return whether `better` members form a majority, counting those that send no health report as healthy."""
+        """Return whether the `better` members, which would gain from another leader, form a majority.
+
+        Members whose release sends no health report count as healthy.
+        """
         return better > 0 and better + len(responses) - len(known) >= majority
 
     if reason == "hung_storage":
@@ -111,7 +114,10 @@ class _RecentReports:
         self._newest: dict[str, tuple[float, HealthReport]] = {}
 
     def fill_gaps(self, reports: Reports, now: float) -> Reports:
-        """Replace a missing report with one of the last `STALL_S`, if its member was busy."""
+        """Return the members' health `reports`, substituting a cached report for a member that did not respond.
+
+        A cached report is used only if it is less than `STALL_S` old and shows that the member was busy.
+        """
         filled = dict(reports)
         for member, report in reports.items():
             if report is not None:
@@ -124,13 +130,17 @@ class _RecentReports:
 
 
 class Leadership:
-    """Transfers leadership automatically while `leave_when_impaired` and `request_by_priority` are running."""
+    """Moves Raft leadership away from a degraded leader, and to the healthy member with the highest priority.
+
+    Run `leave_when_impaired` and `request_by_priority` as background tasks for these two jobs.
+    """
 
     def __init__(
         self, node: NodeSettings, engine: Consensus, clock: Clock, logger: Any, transfer_file: Path, *, now_s: float
     ) -> None:
-        """The mtime of `transfer_file` records the last manual transfer, so that it stays in force across a
-        restart.
+        """Set up automatic leadership transfers according to the settings `node`.
+
+        The mtime of `transfer_file` records the last manual transfer, so that it stays in force across a restart.
         """
         self._is_enabled = node.auto_transfer
         self._priority = node.leader_priority

@@ -267,7 +267,9 @@ class NodeMachine:
     # ---------------------------------------------------------------- snapshots
 
     async def snapshot(self, begin: BeginSnapshot | None = None) -> Snapshot:
-        """Pin a snapshot, by default for another member.
+        """Open a consistent snapshot of the store for streaming.
+
+        Without `begin`, it counts as a transfer to a member.
 
         Its position is at least the index applied at the time of the call.
         """
@@ -322,7 +324,11 @@ class NodeMachine:
         return position
 
     async def _fill(self, run: Callable[..., Awaitable[Any]], restore: Restore, chunks: AsyncIterator[bytes]) -> Meta:
-        """Feed each chunk to the thread as it arrives, so that the thread never waits for the event loop."""
+        """Fill the new store `restore` from a snapshot's chunks, verify it, and return its metadata.
+
+        `run` executes each step in a thread. Chunks are passed as they arrive, so the thread never waits for the
+        event loop.
+        """
         installer: SnapshotInstaller = await run(
             partial(SnapshotInstaller, restore, held_sizes=self._machine.held_sizes)
         )

@@ -34,8 +34,10 @@ class RemovalCheck:
         """The members at `join_addr`, while no peer responds. They may be those of a restored or a new cluster."""
 
     async def run(self, is_starved: Callable[[], bool]) -> None:
-        """Check periodically, except while `is_starved`: the node hears from its leader but receives no entries,
-        and large status responses would block its other connections.
+        """Check every `INTERVAL_S` whether this node was removed from the cluster, until cancelled.
+
+        The check is skipped while `is_starved()`: the node then hears from its leader but receives no entries, and
+        large status responses would block its other connections.
         """
         while True:
             await self._clock.sleep(INTERVAL_S)

@@ -59,7 +59,9 @@ class RestartCheck:
         is_new: Callable[[], bool],
         logger: Any,
     ) -> None:
-        """`context_for` builds the engine's context for a configuration.
+        """Prepare to check whether the node that runs with `config` could restart.
+
+        `context_for` builds the consensus engine's context for a configuration.
 
         `is_new` returns whether the store is empty.
         """
@@ -90,13 +92,14 @@ class RestartCheck:
 
     @property
     def state(self) -> Literal["running", "done"]:
-        """`running` while a check is pending or in progress, otherwise `done`."""
+        """`running` while a check of whether the node could restart is due or in progress; otherwise `done`."""
         return "running" if self._is_due.is_set() else "done"
 
     def ask(self) -> None:
-        """Trigger a check, unless the cached result is still valid.
+        """Schedule a check that this node could restart: that its files are valid, and peers accept its connections.
 
-        Does nothing without `run`, as in a simulation.
+        Does nothing if the last result is still valid, or if the background task `run` was not started, as in a
+        simulation.
         """
         if self._runs and (
             time.monotonic() >= self._valid_until or self._was_waiting != self._is_waiting() or self._have_changed()
@@ -113,7 +116,10 @@ class RestartCheck:
         self._engine_folders = [*filter(_has_files, layout.consensus.glob("*"))]
 
     async def run(self, on_waiting: Callable[[], None]) -> None:
-        """Check until cancelled. Call `on_waiting` whenever the node is found to wait for other members."""
+        """Check periodically and on request whether this node could restart, until cancelled.
+
+        Calls `on_waiting` whenever the node is found to be waiting for other members.
+        """
         self._runs = True
         while True:
             has_failed = self._refusal or self._unreached
@@ -193,7 +199,10 @@ class RestartCheck:
         self._unreached = {member: "; ".join(why.splitlines()) for member, why in (unreached or {}).items()}
 
     async def _check_files(self) -> None:
-        """Validate the configuration files with `preflight`. A file modified meanwhile is checked again next time."""
+        """Check in a subprocess whether the node could start from its current files, and record the result.
+
+        A file modified during the check is checked again next time.
+        """
         file = self.origin.file
         for _ in range(2):  # the first run may learn of other files
             before = fingerprint(self._config, file)
@@ -252,8 +261,11 @@ def _connection_remedy(reason: str) -> str:
 
 
 async def _run_preflight(origin: Origin, config: Config) -> Verdict:
-    """Run the check in the environment of the supervisor. `Popen` does not copy this process, as the event loop's
-    own subprocesses would."""
+    """Check in a subprocess whether a node could start from its configuration files, and return the result.
+
+    The subprocess gets the supervisor's environment. `Popen` does not copy this process, as the event loop's own
+    subprocesses would.
+    """
     environ = {name: value for name, value in os.environ.items() if name != RESOLVED}
     if origin.file:
         environ.pop(FILES, None)

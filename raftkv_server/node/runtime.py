@@ -479,7 +479,7 @@ class NodeRuntime:
             raise NodeFailed(self._failure, self._cause) from self._cause
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        """Start a task. If it fails, the node fails."""
+        """Run `work` as a background task, and return the task. An exception in the task stops the node."""
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
 

@@ -102,7 +102,7 @@ SNAPSHOT_WINDOW_BYTES: Final = 4 << 20
 
 @dataclass(frozen=True)
 class Services:
-    """The parts of the node that connections use."""
+    """The node's components that the IPC server needs to handle workers' requests."""
 
     node_id: str
     admission: Admission
@@ -335,7 +335,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._services.worker_gone()
 
     async def ended(self) -> None:
-        """Cancel the remaining calls, and return when they have finished."""
+        """Cancel the worker's RPCs that are still running, and wait until they have finished."""
         for task in self._tasks.values():
             task.cancel()
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
@@ -420,7 +420,10 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self.push_news()
 
     def push_news(self) -> None:
-        """Send the current revision. A worker that does not read gets only the newest one later."""
+        """Notify the worker of the newest revision committed to storage.
+
+        If the socket is full, the worker later gets a single notification of the newest revision.
+        """
         self._news_due = self.greeted and not self.writable
         if self.greeted and self.writable:
             self.send(News(self._services.notifier.revision))
@@ -459,7 +462,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._held_spans.add(span)
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
-        """Send a fast-path page of changes.
+        """Send the worker the watch events of the range `wanted` after revision `after`, ahead of the storage commit.
 
         Under backpressure it is dropped, and the worker waits for the next commit.
         """

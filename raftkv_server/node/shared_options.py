@@ -44,7 +44,10 @@ def shared_options(config: Config, registry: Registry) -> dict[str, dict[str, st
 
 
 def _without_paths(registry: Registry, kind: str, selected: Selected) -> dict[str, Any]:
-    """Return a plugin's options, with True for each `Path`. Strings stay, so that checksums match release 0.1.7's."""
+    """Return a plugin's options for comparison between members, with each `Path` replaced by True.
+
+    Paths given as strings stay, so that checksums match those of release 0.1.7.
+    """
     settings = dict(selected.settings)
     row = registry.find(kind, selected.name)
     if row is not None and isinstance(row.descriptor, Configurable):

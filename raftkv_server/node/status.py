@@ -148,7 +148,10 @@ class NodeStatus:
         self._python = this_python()._asdict()
 
     def poll(self) -> None:
-        """Call this about once a second."""
+        """Update the latency statistics of log syncs, storage commits and peer round trips.
+
+        Call this about once a second.
+        """
         self.recent_syncs.poll()
         storage = self.metrics["storage"]()
         self._commit_durations.note(storage["commits"], storage["commit_s_total"])
@@ -248,7 +251,10 @@ class NodeStatus:
             )
 
     def examined(self) -> dict[str, Any]:
-        """Return the extended status for a cluster-wide query, and trigger the restart check if it is due."""
+        """Return this node's status with the extra fields of a cluster-wide query.
+
+        Also schedules a check of whether the node could restart, if one is due.
+        """
         self.restart_check.ask()
         # A member of 0.1.3 would pass the prefixes on to users who may only monitor.
         return self.extended(self(), with_prefixes=not self._older_members(LABELS_FORMAT))

@@ -106,8 +106,9 @@ class UserPublisher:
         return -inf if confirmed_at is None else confirmed_at + self._cut_off_s
 
     async def unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Wait until all members enforce user change `number`, and return those that still do not after
-        `timeout_s`.
+        """Wait up to `timeout_s` until all members enforce version `number` of the user list.
+
+        Returns the ids of the members that still do not.
         """
         deadline = self._now() + timeout_s
         while True:

@@ -127,8 +127,8 @@ class Child:
     ) -> None:
         """Start `command` in its own session.
 
-        `output` receives standard output and error; None means those of this process. For `is_fork`, see
-        `forks.preload`.
+        `output` receives standard output and error; None means those of this process. With `is_fork`, the child is
+        forked without exec, and shares this process's imports (see `forks.preload`).
         """
         environ = {**environ, PARENT_PID: str(os.getpid())}
         # The child inherits the mask. A tool that has renewed a certificate may send SIGHUP to every process.

@@ -93,7 +93,10 @@ def _import_command(command: Sequence[str]) -> None:
 
 @cache
 def _main_code(package: str) -> CodeType:
-    """Read a package's `__main__` once: after an upgrade, the file no longer fits the imported modules."""
+    """Return the compiled code of a package's `__main__`, for forked children to run.
+
+    The code is cached, because after an upgrade the file no longer matches the imported modules.
+    """
     spec = find_spec(f"{package}.__main__")
     assert spec is not None
     assert isinstance(spec.loader, SourceFileLoader)

@@ -131,7 +131,10 @@ class HeartbeatTable:
         fcntl.lockf(self.descriptor, fcntl.LOCK_UN)
 
     def beat(self) -> None:
-        """Record a heartbeat of this process, and poll the other rows to update `silent` and `stuck`."""
+        """Record a heartbeat of this process, and check the heartbeats of the node's other processes.
+
+        Updates `silent` (processes without a new heartbeat) and `stuck` (processes that report a hung thread).
+        """
         self._beats += 1
         self._write_row()
         now = self._now()

@@ -24,7 +24,7 @@ class LineLogger:
     """Writes one line per event, in the configured format, by default to standard error."""
 
     def __init__(self, settings: LoggingSettings, to: IO[str] | None = None, **bound: object) -> None:
-        """`bound`: fields to add to every line."""
+        """Create a logger that writes to `to`, and adds the fields in `bound` to every line."""
         self._json = settings.format == "json"
         self._lowest = _LEVELS.index(settings.level)
         self._to = to

@@ -50,7 +50,10 @@ class Origin(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, config: Config, path: Path | None, warnings: list[str]) -> Origin:
-        """Record the source of `config`. Call this right after `load_config`."""
+        """Record that `config` was loaded from `path`, with a fingerprint to detect later changes of its files.
+
+        Call this right after `load_config`.
+        """
         file = str(path.absolute()) if path is not None and path.is_file() else ""
         file = "" if file.startswith(("/dev/fd/", "/dev/std", "/proc/")) else file
         is_from_init = bool(file) and BY_INIT.encode() in Path(file).read_bytes().partition(b"\n")[0]

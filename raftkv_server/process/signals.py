@@ -30,7 +30,11 @@ class Signals:
     exit."""
 
     def __init__(self, *, reloads: bool = False) -> None:
-        """With `reloads`, SIGHUP counts as a stop signal only if this process's terminal was closed."""
+        """Create the signal counters.
+
+        With `reloads`, SIGHUP counts as a reload request, and as a stop signal only if this process's terminal was
+        closed.
+        """
         self.stops = 0
         """How many stop signals have arrived."""
         self.reloads = 0

@@ -160,7 +160,7 @@ class NodeSupervisor:
 
     @property
     def wake_at(self) -> float | None:
-        """When to call `step` even without an event."""
+        """The time at which the caller must next call `step`, even if no file descriptor becomes readable."""
         restarts = [each.start_at for each in self._transports if self._serves and each.child is None]
         return min((at for at in (self._wake_at, self._check_at, *restarts) if at is not None), default=None)
 

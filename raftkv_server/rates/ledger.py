@@ -71,7 +71,7 @@ class Ledger:
         self._buckets = {key: bucket for key, bucket in self._buckets.items() if bucket[1] > now - 1}
 
     def _prune(self) -> float:
-        """Drop expired usage reports and dead workers. Returns the current time."""
+        """Drop expired usage reports, and the watch counts of silent workers. Returns the current time."""
         now = self._now()
         while self._reports and self._reports[0][0] <= now - WINDOW_S:
             self._reports.popleft()

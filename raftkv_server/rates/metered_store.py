@@ -154,7 +154,10 @@ class MeteredStore:
         raise refusal
 
     async def _charge_ranges(self, ranges: Sequence[tuple[bytes, bytes | None]]) -> None:
-        """Charge the keys in `ranges`, which the result does not reveal, up to a transaction's scan limit."""
+        """Count the keys in a transaction's `ranges`, and charge them to the caller's read rate limit.
+
+        The transaction's result does not reveal that number. At most a transaction's scan limit is charged.
+        """
         left = WIDE_EXAMINED_ROWS_MAX if self.allowance is not None and "reads" in self.allowance.limits else 0
         for start, end in ranges:
             if left:
@@ -163,7 +166,10 @@ class MeteredStore:
                 left -= rows
 
     async def _charge_if_too_large(self, cost: Cost, outcome: Outcome) -> None:
-        """Charge the ranges of a transaction rejected as too large, which has scanned the most rows of all."""
+        """If a transaction was rejected as too large, still charge its ranges to the read rate limit.
+
+        Such a transaction has scanned the most rows of all.
+        """
         if outcome.status == Status.TOO_LARGE:
             with suppress(RequestError):  # the caller needs the outcome, not this error
                 await self._charge_ranges(cost.wide_ranges)

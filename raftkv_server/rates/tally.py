@@ -47,7 +47,10 @@ class Tally:
     )
 
     def __init__(self, name: str, address: str, on_use: Callable[[Tally, bool], None]) -> None:
-        """`on_use` is called when there is something to report, with whether that is urgent."""
+        """Create zeroed usage counters for the user `name`, or for an anonymous client at `address`.
+
+        `on_use(tally, is_urgent)` is called when there is usage to report.
+        """
         self.name = name
         self.address = address
         self._on_use = on_use
@@ -63,7 +66,10 @@ class Tally:
         self.puts = self.put_bytes = 0
 
     def count_gets(self, key: bytes, rows: int) -> None:
-        """Count rows that were read. Only the prefixes of single rows are sampled."""
+        """Count a read of `rows` rows at `key`.
+
+        A read of several rows is always attributed to the key's prefix; single-row reads are attributed by sampling.
+        """
         if rows > 1:  # as a sample, a range read would also claim the preceding gets
             self.add(key, 0, 0, rows)
             return

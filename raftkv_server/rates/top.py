@@ -31,7 +31,10 @@ def _busiest(prefixes: Mapping[str, list[int]]) -> list[tuple[str, list[int]]]:
 
 
 def shortened(uses: Sequence[Use]) -> list[Use]:
-    """Keep the busiest callers in order, and the busiest prefixes of each. The others are summed, not lost."""
+    """Shorten a usage report to the busiest callers, in order, and to the busiest key prefixes of each.
+
+    The remaining callers and prefixes are summed into catch-all entries.
+    """
     kept, others = [], Use("", "")
     free_rows = {True: NAMES_MAX, False: ADDRESSES_MAX}
     for use in sorted(

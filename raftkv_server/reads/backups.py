@@ -58,7 +58,10 @@ def open_backup(store: Store, *, stale: bool = False) -> AbstractAsyncContextMan
 async def open_stream(
     barrier: _Barrier, status: _Status, begin: Callable[[], Awaitable[Snapshot]], *, stale: bool
 ) -> AsyncIterator[BackupStream]:
-    """Like `open_backup`, for a caller that has no whole `Store`."""
+    """Open a backup stream like `open_backup`, from three functions instead of a whole `Store`.
+
+    `barrier` waits for all acknowledged writes, `status` returns the node's status, and `begin` starts the snapshot.
+    """
     label = await _confirm(barrier, status, stale=stale)
     if ((await status()).get("move") or {}).get("phase") == "copying":
         if not stale:

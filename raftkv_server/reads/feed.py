@@ -87,8 +87,10 @@ class _Subscription:
 
 
 class Feed:
-    """Delivers changes to watches; see the module docstring. It is a `Watcher` of the node's `WatchRegistry`,
-    directly or through the node socket."""
+    """Reads each watched change once, and distributes it to this process's watches; see the module docstring.
+
+    It subscribes to the node's `WatchRegistry` as a `Watcher`, directly or through the node socket.
+    """
 
     changes: ReadChanges
     """Reads changes. Set by the store that owns the feed."""
@@ -99,11 +101,13 @@ class Feed:
         hurry: Callable[[], None],
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`subscribe(begin, end, wants_progress)` calls `WatchRegistry.subscribe`, which confirms each call with
-        `watching`.
+        """Create a feed without watches.
 
-        `hurry` requests a storage commit when a watch missed a fast-path page. `check` raises Unavailable while the
-        node cannot be reached.
+        `subscribe(begin, end, wants_progress)` must tell the node's `WatchRegistry` which key ranges to start and
+        stop watching. The registry confirms each call with `watching`.
+
+        `hurry` requests a storage commit when a watch has missed events that were sent ahead of the commit. `check`
+        raises Unavailable while the node cannot be reached.
         """
         self._subscribe = subscribe
         self._hurry = hurry
@@ -196,7 +200,10 @@ class Feed:
                 return None
 
     async def progress(self) -> int:
-        """Implement `Store.progress`."""
+        """Return the node's latest applied revision, once all changes up to it are queued for this process's watches.
+
+        Implements `Store.progress`.
+        """
         self._check()
         request: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         self._send_soon()
@@ -206,7 +213,10 @@ class Feed:
         return revision
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:
-        """Implement `Store.quiet_until`."""
+        """Return the revision up to which a watched range is known to be unchanged since `after`; at least `after`.
+
+        Implements `Store.quiet_until`.
+        """
         subscription = self._subscriptions.get((start, end))
         if subscription is None or subscription.last is None or subscription.last > after:
             return after
@@ -361,7 +371,7 @@ class Feed:
         self._drop_slow_watches()
 
     def _hurry_for(self, watch: WatchPosition) -> None:
-        """Request a storage commit if the watch may have missed a fast-path page.
+        """Request a storage commit if the watch may have missed events that were sent ahead of the commit.
 
         The node does not expedite commits for changes that it has already sent.
         """
@@ -369,7 +379,10 @@ class Feed:
             self._hurry()
 
     def fail(self, error: Exception, *, also_patient: bool = True) -> None:
-        """Fail the waiting watches and progress requests with `error`."""
+        """Fail the waiting watches and progress requests with `error`.
+
+        Without `also_patient`, watches that wait out a restart of the node (`is_patient`) are left alone.
+        """
         waiters: list[asyncio.Future[int] | asyncio.Future[bool] | None] = [*self._progress_requests]
         waiters += [request for _ranges, progress_requests in self._unconfirmed for request in progress_requests]
         waiters += [watch.waiter for watch in self._all() if also_patient or not watch.is_patient]
@@ -498,7 +511,7 @@ class Feed:
         watch.wake()
 
     def _drop_slow_watches(self) -> None:
-        """Drop the pages of watches that are too far behind."""
+        """Free the queued events of watches that are too far behind; those watches then catch up from storage."""
         while self._untaken:
             watch = next(iter(self._untaken))
             if self._delivered_bytes - watch.pages[0][0] <= HELD_BYTES:

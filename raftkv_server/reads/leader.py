@@ -31,14 +31,17 @@ class Monitor:
     """
 
     def __init__(self, check_node: Callable[[], None] = lambda: None) -> None:
-        """`check_node` raises while the node process hangs, as `state` is out of date then."""
+        """Create a monitor that initially assumes that the node has a leader.
+
+        `check_node` must raise while the node process hangs, because `state` is out of date then.
+        """
         self.state = LeaderState.PRESENT
         self.impairment = ""
         self._guards: set[Guard] = set()
         self._check_node = check_node
 
     def update(self, state: LeaderState) -> None:
-        """Set the state, and interrupt all guarded blocks if the node is cut off."""
+        """Record whether the node has a leader; if it is partitioned, interrupt all waits inside `guard`."""
         self.state = state
         if state is LeaderState.CUT_OFF:
             self.review_guards()

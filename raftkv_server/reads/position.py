@@ -33,11 +33,11 @@ class WatchPosition:
 
     @property
     def is_live(self) -> bool:
-        """Whether the watch has caught up and needs only the feed's pages."""
+        """Whether the watch has caught up, and gets its events from the shared `Feed` instead of storage."""
         return self.since is not None and self.after >= self.since
 
     def needs(self, revision: int) -> bool:
-        """Return whether the feed still has to deliver a change of this revision."""
+        """Return whether a change at `revision` still has to be queued for this watch."""
         return self.since is not None and revision > max(self.after, self.since, self.queued)
 
     def woken(self, timeout_s: float) -> asyncio.Future[bool]:

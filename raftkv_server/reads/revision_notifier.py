@@ -28,9 +28,12 @@ class RevisionNotifier:
         on_awaited: Callable[[int], None] = lambda _revision: None,
         check: Callable[[], object] = lambda: None,
     ) -> None:
-        """`on_watched` is called with True for the first listener, and with False when there has been none for a
-        while. `on_awaited` is called with the revision that a read begins to wait for, once for reads that follow
-        each other. `check` raises Unavailable while no announcements can arrive."""
+        """Create a notifier that starts at `revision`.
+
+        `on_watched` is called with True for the first listener, and with False when there has been none for a while.
+        `on_awaited` is called with the revision that a read begins to wait for, once for reads that follow each
+        other. `check` raises Unavailable while no announcements can arrive.
+        """
         self.revision = revision
         self._on_watched = on_watched
         self.on_awaited = on_awaited
@@ -71,7 +74,10 @@ class RevisionNotifier:
         return stop
 
     def hurry(self) -> None:
-        """Request prompt storage commits for the next `LINGER_S`, as if a listener had just unsubscribed."""
+        """Request that applied changes be committed to storage promptly for the next `LINGER_S` seconds.
+
+        The effect is the same as if a listener had just unsubscribed.
+        """
         self.subscribe(lambda _revision: None)()
 
     async def reached(

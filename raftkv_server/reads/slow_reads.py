@@ -39,7 +39,10 @@ class SlowReads:
     """Runs long reads in thread pools, and aborts them on timeout or cancellation."""
 
     def __init__(self, hold: Hold) -> None:
-        """`hold` is `ReadViews.hold`, which keeps the store open while a thread reads."""
+        """Create the thread pools: one for page-sized reads, and one for reads of whole ranges.
+
+        `hold` is `ReadViews.hold`, which keeps the store open while a thread reads.
+        """
         self._loop = asyncio.get_running_loop()
         self._hold = hold
         self._pages = thread_pool(PAGE_THREADS, "raftkv-read")
@@ -110,8 +113,10 @@ class SlowReads:
     async def _work(
         self, work: _Work, function: Callable[[ReadTransaction], ResultT], index: int, threads: ThreadPoolExecutor
     ) -> tuple[ResultT, State]:
-        """Run the function in a thread. This task outlives its caller, because the thread may still be reading the
-        held store."""
+        """Run `function` on a new read transaction in one of `threads`; return its result and the state read.
+
+        This task outlives its caller, because the store must stay open while the thread may still be reading.
+        """
         with self._hold() as read:
 
             def in_thread() -> tuple[ResultT, State]:
@@ -131,7 +136,7 @@ class _TooLong(Exception):
 
 
 class _Work:
-    """State that the event loop and a thread share about one read."""
+    """The cancellation flag, start flag and row budget of one long read, shared by event loop and thread."""
 
     __slots__ = ("has_begun", "is_wanted", "rows_left")
 

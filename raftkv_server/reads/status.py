@@ -139,7 +139,7 @@ class NodeFacts(TypedDict):
 
 
 class StoreStatus(NodeFacts):
-    """What `Store.status` returns."""
+    """The result of `Store.status`: the node's status, plus the usage of the users who have limits."""
 
     limited_names: Annotated[Sequence[_Object], _MONITORS]
 

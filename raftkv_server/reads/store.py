@@ -40,7 +40,10 @@ class ReadingStore:
     """Implements the reading half of a `Store` with `ReadScheduler`."""
 
     def __init__(self, reading: ReadScheduler, feed: Feed, *, node_id: str, timeout_s: float) -> None:
-        """`timeout_s` applies to requests without their own timeout."""
+        """Create a store that serves reads through `reading`, and watches through `feed`.
+
+        `timeout_s` applies to requests without their own timeout.
+        """
         self._reading = reading
         self._node_id = node_id
         self._feed = feed
@@ -299,9 +302,10 @@ class ReadingStore:
         await whole.raise_floor(status["revision"])  # storage may not show it yet
 
     def _shows_data(self) -> bool:
-        """Return whether storage holds a restored backup, or this node's member record.
+        """Return whether this node has caught up enough with the cluster's data to serve stale reads.
 
-        That record is logged after all writes from before the node joined.
+        That is so if storage holds a restored backup, or this node's member record. The record is logged after all
+        writes from before the node joined.
         """
         (meta, report), state = self._reading.now(
             lambda txn: (read_meta(txn), txn.get("members", self._node_id.encode()))

@@ -31,7 +31,10 @@ class ServiceRunner:
     """Runs a service plugin once: waits until the node is eligible, and stops the service when it no longer is."""
 
     def __init__(self, store: Store, plugin: ServicePlugin, settings: Any, load: Callable[[], Service]) -> None:
-        """`load` imports the service; a follower that waits for leadership never calls it."""
+        """Prepare to run the service `plugin` with `store` and `settings`.
+
+        `load` imports the service; a follower that waits for leadership never calls it.
+        """
         self._store = store
         self._plugin = plugin
         self._settings = settings

@@ -18,7 +18,10 @@ class Reloading(Generic[T]):
     """Caches the result of `load`, and reloads it whenever the content of one of the files changes."""
 
     def __init__(self, files: Iterable[str], load: Callable[[], T]) -> None:
-        """`load` raises ConfigError for unusable files, and so does this constructor. Empty names are ignored."""
+        """Call `load` for the first time, and remember the contents of `files` to detect changes.
+
+        `load` raises ConfigError for unusable files, and so does this constructor. Empty file names are ignored.
+        """
         self._files = [Path(file) for file in files if file]
         self._load = load
         self._contents = self._read()

@@ -32,7 +32,7 @@ Extent = tuple[int, int, int, int]
 
 @dataclass(slots=True)
 class IndexedSegment:
-    """A segment, and those of its frames that hold entries of the log."""
+    """A segment file of the log, with the index range and file position of each group of entries in it."""
 
     segment: Segment
     base: Position
@@ -43,7 +43,10 @@ class IndexedSegment:
 
 
 class FrameIndex:
-    """Finds the frame of an entry. Extents are in order and without gaps across all segments."""
+    """Maps a log index to the segment file and frame (a group of entries written together) that hold the entry.
+
+    The frames' index ranges (extents) are in order and without gaps across all segments.
+    """
 
     def __init__(self) -> None:
         self.segments: list[IndexedSegment] = []
@@ -52,7 +55,10 @@ class FrameIndex:
         self.segments.append(IndexedSegment(segment, base, can_open))
 
     def add(self, first: int, last: int, offset: int, size: int) -> None:
-        """Add a frame to the newest segment, unless all its entries were truncated."""
+        """Record that entries `first` to `last` occupy `size` bytes at `offset` in the newest segment file.
+
+        Does nothing if that range is empty because all its entries were truncated.
+        """
         if first <= last:
             self.segments[-1].extents.append((first, last, offset, size))
 
@@ -76,8 +82,10 @@ class FrameIndex:
         return None
 
     def behind(self, size: int) -> int:
-        """Return the last index before the newest segments that together take at least `size` bytes; 0 if all take
-        less."""
+        """Return the log index up to which segment files can be dropped while at least `size` bytes of them remain.
+
+        Returns 0 if the whole log is smaller.
+        """
         for indexed in reversed(self.segments):
             size -= indexed.segment.size
             if size <= 0:
@@ -132,7 +140,10 @@ class Terms:
 
 
 class RecentEntries:
-    """The newest entries, without gaps. Entries that are not on disk yet are kept whatever their size."""
+    """An in-memory cache of the newest log entries, without gaps and limited in bytes.
+
+    Entries that are not on disk yet are kept whatever their size.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes = 0
@@ -158,7 +169,10 @@ class RecentEntries:
             self.bytes -= len(entry.data)
 
     def evict(self, written: int) -> None:
-        """Drop the oldest entries until the size limit is met, but none above `written`."""
+        """Drop the oldest cached entries until the size limit is met.
+
+        Entries above `written`, the last index that is on disk, always stay.
+        """
         while self.bytes > self.bytes_max and self._oldest <= written:
             self.bytes -= len(self._entries.pop(self._oldest).data)
             self._oldest += 1
@@ -273,7 +287,7 @@ class Contents:
         return entries
 
     def _stored(self, index: int) -> list[Entry]:
-        """Return the entries of the frame that holds `index`, beginning with it."""
+        """Read log entries from disk: the entry at `index`, and those after it in the same frame."""
         found = self._frames.find(index)
         assert found is not None, "an entry stays in memory until it is on disk"
         segment, extent = found

@@ -74,7 +74,10 @@ class Ballot(NamedTuple):
 
 
 class Header(NamedTuple):
-    """A header with a valid checksum. `last_index` is `first_index - 1` if there are no entries."""
+    """The decoded header of a frame, a group of log entries written together. Its checksum was verified.
+
+    `last_index` is `first_index - 1` if the frame has no entries.
+    """
 
     payload_crc: int
     payload_bytes: int
@@ -109,7 +112,7 @@ class Header(NamedTuple):
 
 
 class Content(NamedTuple):
-    """The contents of a frame except for the entries' data."""
+    """A log frame's decoded metadata: its entries' terms, and any segment base position and Raft hard state."""
 
     base: Position | None
     """The position before the segment's first entry, if the frame opens a segment."""
@@ -164,7 +167,10 @@ def encode_frame(
 
 
 def decode_header(seed: int, data: bytes) -> Header | None:
-    """Decode the header at the start of `data`. Returns None if there is none of this log and segment."""
+    """Decode the frame header at the start of `data`; return None if `data` does not start with a valid header.
+
+    The checksum depends on `seed`, so a header left over from another log or segment counts as invalid.
+    """
     if len(data) < HEADER_BYTES or data[:4] != MAGIC:
         return None
     _, header_crc, *fields = _HEADER.unpack_from(data)

@@ -233,7 +233,10 @@ class DurableLog(Contents):
     # Disk space, metrics and closing.
 
     def resize(self, segment_bytes: int, reserve_bytes: int) -> None:
-        """Set the size of later segments, and let the next `restore_reserve` enlarge the reserve."""
+        """Set the size of future segment files, and raise the amount of space held back for a full disk.
+
+        The additional space is allocated by the next `restore_reserve`.
+        """
         self._files.segment_bytes = segment_bytes
         self._reserve.size = max(self._reserve.size, reserve_bytes)
 
@@ -249,7 +252,7 @@ class DurableLog(Contents):
 
     @property
     def reserve_missing_bytes(self) -> int:
-        """How much space `restore_reserve` would take."""
+        """Bytes missing from the space held back for a full disk, which `restore_reserve` would allocate."""
         return self._reserve.missing_bytes
 
     def restore_reserve(self) -> bool:
@@ -287,14 +290,17 @@ class DurableLog(Contents):
     # Internals.
 
     def _start_stall_timer(self) -> None:
-        """Start the stall timer, before something is passed to the writer."""
+        """Start the timer that detects a hung disk write. Call this before passing work to the writer thread."""
         if self._flushed == self._writer.ticket:
             self._progress_at = self._executor.time()
         if self._timer is None and self._ended is None:
             self._timer = self._executor.call_later(self._suspect_s, self._check_stall)
 
     def _on_report(self, report: Report) -> None:
-        """Handle the writer's reports, on the event loop. After a failure all reports are ignored, even successes."""
+        """Handle the writer thread's report of a completed write, a reset or a failure, on the event loop.
+
+        After a failure all reports are ignored, even successes.
+        """
         if self._ended is not None:
             return
         if isinstance(report, Failed):

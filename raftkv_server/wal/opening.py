@@ -85,7 +85,10 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
 
 
 def _was_used(disk: Disk, path: Path) -> bool:
-    """Return whether the segment has more than its first frame, which is written before the pointer."""
+    """Return whether a segment file was written to after the log's creation, that is, has a second frame.
+
+    Creating a log writes only the first frame, and then the pointer file.
+    """
     file = disk.open(path)
     try:
         return file.read(FRAME_ALIGN, len(MAGIC)) == MAGIC

@@ -38,7 +38,7 @@ _WINDOW_BYTES = 1 << 20
 
 
 class Recovered(NamedTuple):
-    """The recovered log. Everything in it is durable."""
+    """The log as read from disk at startup: its index, terms and write position. Everything in it is durable."""
 
     frames: FrameIndex
     terms: Terms
@@ -111,7 +111,7 @@ class _Frame(NamedTuple):
 
 
 class _Reader:
-    """Reads consecutive frames from the first segment until the sequence ends."""
+    """Rebuilds the log's index at startup, by reading frames until their sequence numbers stop being consecutive."""
 
     def __init__(self, first: Segment) -> None:
         opening = next(_frames(first), None)

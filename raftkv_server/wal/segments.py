@@ -87,7 +87,7 @@ class SegmentFiles:
         return self.next is not None or bool(self._retired)
 
     def begin(self, number: int) -> Segment:
-        """Return the segment in which the log continues."""
+        """Return the segment file to write next: the one prepared in advance, or else a new segment `number`."""
         segment = self.next or self.make(number)
         self.next = None
         self.prepared = self._starved = False

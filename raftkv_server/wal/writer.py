@@ -59,7 +59,7 @@ class ResetDone(NamedTuple):
 
 
 class Failed(NamedTuple):
-    """Reports a failure. No report follows it."""
+    """The writer thread's report that a disk operation failed. No report follows it."""
 
     reason: str
     full: bool
@@ -207,8 +207,10 @@ class Writer:
         self._executor.call_soon(partial(self._report, Failed(reason, full)))
 
     def _write_group(self) -> bool:
-        """Write the gathered entries, up to the size of one group. Returns False if there are none, or if a trim or
-        reset comes first."""
+        """Write queued entries to disk as one frame of up to about `GROUP_BYTES_MAX` bytes (a group commit).
+
+        Returns False if nothing is queued, or if a pending trim or reset must run first.
+        """
         with self._lock:
             if self._trims_and_resets or not self._changed:
                 return False
@@ -258,7 +260,7 @@ class Writer:
         segment.size = max(segment.size, at.offset)
 
     def _open_next(self, log_id: bytes) -> Segment:
-        """Continue at the start of the next segment."""
+        """Move the write position to the start of the next segment file, and return that segment."""
         at = self._at
         number = at.segments[-1].number + 1
         segment = self._files.begin(number)
@@ -300,7 +302,7 @@ class Writer:
 
 
 def _beyond_group(entries: list[Entry]) -> list[Entry]:
-    """Remove and return the entries that exceed the size of one group."""
+    """Shorten `entries` in place to about `GROUP_BYTES_MAX`, the size of one group commit; return the rest."""
     size = 0
     for count, entry in enumerate(entries, 1):
         size += len(entry.data)

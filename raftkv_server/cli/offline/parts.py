@@ -27,7 +27,10 @@ STOP_S: Final = 5.0
 def change_store(
     config: Config, registry: Registry, data: DataDirectory, change: Callable[[WriteTransaction], None]
 ) -> None:
-    """Let `change` write to the store before any engine opens it. The change is durable on return."""
+    """Open a stopped node's storage, call `change` with a write transaction, and commit it durably.
+
+    Use this before any consensus engine opens the store.
+    """
     storage, snapshot_file = make_storage(config, registry, data)
     try:
         if snapshot_file is not None:

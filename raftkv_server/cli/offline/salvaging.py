@@ -131,7 +131,10 @@ def _find_readable(open_engine: _Open, start: bytes, end: bytes | None) -> bytes
 
 
 def _in_child(open_engine: _Open, read: Callable[[StorageReader], Iterator[ItemT]]) -> Iterator[ItemT]:
-    """Read in a child process, because a corrupt page may crash the engine. Raises StorageDamaged if it fails."""
+    """Yield the items that `read` produces from the store, running it in a child process.
+
+    A corrupt page may crash the storage engine. Raises StorageDamaged if the child fails.
+    """
     context = multiprocessing.get_context("fork")
     receiver, sender = context.Pipe(duplex=False)
 

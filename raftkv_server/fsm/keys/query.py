@@ -48,7 +48,10 @@ def only_reads(command: bytes) -> bool:
 
 
 def _are_reads(encoded: Sequence[Any]) -> bool:
-    """Return whether the operations only read. Every transaction passes here, so they are not parsed."""
+    """Return whether a transaction branch, including nested transactions, contains only reads.
+
+    This runs for every transaction, so it looks only at the opcodes and does not parse the operations.
+    """
     for op, *arguments in encoded:
         if op == Op.TXN_WIDE:
             _compares, *branches = arguments
@@ -113,7 +116,7 @@ def _refuse_write(*_write: Any) -> NoReturn:
 
 
 class _Budget:
-    """Implements `wide.Keys` for reads: it counts the returned rows against the limits of the command."""
+    """Enforces a read-only transaction's limits on the keys and bytes that it returns. Implements `wide.Keys`."""
 
     def __init__(self, *, is_wide: bool) -> None:
         self._keys_max = limits.WIDE_KEYS_MAX if is_wide else limits.COMMAND_KEYS_MAX

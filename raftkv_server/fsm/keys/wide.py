@@ -57,7 +57,7 @@ _FIELDS: Final[dict[int, int]] = {Target.CREATE: 2, Target.MOD: 3, Target.VERSIO
 
 
 class _Plan(NamedTuple):
-    """Whether the compares hold, and the operations of the chosen branch."""
+    """A transaction after evaluating its compares: whether they hold, and the operations of the chosen branch."""
 
     succeeded: bool
     steps: list[KeyOperation | _Plan]
@@ -77,7 +77,7 @@ def holds(row: bytes | None, compare: TypedCompare) -> bool:
 
 
 def _bounds(key: bytes, end: bytes | None) -> tuple[bytes, bytes]:
-    """Convert a command's range to table keys."""
+    """Return the [start, end) bounds in the storage table `kv` for a client's key, or for the range up to `end`."""
     at = table_key(key)
     return at, at + b"\0" if end is None else table_key(end) if end else KEYS_END
 
@@ -87,10 +87,13 @@ ExecuteWrite = Callable[[KeyOperation], Any]
 
 
 class Keys(Protocol):
-    """Counts and deletes keys within the current command. Each method may raise CommandRefused."""
+    """The key operations that a transaction needs from its caller: accounting against size limits, and deletion.
+
+    Each method may raise CommandRefused.
+    """
 
     def touch(self, size: int) -> None:
-        """Count a key and `size` bytes against the limits of the command."""
+        """Count a key and `size` bytes against what one command may touch. Raises CommandRefused."""
 
     def remove(self, tkey: bytes, old: bytes) -> None:
         """Delete a key, which the caller has already counted with `touch`."""
@@ -108,7 +111,10 @@ class WideExecutor:
         self._is_strict = False
 
     def execute(self, keys: Keys, txn: Transaction, execute_write: ExecuteWrite) -> Steps[Any]:
-        """Execute compares, then-operations and else-operations. Returns the payload, or raises CommandRefused."""
+        """Evaluate a transaction's compares and run the chosen branch, as a generator that pauses regularly.
+
+        Returns the transaction's result, or raises CommandRefused.
+        """
         self._examined_rows = self._examined_bytes = 0
         self._is_strict = isinstance(txn, StrictTxn)
         plan = yield from self._decide(txn)

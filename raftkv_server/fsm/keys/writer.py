@@ -64,7 +64,7 @@ class KeyWriter:
         self._touched_max, self._touched_bytes_max = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
 
     def use_wide_limits(self) -> None:
-        """Give the current command the higher key and byte limits of a `WideTxn`."""
+        """Let the current command touch more keys and bytes, as a nested or large-range transaction may."""
         self._touched_max, self._touched_bytes_max = WIDE_KEYS_MAX, WIDE_BYTES_MAX
 
     def get(self, key: bytes) -> bytes | None:
@@ -150,7 +150,7 @@ class KeyWriter:
         self.changes += 1
 
     def touch(self, size: int) -> None:
-        """Count a key and `size` bytes against the limits of the command."""
+        """Count a key and `size` bytes against what one command may touch. Raises CommandRefused."""
         self.touched += 1
         self.touched_bytes += size
         if self.touched > self._touched_max:

@@ -34,7 +34,10 @@ def _compact(context: ApplyContext, compact: cluster.Compact) -> None:
 
 @applies(cluster.RaiseLimits)
 def _raise_limits(context: ApplyContext, limits: cluster.RaiseLimits) -> None:
-    """Allow longer keys or larger values. A newly added member whose storage cannot hold them stops here."""
+    """Raise the store's size limit for keys, values or both.
+
+    A newly added member whose storage cannot hold such sizes stops here, with StorageTooSmall.
+    """
     check_held(limits.sizes, context.held_sizes)
     context.state.sizes |= limits.sizes
 

@@ -74,10 +74,9 @@ def _get(context: ApplyContext, get: keys.Get) -> Any:
 def _rows(
     context: ApplyContext, start: bytes, end: bytes | None, limit: int = COMMAND_KEYS_MAX + 1
 ) -> list[tuple[bytes, bytes]]:
-    """Return the rows of a key or a range.
+    """Return up to `limit` (storage key, encoded record) pairs for the key `start`, or the range up to `end`.
 
-    Reading stops one row beyond the command's limits, which is enough for the following limit check to refuse the
-    command.
+    Raises CommandRefused as soon as a range exceeds the keys or bytes that one command may touch.
     """
     if end is None:
         found = context.buffer.get("kv", table_key(start))

@@ -53,7 +53,7 @@ class LabelWriter:
         self._written = xxhash.xxh3_64()
 
     def feed(self, chunk: bytes) -> bytes:
-        """Process the next chunk, of any length. Returns the bytes to write."""
+        """Take the next chunk of the snapshot, of any length, and return the bytes to append to the backup file."""
         data = self._rest + chunk
         keep = END.size if self._begun else LABEL_BYTES_MAX + END.size
         if len(data) < keep:

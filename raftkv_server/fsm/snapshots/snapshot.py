@@ -247,7 +247,7 @@ class SnapshotInstaller:
         self._progress = progress
 
     def feed(self, chunk: bytes) -> None:
-        """Process the next chunk, of any length."""
+        """Decode the next chunk of the snapshot, of any length, and write its rows to the new store."""
         reader, size_bytes = self._reader, len(chunk)
         for table, rows in reader.rows(chunk):
             self._writer.add(table, rows, size_bytes)
@@ -406,7 +406,11 @@ class _RowWriter:
             self._batch_bytes = 0
 
     def _add_changes(self, rows: _Rows) -> None:
-        """Write changes. Also rebuild `next`, and the tombstones of keys whose last change is a deletion."""
+        """Write a snapshot's history rows to the new store, and rebuild the indexes derived from them.
+
+        These are the table `next`, which links each change to its key's next change, and the tombstones of keys whose
+        last change is a deletion.
+        """
         assert self._meta is not None
         compacted, key_bytes_max = self._meta.state.compacted, largest(self._meta.state.sizes)["key_bytes"]
         deletions: dict[bytes, bytes | None] = {}

@@ -103,7 +103,10 @@ def with_expiry(lease: bytes, expiry_ms: int) -> bytes:
 
 
 def join_names(frame: bytes, names: Iterable[bytes]) -> bytes:
-    """Reassemble the user list row from its empty `frame` and the encoded users, in order."""
+    """Rebuild the storage row of all users, which incremental backups split into one row per user.
+
+    `frame` is that row without any users, and `names` are the encoded users, in order.
+    """
     return _with_users(frame, [msgspec.Raw(name) for name in names])
 
 

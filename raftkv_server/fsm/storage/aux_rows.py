@@ -28,7 +28,7 @@ class AuxRows:
         self._state = state
 
     def put(self, table: str, key: bytes, row: bytes | None) -> None:
-        """Set a row, or remove it (None)."""
+        """Write a row of `table`, or delete it if `row` is None, and update the store's row counters and hash."""
         state = self._state
         old = self._buffer.get(table, key)
         if old is not None:

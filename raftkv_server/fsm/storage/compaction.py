@@ -162,7 +162,7 @@ def _heads_below(txn: WriteTransaction, end: bytes, limit: int) -> list[tuple[by
 
 
 def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[tuple[bytes, bytes]] | None:
-    """Return the changes of `revision` not yet reduced to key-only stubs.
+    """Return up to `limit` history rows of `revision` whose values compaction has yet to remove.
 
     Returns None if the first change is missing or any is corrupt.
     """
@@ -176,12 +176,15 @@ def _heads_for_stubs(txn: WriteTransaction, revision: int, limit: int) -> list[t
 
 
 def _heads(rows: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Collect change rows, truncating their previous records, thousands of which could take gigabytes."""
+    """Return history rows truncated to their leading bytes, to save memory during compaction.
+
+    Each row ends with the key's previous record, and thousands of those could take gigabytes.
+    """
     return [(key, row[:_HEAD_BYTES]) for key, row in rows]
 
 
 def _count_stubs(txn: WriteTransaction, revision: int) -> int:
-    """Return how many leading changes of `revision` have been reduced to key-only stubs."""
+    """Return how many leading history rows of `revision` compaction has already stripped of their values."""
 
     def is_no_stub(sub: int) -> bool:
         row = txn.get("changes", change_key(revision, sub))

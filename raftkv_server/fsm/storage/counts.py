@@ -61,7 +61,10 @@ class RangeCounter:
         return keys
 
     def _derive(self, txn: ReadTransaction, state: State, start: bytes, end: bytes) -> int | None:
-        """Compute the count from a cached one. Returns None if there is none, or if a scan is likely quicker."""
+        """Compute a range's key count from a cached count and the changes since then.
+
+        Returns None if no usable count is cached, or if a scan is likely quicker.
+        """
         known = self._by_end.get(end)
         if known is None or not state.compacted <= known.revision <= state.revision:
             return None

@@ -103,7 +103,10 @@ class State:
 
     @property
     def base(self) -> Base:
-        """The fingerprint of this state, for the genesis command of a new Raft log."""
+        """A fingerprint of this state: revision, clock and hashes.
+
+        The first command of a new Raft log (genesis) carries it, so that each member can verify its data.
+        """
         return Base(self.revision, self.clock_ms, self.kv_digest, self.local_digest)
 
     def copy(self) -> State:

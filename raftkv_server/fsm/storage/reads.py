@@ -155,8 +155,10 @@ def range_rows(
 def _decode_page(
     txn: ReadTransaction, rows: Iterable[tuple[bytes, bytes]], keys_only: bool, bytes_left: int
 ) -> list[tuple[bytes, Record]]:
-    """Decode rows, up to the one that uses up `bytes_left`. Rows without attributes need no call of `decode_record`,
-    which would take a quarter of the time."""
+    """Decode stored rows to (key, record) pairs, stopping after the row at which their size reaches `bytes_left`.
+
+    Rows without attributes are decoded inline, because `decode_record` would take a quarter of the time.
+    """
     page = []
     unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
     for tkey, row in rows:
@@ -238,7 +240,9 @@ def has_few_changes(txn: ReadTransaction, after: int, revisions_max: int) -> boo
 
 
 def _compacted_changes(txn: ReadTransaction, compacted: int, start: bytes, end: bytes | None) -> list[Change]:
-    """Return the changes of the compacted revision in the range, from the rows that trimming keeps.
+    """Return the watch events in a key range that happened exactly at the compacted revision.
+
+    They are built from the key-only history rows that compaction keeps for that revision.
 
     A store that was filled from a snapshot lacks these rows, and older releases deleted them. Those releases deleted
     a revision's first row first, so if that row exists, all rows do. The revision at which a Raft log (epoch) started

@@ -37,7 +37,10 @@ class Recount:
         """The counters so far. Its digests are not yet taken modulo 2^64."""
 
     def add(self, table: str, rows: Sequence[tuple[bytes, bytes]], *, sign: int = 1) -> None:
-        """Add rows of one of the `COUNTED_TABLES`; with a `sign` of -1, subtract them."""
+        """Include `rows` in the recomputed counters and hashes; with a `sign` of -1, subtract them.
+
+        `table` must be one of the `COUNTED_TABLES`.
+        """
         counted = self.counted
         if table == "meta":
             counted.local_digest += sign * sum(row_hash(key, row) for key, row in rows if key == USERS_KEY)
@@ -61,14 +64,17 @@ class Recount:
             counted.leases += count
 
     def differences(self, state: State) -> Iterator[str]:
-        """Describe each digest and counter in `state` that does not match the rows, in one sentence."""
+        """Yield a message for each hash or counter in `state` that differs from its recomputed value."""
         for name in _NUMBERS:
             stated, found = getattr(state, name), getattr(self.counted, name) & DIGEST_MASK
             if stated != found:
                 yield f"the state says {name} is {stated}, the rows say {found}"
 
     def offsets(self, state: State) -> str:
-        """Return the error of each counter and hash in `state`, as a string that members can compare."""
+        """Return how far each counter and hash in `state` is from its recomputed value.
+
+        The result is a string that members can compare.
+        """
         return ",".join(
             f"{(getattr(state, name) - getattr(self.counted, name)) & DIGEST_MASK:x}" for name in _NUMBERS
         )

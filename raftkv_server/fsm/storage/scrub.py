@@ -57,7 +57,10 @@ def find_damage(txn: ReadTransaction) -> str:
 
 
 def read_step(txn: ReadTransaction, table: str, start: bytes, end: bytes | None = None) -> list[tuple[bytes, bytes]]:
-    """Return the next few rows. Raises StorageDamaged unless they are in order and found by their keys."""
+    """Read a small batch of rows from `start` on, for one step of an integrity scan.
+
+    Raises StorageDamaged if the keys are out of order, or if a lookup by key misses a row that the scan found.
+    """
     rows, size, lowest = [], 0, start
     for key, row in txn.scan(table, start, end, limit=STEP_ROWS):
         if key < lowest:

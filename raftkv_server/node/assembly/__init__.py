@@ -231,7 +231,11 @@ class Assembly:
         self.node_machine.fatal(reason)
 
     def _on_acknowledged(self, index: int) -> None:
-        """Report an acknowledged entry. An embedded node has no socket, so its store is notified directly."""
+        """In an embedded node, handle the acknowledgement of the log entry `index`.
+
+        Checkpoints the lease clock, lets the log be trimmed, and notifies the store directly, as such a node has no
+        socket.
+        """
         assert self.closed_time is not None
         self.closed_time.note()
         self.store.acknowledged(index)
@@ -277,7 +281,10 @@ class Assembly:
     # ---------------------------------------------------------------- for `runtime`
 
     async def surviving_log(self) -> SurvivingLog | None:
-        """Describe the log that the previous run left; see `ConsensusParts.surviving_log`."""
+        """Describe the Raft log that this node will replay; None if the engine does not expose its log.
+
+        See `ConsensusParts.surviving_log`.
+        """
         log = await self.consensus.surviving_log()
         self.writes.timekeeper.replay_index = last_index = 0 if log is None else log.last.index
         self.state.triage.has_old_entries = last_index > 1
@@ -297,7 +304,7 @@ class Assembly:
         return self.state.committer.full or self.consensus.is_log_full
 
     def note_space(self) -> None:
-        """Measure free space and adjust the reserves and the log's budget."""
+        """Measure free disk space, and adjust the emergency reserves and how much log is kept for lagging members."""
         space = self.writes.space
         self.consensus.size_log()
         space.poll()

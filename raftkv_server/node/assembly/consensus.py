@@ -80,9 +80,10 @@ class ConsensusParts:
         make_engine: EngineFactory | None,
         begins_log: bool,
     ) -> None:
-        """Create the engine.
+        """Create the consensus engine, without starting it.
 
-        The log is closed through `opened`. See `Assembly` for `make_engine` and `begins_log`.
+        The write-ahead log is registered with `opened` for closing. `make_engine` replaces the configured engine.
+        With `begins_log`, a new log begins at the store's position, as after a change of engine.
         """
         self._env = env = state.env
         self._state, self._machine = state, state.machine
@@ -151,7 +152,10 @@ class ConsensusParts:
         return [member.node_id for member in self.engine.members()]
 
     def askable_ids(self) -> list[str]:
-        """Return the other voters whose release supports the peer requests in `damage/copies.py`."""
+        """Return the other voters whose release supports peer requests for corruption checks and repair.
+
+        `damage/copies.py` defines these requests.
+        """
         return [] if self.stopping else [each for each in self.voter_ids() if self._is_askable(each)]
 
     def _is_askable(self, member: str) -> bool:
@@ -253,7 +257,7 @@ class ConsensusParts:
         return log
 
     async def surviving_log(self) -> SurvivingLog | None:
-        """Return the log that the node will replay, before the engine starts; None if the engine does not show it.
+        """Describe the Raft log found on disk, before the engine starts; None if the engine does not expose it.
 
         Raises DataDirectoryError if the log does not continue the store. The core's own log was checked when it was
         opened.

@@ -34,7 +34,10 @@ class RepairParts:
         spawn: Spawn,
         on_hiding: Callable[[], None],
     ) -> None:
-        """`on_hiding` is called when the set of tables in which corruption may hide rows changes."""
+        """Build the components that detect and repair corruption of this node's store.
+
+        `on_hiding` is called when the set of tables in which corruption may hide rows changes.
+        """
         env, triage = state.env, state.triage
         self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
         self._digest_check = reads.digest_check
@@ -104,7 +107,10 @@ class RepairParts:
             self._on_hiding()
 
     def guard_writes(self) -> None:
-        """Route writes through the `WriteGate` while the store is corrupt. The gate is created on first need."""
+        """While the store is corrupt, make writes pass a check that they touch no corrupt row; otherwise remove it.
+
+        The `WriteGate` that does the check is created on first need.
+        """
         is_damaged = self._writes.expirer.is_store_damaged = self._was_damaged or bool(self.scrubber.damage)
         if is_damaged and self._write_gate is None:
             self._write_gate = WriteGate(

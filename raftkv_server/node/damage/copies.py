@@ -65,7 +65,7 @@ class _Health(msgspec.Struct, tag="health", array_like=True):
 
 
 class Readability(msgspec.Struct, array_like=True):
-    """Whether a member can read the rows of each command, and its `Census.bad_keys`."""
+    """A member's reply to a corruption query: whether it can read each command's rows, and its corrupt keys."""
 
     readable: list[bool]
     bad_keys: list[bytes]
@@ -100,7 +100,10 @@ async def ask_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -
 
 
 async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, position: Position) -> Digests | None:
-    """Return a member's `StateMachine.digests_at`. Raises Unavailable."""
+    """Fetch a member's state hashes at `position` of the Raft log `history_id`, to compare them with this node's.
+
+    Returns None unless the member is exactly at that position. Raises Unavailable.
+    """
     answer = await _ask(engine, node_id, _Digests(history_id, position), TIMEOUT_S)
     digests: Digests | None = msgspec.msgpack.decode(answer, type=Digests | None)
     return digests

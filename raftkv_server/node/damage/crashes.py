@@ -24,8 +24,10 @@ _FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
 
 @contextmanager
 def recording_crashes(path: Path) -> Iterator[None]:
-    """Append this process's traceback to the file, if it dies of a signal such as SIGBUS. Any other end removes
-    the file."""
+    """While the block runs, append a traceback to `path` if this process dies of a signal such as SIGBUS.
+
+    The file is removed if the block ends in any other way.
+    """
     with suppress(OSError):  # a full disk must not keep the node from starting
         if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
             path.unlink()

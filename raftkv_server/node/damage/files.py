@@ -32,7 +32,10 @@ class RepairFiles:
     """Manages the files with which a data directory quarantines a corrupt store and records its repair."""
 
     def __init__(self, layout: Layout, *, is_durable: bool) -> None:
-        """`is_durable` is the storage engine's capability. A non-durable store is kept as a snapshot file."""
+        """Compute the paths that a repair uses in the data directory `layout`.
+
+        `is_durable` is the storage engine's capability. A non-durable store is kept as a snapshot file.
+        """
         self._layout = layout
         self.store = layout.storage if is_durable else layout.streams
         self.damaged = layout.damaged

@@ -70,7 +70,7 @@ class Repair:
         return self._set_aside_for or self.scrubber.damage
 
     def status(self) -> ScrubStatus:
-        """Return the field `scrub` of the node's status."""
+        """Return the state of the integrity scan and of any repair, for the field `scrub` of the node's status."""
         repaired_s = None if self._repaired_s is None else int(self._repaired_s)
         return {**self.scrubber.status(), "damage": self.damage, "repair": self._state, "repaired_s": repaired_s}
 

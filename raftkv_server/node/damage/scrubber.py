@@ -93,9 +93,9 @@ class Scrubber:
         self._is_suspected = True
 
     def keep_store(self, *, is_bug: bool) -> None:
-        """Record that the corrupt store stays in use, so that its unreadable rows are inventoried.
+        """Record that the corrupt store stays in use, so that a scan lists its unreadable rows.
 
-        With `is_bug`, only the counters are wrong, and no row is hidden.
+        With `is_bug`, only the store's counters are wrong, and corruption hides no row from reads.
         """
         self._is_kept.set()
         self._is_bug = is_bug
@@ -208,7 +208,7 @@ class Scrubber:
             scrub.follow_commit(txn, layer.tables)
 
     def _work(self, scrub: Scrub | Census, storage: Storage) -> float:
-        """Scan for about `WORK_S`, and return the elapsed seconds."""
+        """Continue the integrity scan `scrub` for about `WORK_S` seconds, and return the elapsed seconds."""
         began, worked_s = self._clock.monotonic(), 0.0
         with storage.read() as txn:
             while not scrub.is_done and worked_s < WORK_S:

@@ -26,7 +26,10 @@ class StandInMachine:
     def __init__(
         self, empty: Machine, log: SurvivingLog, install: Callable[[AsyncIterator[bytes]], Awaitable[Position]]
     ) -> None:
-        """`install` fills the `empty` state machine from a snapshot."""
+        """Create the placeholder, positioned just before the first entry of `log`.
+
+        `install` fills `empty`, the real state machine, from a snapshot.
+        """
         assert log.base is not None
         self._empty = empty
         self._install = install
@@ -62,9 +65,9 @@ class StandInMachine:
         self.applied = max(self.applied, Position(index, term))
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
-        """Repair the store from the leader's snapshot.
+        """Repair the store by installing the leader's snapshot, and return the snapshot's log position.
 
-        This member is too far behind for its log to continue any other.
+        This member is so far behind that its log could not be replayed on top of any other snapshot.
         """
         self.durable = await self._install(chunks)
         self.advance(*self.durable)

@@ -122,7 +122,7 @@ class Triage:
         ) and self._can_repair()
 
     def refusal(self, damage: str) -> StorageDamaged:
-        """Make the error of a node that cannot repair itself."""
+        """Build the error, with a remedy, for a node that cannot repair the corruption described by `damage`."""
         remedy = f"If other members are whole, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
         return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {last_resort(damage)}")
 

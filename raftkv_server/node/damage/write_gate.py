@@ -120,7 +120,10 @@ class WriteGate:
         return member in self._bad_keys and rows.include(self._bad_keys[member], self.machine.leases)
 
     async def _ask(self, member: str, rows: list[NamedRows]) -> list[bool] | None:
-        """Return which of the rows the member can read; None if it does not respond."""
+        """Query whether `member` can read the rows that each command touches, without hitting corruption.
+
+        Returns one flag per item of `rows`, or None if the member does not respond.
+        """
         if rows and member in self._silent:
             return None
         began = self.clock.monotonic()

@@ -22,7 +22,7 @@ FSYNC_AGE_S_MAX: Final = 30
 
 
 class Sample(NamedTuple):
-    """The member's state at one poll."""
+    """One periodic measurement of this member's Raft state, lag and storage, from which its health is judged."""
 
     engine: ConsensusStatus
     voters: int
@@ -87,7 +87,10 @@ def _extend(duration_s: float, still_holds: bool) -> float:
 
 
 def _fsync_latency_s(before: ConsensusStatus, now: ConsensusStatus) -> float:
-    """Return the mean of the fsyncs between two polls, or the age of a slower one that still runs; 0 without any."""
+    """Return the log's mean fsync duration between two status samples; 0 if there was no fsync.
+
+    If a slow fsync is still running and has already taken longer, its age is returned instead.
+    """
     (count_before, total_before_s), (count, total_s) = sync_totals(before.figures), sync_totals(now.figures)
     mean_s = (total_s - total_before_s) / (count - count_before) if count > count_before else 0.0
     if (running_s := now.figures.get("waiting_s", 0.0)) > SLOW_FSYNC_S:

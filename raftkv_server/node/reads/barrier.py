@@ -31,7 +31,7 @@ ReadIndex = Callable[[Level, float], Awaitable[int]]
 
 
 class _Round:
-    """Readers that share one read index. `deadline` is the latest of theirs."""
+    """One ReadIndex request, shared by several reads. `deadline` is the latest deadline of those reads."""
 
     __slots__ = ("deadline", "future")
 
@@ -41,10 +41,16 @@ class _Round:
 
 
 class ReadBarrier:
-    """Combines concurrent read barriers of the same level."""
+    """Makes reads wait until this node is up to date, with one ReadIndex request for concurrent reads.
+
+    Only reads of the same consistency level share a request.
+    """
 
     def __init__(self, read_index: ReadIndex, visible: Callable[[int], Awaitable[None]]) -> None:
-        """`read_index` gets a read index from the engine; `visible` waits until that index is readable."""
+        """Create a read barrier from its two steps.
+
+        `read_index` gets a read index from the consensus engine, and `visible` waits until that index is readable.
+        """
         self._loop = asyncio.get_running_loop()
         self._read_index = read_index
         self._visible = visible
@@ -68,7 +74,10 @@ class ReadBarrier:
         return asyncio.shield(self.join(level, timeout_s))
 
     def join(self, level: Level, timeout_s: float) -> asyncio.Future[int]:
-        """Like `reach`, but return the shared future itself: the caller must not cancel it."""
+        """Return a future of the log index that a read must see, which completes once that index is readable.
+
+        Unlike with `reach`, the future is shared with other readers, so the caller must not cancel it.
+        """
         if level == "stale":
             raise InvalidRequest("a stale read needs no barrier", code="bad_level")
         self._readers += 1

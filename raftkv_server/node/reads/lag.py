@@ -29,8 +29,11 @@ class LagMonitor:
     def __init__(
         self, machine: StateMachine, engine: Consensus, clock: Clock, *, alone: bool, timeout_s: float
     ) -> None:
-        """Set `alone` if the engine has no other members, or cannot report their commit index. `timeout_s` is
-        the timeout of clients' requests."""
+        """Create a monitor of how far `machine` lags behind the cluster's commit index.
+
+        Set `alone` if the engine has no other members, or cannot report their commit index. `timeout_s` is the
+        timeout of clients' requests.
+        """
         self._timeout_s = timeout_s
         self._machine = machine
         self._engine = engine
@@ -93,7 +96,7 @@ class LagMonitor:
         return 0.0 if self._waiting_since is None else self._clock.boottime() - self._waiting_since
 
     def reason(self) -> str:
-        """Return why the node is not ready, or ""."""
+        """Return why the node is not ready: it lags, or gets no read index from the leader; otherwise ""."""
         if self._has_failed and self.barrier_wait_s >= NO_BARRIER_S:
             return f"the leader has confirmed no read for over {NO_BARRIER_S:g} s"
         if self._in_step:

@@ -43,21 +43,25 @@ class Watcher(Protocol):
     """A process with watches: the node itself, or a worker behind its connection."""
 
     def watching(self, revision: int, applied: int) -> None:
-        """Confirm a call of `WatchRegistry.subscribe`: from now on `changed` reports all changes above `revision`,
-        which is visible in storage.
+        """Receive the confirmation of a subscription to key ranges (`WatchRegistry.subscribe`).
+
+        From now on, `changed` reports all their changes above `revision`, which storage has committed.
 
         `applied` is the newest revision.
         """
 
     def changed(self, revision: int, spans: Sequence[RevisionSpan]) -> None:
-        """Report that `revision` is visible in storage. The spans contain all watched changes since the last call."""
+        """Receive the notification that storage has committed `revision`.
+
+        `spans` lists the revision intervals in which watched key ranges have changed since the last call.
+        """
 
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Receive all changes to a range above revision `after`, possibly before storage has committed them."""
 
 
 class _Subscriber:
-    """What the node knows about one watcher."""
+    """The key ranges that one process watches, and the changes not yet reported to that process."""
 
     def __init__(self, reported: int) -> None:
         self.ranges: dict[KeyRange, None] = {}
@@ -79,11 +83,14 @@ class _WatchedRange:
 
 
 class WatchRegistry:
-    """Key ranges by watcher, and the changes not reported to them yet."""
+    """Tracks which key ranges each process watches, and which changes have not been reported to it yet."""
 
     def __init__(self, revision: int, applied: Callable[[], int], commit_soon: Callable[[], None]) -> None:
-        """`revision` is the one that storage shows, and `applied()` returns the newest one. `commit_soon` makes
-        storage commit soon."""
+        """Create a registry without watchers.
+
+        `revision` is the newest revision committed to storage, and `applied()` returns the newest applied revision.
+        `commit_soon` requests an early storage commit.
+        """
         self._visible_revision = revision
         self._applied = applied
         self._commit_soon = commit_soon
@@ -226,7 +233,11 @@ class WatchRegistry:
         return found
 
     def _record_changes(self, spans: dict[KeyRange, list[RevisionSpan]], pages: dict[KeyRange, ChangesPage]) -> None:
-        """Record the changed revision intervals for the next notification, and send the fast-path pages."""
+        """Record at which revisions each watched range changed, for the notification after the next storage commit.
+
+        The events in `pages` are sent to their watchers at once. If a changed range has no page, an early commit is
+        requested.
+        """
         for wanted, some in spans.items():
             watched, page = self.ranges[wanted], pages.get(wanted)
             after, watched.last = watched.last, max(watched.last, some[-1].last)

@@ -90,7 +90,10 @@ def check_core_log(log: Log, directory: Path, store: Position, store_history: by
 
 
 def check_log(log: SurvivingLog, name: str, store: Position, store_history: bytes) -> None:
-    """Raise DataDirectoryError if the log does not continue the store. Messages call the log `name`."""
+    """Raise DataDirectoryError unless `log` can be replayed on a store whose applied position is `store`.
+
+    `store_history` is the id of the Raft log that the store belongs to. Error messages call the log `name`.
+    """
     if store_history and log.history_id and log.history_id != store_history:
         raise IdentityMismatch(
             f"{name} is of history {log.history_id.hex()}, the store of {store_history.hex()}; {REPLACE}"

@@ -93,7 +93,10 @@ class DigestCheck:
         self._found = _Difference(0, False, [])
 
     def begin(self) -> None:
-        """Report a fault found in an earlier run to the engine, which has just started."""
+        """If an earlier run marked this node's data as diverged, log that and notify the consensus engine.
+
+        Call this once the engine has started.
+        """
         if self.faulty:
             self._logger.error("this node is faulty", reason=self.faulty)
             self._on_faulty(self.faulty)
@@ -112,7 +115,7 @@ class DigestCheck:
         return Unavailable(f"{self.faulty}; ask another node", code="faulty")
 
     def findings(self) -> Iterator[Finding]:
-        """Raise an alarm while any of the nodes that differ is still a member."""
+        """Yield an alarm while a node whose data hash differs from the others' is still a member."""
         differing = self._differing
         if any(node_id in self._members() for node_id in differing):
             yield Finding(
@@ -138,7 +141,7 @@ class DigestCheck:
         }
 
     def poll(self) -> None:
-        """Compare newly applied checks, and propose this node's newest digests."""
+        """Compare the data hashes that members have newly reported through the log, and report this node's newest."""
         for check in self._machine.take_checks():
             self._note_check(check)
         index = self._machine.digest_index

@@ -26,7 +26,10 @@ class HangMonitor:
     """
 
     def __init__(self, config: Config, current_job: Callable[[], object], clock: Clock, logger: Any) -> None:
-        """`current_job` identifies the work of the writer thread; it returns None while that is idle."""
+        """Create a monitor for the storage's writer thread.
+
+        `current_job` returns an object that identifies the thread's current work, or None while the thread is idle.
+        """
         self._storage_name = config.storage.name
         self._timeout_s = config.node.hang_timeout_s or NodeSettings().hang_timeout_s
         self._current_job = current_job
@@ -53,7 +56,7 @@ class HangMonitor:
         return self._job_s > 0
 
     def reason(self) -> str:
-        """Return why the node is not ready, or ""."""
+        """Return a message for the readiness check if a storage write hangs; otherwise ""."""
         if self._job_s < self._timeout_s or self._job is not self._current_job():
             return ""
         return f"its storage {self._storage_name!r} has not finished a write for over {self._timeout_s:g} s"

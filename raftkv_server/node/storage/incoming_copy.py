@@ -54,7 +54,9 @@ class IncomingCopy:
         now: Callable[[], float],
         logger: Any,
     ) -> None:
-        """`free` returns the free bytes on the target disk; `used` the store's bytes there, including a partial
+        """Create the tracker, with no snapshot transfer in progress.
+
+        `free` returns the free bytes on the target disk. `used` returns the store's bytes there, including a partial
         snapshot.
         """
         self._node_id = node_id
@@ -114,7 +116,7 @@ class IncomingCopy:
 
     @property
     def _is_failing(self) -> bool:
-        """Whether the last failure still counts: it is recent, or the next transfer is still running."""
+        """Whether to still report the last failed snapshot transfer: it is recent, or another is running."""
         return bool(self._samples) or self._now() < self._failed_at + REFUSAL_S
 
     def lacking_bytes(self, length_bytes: int) -> int:

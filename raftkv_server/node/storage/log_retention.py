@@ -23,7 +23,7 @@ SEGMENT_BYTES_MIN: Final = 512 << 10
 
 
 def tail(settings: LogSettings) -> tuple[int, int]:
-    """Return the entries and bytes that are kept while all members keep up."""
+    """Return how many entries and bytes of the Raft log are retained while no member is lagging."""
     return _or(settings.keep_entries, TAIL_ENTRIES), _or(settings.keep_bytes, TAIL_BYTES)
 
 

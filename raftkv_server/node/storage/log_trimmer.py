@@ -46,7 +46,10 @@ class LogTrimmer:
         return True
 
     def next_trim(self, durable_index: int, logged_bytes: int, log: DurableLog | None) -> int | None:
-        """Return the index up to which the caller must trim now. `log` is None if the engine keeps its own."""
+        """Return the index up to which the caller must trim the Raft log now; None if no trim is due.
+
+        `log` is None if the consensus engine keeps its own log.
+        """
         index = self._droppable(durable_index, log)
         entries, new_bytes = index - self._trimmed_index, logged_bytes - self._trimmed_at_bytes
         if entries <= 0 or (entries < self._entries_max and new_bytes < self.segment_bytes):

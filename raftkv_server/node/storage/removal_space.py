@@ -43,8 +43,11 @@ _BUDGET_BITS: Final = 4
 
 
 def budget_of(free_bytes: int) -> int | None:
-    """Return the bytes that the removals of one entry may need; None if there is no limit. A quarter of the free
-    space is left for the write buffer, which shares their commit."""
+    """Return how much of `free_bytes` of disk space the deletes in one log entry may use; None if space is ample.
+
+    Deletes need space because they copy records into the history. A quarter of the free space is left for the write
+    buffer, which shares their commit.
+    """
     if free_bytes >= AMPLE_BYTES:
         return None
     budget = max(ONE_KEY_BYTES_MAX, free_bytes * 3 // 4)
@@ -104,8 +107,10 @@ def _ranges_of_lease(machine: StateMachine, lease: int) -> Iterator[Bounds]:
 
 
 def _scan(machine: StateMachine, ranges: Iterator[Bounds]) -> Iterator[tuple[bytes, int, bool]]:
-    """Yield each table key, the size of its record, and whether it is next to the previous key in storage. No scan
-    stays open across a yield."""
+    """Yield (storage key, record size, whether adjacent to the previous key in storage) for each key in `ranges`.
+
+    No storage scan stays open across a yield.
+    """
     previous = None
     for start, end in ranges:
         at, stop = table_key(start), KEYS_END if end is None else table_key(end)

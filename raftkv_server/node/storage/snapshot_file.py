@@ -56,7 +56,7 @@ def make_storage(
 
 
 class SnapshotFile:
-    """The node's snapshot file, which each write replaces as a whole."""
+    """Persists a non-durable storage engine's data in one snapshot file, which each write replaces as a whole."""
 
     is_space_low = False
     """Space is low: write the file as soon as that frees enough."""
@@ -83,24 +83,32 @@ class SnapshotFile:
         return meta.state.position
 
     def verify(self) -> Iterator[bool]:
-        """Read the file, if there is one, and yield True after each part. Blocks. Raises StreamInvalid or OSError."""
+        """Check the snapshot file for corruption, if it exists, yielding True after each batch of rows.
+
+        Blocks. Raises StreamInvalid or OSError.
+        """
         if self._length_bytes:
             yield from (True for _rows in read_rows(chunks_of(self._path)))
 
     def due(self, log_bytes: int) -> bool:
-        """Return whether to write the file now that the log has grown by `log_bytes` since the last time."""
+        """Return whether to rewrite the snapshot file, after the log has grown by `log_bytes` since the last."""
         if self.is_space_low:
             return log_bytes + self._length_bytes - self.needed_bytes() >= FREED_BYTES_MIN
         return log_bytes >= max(EVERY_LOG_BYTES, self._length_bytes)
 
     def needed_bytes(self) -> int:
-        """Return the size of the next file. This much must be free, because the old file is removed only
-        afterwards."""
+        """Return the free disk space needed to write the next snapshot file.
+
+        That is the new file's whole size, because the old file is removed only afterwards.
+        """
         with self._storage.read() as txn:
             return SnapshotSource(txn).length_bytes
 
     async def keep(self) -> Position:
-        """Call `write` in a thread."""
+        """Save the store durably to the snapshot file, and return the log position that the file covers.
+
+        Runs `write` in a thread, so that the event loop is not blocked.
+        """
         return await asyncio.get_running_loop().run_in_executor(None, self.write)
 
     def write(self) -> Position:

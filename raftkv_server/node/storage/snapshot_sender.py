@@ -89,7 +89,10 @@ class SnapshotSender:
 
     @classmethod
     async def begin(cls, read: Callable[[], ReadTransaction], limits: SenderLimits) -> SnapshotSender:
-        """Pin the transaction that `read` opens. Raises StorageError, or Overloaded if too many are being sent."""
+        """Start a snapshot of the read transaction that `read` opens, and return the sender that streams it.
+
+        Raises StorageError, or Overloaded if too many snapshots are being sent.
+        """
         if len(limits.senders) >= SENDERS_MAX:
             raise Overloaded(f"this node is sending its store {SENDERS_MAX} times already; retry when one has ended")
         sender = cls(asyncio.get_running_loop(), limits)
@@ -150,7 +153,9 @@ class SnapshotSender:
             self._check()
 
     def _allocate(self, spool: IO[bytes]) -> bool:
-        """Preallocate the spool file for the rest of the snapshot at once; False if too little would be left.
+        """Preallocate the temporary file `spool`, which buffers the rest of the snapshot for a slow receiver.
+
+        Returns False if that would leave too little free disk space.
 
         Each byte keeps its offset, so the file begins with a hole.
         """
@@ -163,7 +168,10 @@ class SnapshotSender:
         return True
 
     def _send_spooled(self, spool: IO[bytes], wait_s: float) -> bool:
-        """Send the next chunk of the file, if the receiver takes one in time. False if the file has no more."""
+        """Send the next chunk from the snapshot's temporary file `spool`, if the receiver is ready within `wait_s`.
+
+        Returns False if the file holds no unsent data.
+        """
         size = min(SPOOL_CHUNK_BYTES, spool.tell() - self._sent_bytes)
         if size > 0 and self._take_slot(wait_s):
             spool.flush()
@@ -192,7 +200,7 @@ class SnapshotSender:
             )
 
     def _take_slot(self, wait_s: float) -> bool:
-        """Return whether the receiver takes another chunk within `wait_s`."""
+        """Wait up to `wait_s` until the receiver has capacity for another chunk; return whether it has."""
         is_taken = self._slots.acquire(timeout=wait_s)
         if self._closing.is_set():
             raise _ClosedError
@@ -233,7 +241,10 @@ class _Pin:
 
     @property
     def is_costly(self) -> bool:
-        """Whether spooling to a file is cheaper than keeping the transaction open, as of the last measurement."""
+        """Whether to buffer the rest of the snapshot in a file instead of keeping its read transaction open.
+
+        True once the store's files had grown too much at the last measurement, or the transaction is too old.
+        """
         has_grown = self._store_bytes - self._began_bytes > self._growth_bytes_max
         return has_grown or self._is_near_limit or time.monotonic() >= self._due_at
 

@@ -103,7 +103,10 @@ class Reserves:
     need."""
 
     def __init__(self, storage: Storage, snapshot_file: SnapshotFile | None, free: Callable[[Path], int]) -> None:
-        """Pass `snapshot_file` for a storage that is kept in a snapshot file."""
+        """Manage the emergency disk space of `storage`; `free` returns the free bytes in a directory.
+
+        Pass `snapshot_file` for a non-durable storage, which is saved in a snapshot file.
+        """
         self._storage = storage
         self._snapshot_file = snapshot_file
         self._free = free
@@ -159,8 +162,10 @@ class SpaceMonitor:
         free: Callable[[Path], int],
         committer: Committer,
     ) -> None:
-        """`members` returns the current members; `statuses` also the nodes that are being added, and whether this
-        node reaches them.
+        """Create the disk space monitor of the member `node_id`.
+
+        `members` returns the ids of the current members. `statuses` also covers the nodes that are being added, and
+        says whether this node reaches them.
 
         `directories` are the directories outside of storage that the node writes to, such as that of its log. Unless
         storage `is_durable`, they hold the snapshot file too. `low_bytes` is the low-space threshold for these
@@ -229,7 +234,7 @@ class SpaceMonitor:
         return None
 
     def is_reclaiming(self) -> bool:
-        """Return whether further removals must wait until the history of earlier ones is compacted and trimmed."""
+        """Return whether further deletes must wait until compaction has freed the disk space of earlier deletes."""
         return self._is_history_in_reserve() or (self._machine.is_trimming and self.is_exhausted())
 
     def is_exhausted(self) -> bool:
@@ -326,9 +331,10 @@ class SpaceMonitor:
         self._update_limits()
 
     def _update_limits(self) -> None:
-        """Recompute `may_refuse` and the delete budget, and schedule the next `check`.
+        """Recompute whether low disk space may cause writes to be refused, and how much space deletes may use.
 
-        That check runs after the next entry unless space is ample and no report is pending.
+        Also schedules the next `check` of free space. It runs after the next entry, unless space is ample and no
+        report is pending.
         """
         machine = self._machine
         if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low

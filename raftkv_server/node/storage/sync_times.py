@@ -29,8 +29,11 @@ def sync_totals(figures: Mapping[str, float]) -> tuple[float, float]:
 
 
 class Durations:
-    """A histogram from totals that are read once a second, as the sidecar reports nothing else. So each
-    duration counts at the average of its second."""
+    """A latency histogram, built from a cumulative count and total duration that are sampled once a second.
+
+    The Go consensus process (the sidecar) reports only these totals. So each operation is counted at the average
+    duration of its second.
+    """
 
     def __init__(self, of: str) -> None:
         self._of = of
@@ -54,7 +57,7 @@ class RecentSyncs:
     """Tracks the log's fsync count and duration over the last five minutes. Call `poll` about once a second."""
 
     def __init__(self, figures: Callable[[], Mapping[str, float]]) -> None:
-        """`figures` returns the engine's metrics.
+        """Track fsyncs through `figures`, a function that returns the consensus engine's metrics.
 
         An engine with its own log may count `log_syncs` and `log_sync_seconds`.
         """

@@ -78,9 +78,11 @@ class Admission:
         check_format: Callable[..., None],
         logger: Any,
     ) -> None:
-        """`value_bytes` is this node's limit for values.
+        """Set up the checks that commands must pass before they reach `proposer`.
 
-        `check_format` is `formats.check_format`, bound to this node's state machine and members.
+        `value_bytes` is this node's size limit for values.
+
+        `check_format` raises unless all members can read a given data format version (`formats.check_format`).
         """
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None
@@ -176,7 +178,10 @@ class Admission:
         return True
 
     def _one_by_one(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
-        """Queue runs of valid commands as batches of their own, and refuse the commands between them."""
+        """Slow path: validate each command separately, and report invalid commands to `sink` as failed.
+
+        Consecutive valid commands are queued as one batch.
+        """
         run: list[bytes] = []
         weights: list[int] = []
         renews = False

@@ -30,7 +30,10 @@ class Advertiser:
         members: Callable[[], Sequence[str]],
         check_format: Callable[[int], None],
     ) -> None:
-        """`transports` are the configured ones; the URLs of any other are withdrawn."""
+        """Create the publisher of the client URLs of the member `node_id`.
+
+        `transports` names the configured client protocols; the URLs of any other are withdrawn.
+        """
         self._machine = machine
         self._commands = OwnCommands(propose)
         self._node_id = node_id
@@ -54,7 +57,10 @@ class Advertiser:
         return {member: list(urls) for member, urls in found.items() if urls}
 
     def poll(self) -> None:
-        """Propose the next difference between the wanted and the published URLs, if all members can read it."""
+        """Propose a command that updates one transport's published client URLs, if they are out of date.
+
+        Does nothing until all members support that command.
+        """
         report = self._machine.members.get(self._node_id)
         if report is None or not (self._wanted or report.urls) or self._commands.in_flight:
             return

@@ -12,7 +12,11 @@ __all__ = ["Backlog"]
 
 
 class Backlog:
-    """The proposer's two queues and their size limits. `commands` and `bytes` also count the entries in flight."""
+    """Holds the commands that wait to be proposed, and limits their number and size.
+
+    There are two queues: `costly` for commands that may take long to apply, and `queue` for all others. The counters
+    `commands` and `bytes` also include commands that were proposed but are not applied yet.
+    """
 
     def __init__(self, commands_max: int, bytes_max: int) -> None:
         self.queue: deque[Batch] = deque()
@@ -24,7 +28,7 @@ class Backlog:
         self._drained: asyncio.Future[None] | None = None
 
     def count_fitting(self, batch: Batch) -> int:
-        """Return how many of the batch's commands fit within the limits."""
+        """Return how many of the batch's commands fit within the limits on pending commands and bytes."""
         factor = 2 if batch.renews else 1  # capacity is reserved for lease renewals
         free_commands = factor * self._commands_max - self.commands
         free_bytes = factor * self._bytes_max - self.bytes
@@ -34,12 +38,12 @@ class Backlog:
         return batch.fitting(free_commands, free_bytes, count)
 
     def count_in(self, batch: Batch) -> None:
-        """Add a batch to the counters without queuing it."""
+        """Count a batch's commands and bytes against the limits on pending writes, without queuing the batch."""
         self.commands += len(batch.commands)
         self.bytes += batch.bytes
 
     def count_out(self, commands: int, size_bytes: int) -> None:
-        """Subtract commands that have succeeded or failed from the counters."""
+        """Stop counting commands against the limits on pending writes, because they have succeeded or failed."""
         self.commands -= commands
         self.bytes -= size_bytes
         if self._drained is not None and not self.commands and not self._drained.done():
@@ -54,7 +58,10 @@ class Backlog:
             self.queue.append(batch)
 
     def requeue(self, batches: list[Batch]) -> None:
-        """Queue the batches of a lost entry again. Ordinary batches go to the head, in their original order."""
+        """Queue the batches of a log entry that will never be applied, to propose them again.
+
+        They go to the head of the queue in their original order, except expensive ones, which have their own queue.
+        """
         for batch in batches:
             self.count_in(batch)
             if batch.cost:
@@ -62,7 +69,7 @@ class Backlog:
         self.queue.extendleft(reversed([batch for batch in batches if not batch.cost]))
 
     def take_expired(self, now: float) -> list[Batch]:
-        """Remove and return the batches of the ordinary queue whose deadline has passed."""
+        """Remove and return the queued batches whose deadline has passed, except those in the `costly` queue."""
         expired = [batch for batch in self.queue if batch.deadline <= now]
         if expired:
             self.queue = deque([batch for batch in self.queue if batch.deadline > now])

@@ -58,9 +58,10 @@ class FutureSink:
 
 
 class Batch:
-    """Commands that one caller proposes together; results go to `sink`.
+    """Commands that one caller proposes together, and the object (`sink`) that receives their results.
 
-    `weights` is None if every command weighs 1.
+    `weights` holds each command's memory cost: the most records that applying it may hold. The total weight of a log
+    entry is limited. None means that every command has weight 1.
     """
 
     __slots__ = (
@@ -102,7 +103,7 @@ class Batch:
         """Whether the batch has failed and its sink was informed."""
 
     def fitting(self, room_commands: int, room_bytes: int, room_weight: int) -> int:
-        """Return how many leading commands fit within the given count, size and weight."""
+        """Return how many leading commands fit within limits on count, bytes and weight (memory cost)."""
         for place, command in enumerate(self.commands[: max(0, room_commands)]):
             room_bytes -= len(command) + COMMAND_OVERHEAD_BYTES
             room_weight -= 1 if self.weights is None else self.weights[place]
@@ -133,7 +134,7 @@ class Batch:
 
 
 class Proposal:
-    """The commands of one entry, and the batches they came from."""
+    """One proposed log entry: its commands, and the callers' batches that wait for their results."""
 
     __slots__ = (
         "again",

@@ -59,8 +59,9 @@ class ByteWindow:
         return hopeless
 
     def take_next(self, queue: deque[Batch], now: float) -> Proposal | None:
-        """Build an entry of at least one command from the head of the queue; None if the window is full or nothing
-        waits.
+        """Dequeue at least one command as the next log entry, within the limit on bytes in flight.
+
+        Returns None if that limit is reached, or the queue is empty.
         """
         if not queue or self._used_bytes >= self._size_bytes:
             return None
@@ -84,7 +85,10 @@ class ByteWindow:
         return proposal
 
     def end(self, proposal: Proposal, applied_after_s: float | None, now: float) -> None:
-        """Remove a completed entry, and adapt the window size to its latency."""
+        """Stop counting `proposal` as in flight, and adapt the limit on bytes in flight to its latency.
+
+        `applied_after_s` is None if the entry was not applied, which resets the limit to its minimum.
+        """
         self.passing.discard(proposal)
         if (sent_bytes := self.in_flight.pop(proposal, None)) is None:
             return

@@ -98,14 +98,15 @@ class Pricing:
         return cost_of(operation, self._machine.state, self._count_few)
 
     def take_looked_rows(self) -> int:
-        """Return how many rows the estimating scans have read since the last call."""
+        """Return how many rows were scanned to estimate transactions' costs since the last call."""
         rows, self._scanned_rows = self._scanned_rows, 0
         return rows
 
     def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
-        """Return a function that computes by how much the operation's cost may have grown.
+        """Return a function that estimates how many more rows than `cost` a queued operation may now examine.
 
-        The estimating scans do not see uncommitted writes, and no range grows beyond the whole store.
+        Its ranges may grow while it waits. Uncommitted writes count as growth, because the scans behind `cost` did
+        not see them. No range grows beyond the whole store.
         """
         machine, ranges = self._machine, len(_ranges_of(operation))
         ranges_cost = cost - _cost_of_single_keys(operation, ranges)
@@ -138,7 +139,10 @@ class Pricing:
 
 
 def cost_of_bytes(size_bytes: int) -> int:
-    """Convert an expensive command's size to a cost, since `byte_window.py` does not throttle such commands."""
+    """Convert an expensive command's size in bytes to a throttling cost, which is measured in rows examined.
+
+    This is needed because the limit on bytes in flight (`byte_window.py`) does not apply to such commands.
+    """
     return size_bytes * COST_MAX // COMMAND_BYTES_MAX
 
 
@@ -161,9 +165,10 @@ class CostlyQueue:
         batch.cost = min(batch.cost, COST_MAX)
 
     def take(self, in_flight_cost: int) -> deque[Batch]:
-        """Dequeue the batches that fit within the remaining cost budget.
+        """Dequeue expensive commands while their cost, added to `in_flight_cost`, stays within `COST_MAX`.
 
-        A queue whose head does not fit stays first.
+        A cost is the number of rows that a command may examine. A queue whose first batch does not fit keeps its
+        turn.
         """
         taken: deque[Batch] = deque()
         room = COST_MAX - in_flight_cost

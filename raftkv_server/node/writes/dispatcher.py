@@ -51,8 +51,10 @@ slower members do not fall ever further behind."""
 
 
 class Dispatcher:
-    """Takes entries from the backlog and passes them to `send`. Batches that cannot be replicated in time go to
-    `refuse`."""
+    """Groups queued commands into log entries, and decides when to submit each with the callback `send`.
+
+    Batches that cannot be replicated before their deadline are passed to `refuse` instead.
+    """
 
     def __init__(
         self,
@@ -95,7 +97,10 @@ class Dispatcher:
             self.schedule()
 
     def on_removed(self, proposal: Proposal, latency_s: float | None) -> None:
-        """Adapt to an entry that is no longer in flight. `latency_s` is None if it was not applied."""
+        """Update flow control after `proposal` was applied or failed, and schedule the waiting commands.
+
+        `latency_s` is None if the entry was not applied.
+        """
         backlog = self._backlog
         self.byte_window.end(proposal, latency_s, self._deadlines.now())
         if backlog.queue or backlog.costly.lines:
@@ -113,7 +118,7 @@ class Dispatcher:
         self.byte_window = ByteWindow(self._header_bytes)
 
     def back_off(self, seconds: float) -> None:
-        """Send nothing for this long."""
+        """Submit no log entries to the consensus engine for the next `seconds`."""
         self._backoff_until = self._loop.time() + seconds
 
     def schedule(self) -> None:
@@ -182,7 +187,11 @@ class Dispatcher:
             self._send(self.history_id, take_entry(taken, now, self._header_bytes))
 
     def _start_group_timer(self) -> None:
-        """On a slow link, spread the window's entries over a round trip, unless each command can have its own."""
+        """On a high-latency link, set a timer that sends the queued commands after a fraction of the round trip.
+
+        This spreads the allowed number of entries in flight over one round trip. There is no delay if so few commands
+        are pending that each can have its own entry.
+        """
         if (round_trip_s := min(self._latencies_s)) >= DISTANT_S:
             delay_s = round_trip_s / self._window if self._backlog.commands > self._window else 0.0
             self._group_timer = self._loop.call_later(delay_s, self._send_small_group)

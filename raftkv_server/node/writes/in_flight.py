@@ -53,7 +53,10 @@ class InFlight:
             self.active_commands -= len(proposal.commands)
 
     def set_in_doubt(self, proposal: Proposal) -> bool:
-        """Stop counting a proposal as active, because it may never be applied. Return whether it was active."""
+        """Stop counting a proposal against the limit on entries in flight, as it may never be applied.
+
+        Returns whether it counted until now.
+        """
         if proposal.in_doubt or proposal.sequence not in self.proposals:
             return False
         proposal.in_doubt = True

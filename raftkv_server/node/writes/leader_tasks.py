@@ -53,8 +53,11 @@ class Genesis:
         logger: Any,
         now_s: Callable[[], float] = time.time,
     ) -> None:
-        """If `cluster_id` is b"", a random one is drawn. `settings` override those of a restored store, which
-        override the defaults."""
+        """Prepare the cluster id and settings for the first log entry.
+
+        If `cluster_id` is b"", a random id is generated. `settings` override those of a restored store, which
+        override the defaults.
+        """
         check_settings(settings)
         self._machine = machine
         self._begin_epoch = begin_epoch
@@ -205,7 +208,9 @@ class LeaseExpirer:
         propose: Callable[[bytes, float, int], asyncio.Future[Outcome]],
         can_raise_format: Callable[[], bool],
     ) -> None:
-        """`propose` also takes the command's weight in its entry: see `TypedOperation.weight`.
+        """Create the task that finds expired leases in `machine`, and proposes their removal.
+
+        `propose` takes a command, a timeout, and the command's memory cost (`TypedOperation.weight`).
 
         `can_raise_format` returns whether the store may be upgraded to data format version 5, in which a large lease
         is removed in one revision.
@@ -258,8 +263,11 @@ class LeaseExpirer:
         self._ended(lease, outcome)
 
     def _ended(self, lease: int, outcome: asyncio.Future[Outcome]) -> None:
-        """Continue with further leases, or with further keys of this one. A failed expiry is retried when the clock
-        advances."""
+        """Handle the result of a command that expires `lease`, and propose the next expiries.
+
+        These remove further leases, or further keys of this lease. A failed expiry is retried when the replicated
+        clock advances.
+        """
         self._in_flight.discard(lease)
         self._large.discard(lease)
         if not outcome.cancelled() and outcome.exception() is None:

@@ -140,7 +140,10 @@ class Proposer:
         self._dispatcher.on_queued()
 
     def propose(self, command: bytes, timeout_s: float, weight: int = 0) -> asyncio.Future[Outcome]:
-        """Queue a small internal command, whatever the load. With `weight` 0 its largest possible weight is used."""
+        """Queue a small command of the node itself, bypassing the queue limits, and return a future of its result.
+
+        `weight` is the memory cost of applying the command; with 0, its largest possible cost is used.
+        """
         sink = FutureSink(self._loop)
         weights = [weight or decode_command(split_principal(command)[1]).operation.weight()]
         batch = Batch(sink, 0, [command], self._now() + timeout_s, weights)
@@ -194,8 +197,10 @@ class Proposer:
         self._detect_lost()
 
     def term_changed(self) -> None:
-        """Free the window for new entries, as those of an earlier term may never be applied. Their callers keep
-        waiting."""
+        """After a change of Raft term, stop counting earlier proposals against the limit on entries in flight.
+
+        They may never be applied. Their callers keep waiting.
+        """
         self._dispatcher.on_new_term()
         for proposal in self._in_flight.proposals.values():
             self._set_in_doubt(proposal)
@@ -271,7 +276,11 @@ class Proposer:
     # ---------------------------------------------------------------- failures
 
     def _detect_lost(self) -> None:
-        """Retry or fail the proposals that the log has passed; `in_flight.py` explains the rule."""
+        """Handle proposals whose index or term the state machine has passed without applying them.
+
+        They are retried if certainly lost, and fail with OutcomeUnknown if an installed snapshot may contain them.
+        `in_flight.py` explains the rule.
+        """
         for proposal in reversed(self._in_flight.list_passed()):  # each goes to the head of the queue
             if self._in_flight.may_be_in_snapshot(proposal):
                 why = f"the node installed a snapshot that may or may not contain this command; {UNKNOWN_REMEDY}"

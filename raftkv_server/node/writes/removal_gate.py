@@ -52,7 +52,7 @@ class _Fit(NamedTuple):
 
 
 class _SignallingSink:
-    """Passes the result of one command on, and sets `ended`."""
+    """Forwards a command's result or error to another `Sink`, and sets the event `ended` so that a task can wait."""
 
     def __init__(self, sink: Sink) -> None:
         self._sink = sink
@@ -89,7 +89,11 @@ class RemovalGate:
         *,
         now: Callable[[], float],
     ) -> None:
-        """`barrier` waits for apply, and is closed with this object. `now` is the clock of the batches' deadlines."""
+        """Create the gate that holds deletes back until there is disk space for them.
+
+        The read barrier `barrier` waits only until entries are applied, and is closed with this object. `now` is the
+        clock of the batches' deadlines.
+        """
         self._machine = machine
         self._space = space
         self._committer = committer
@@ -191,7 +195,7 @@ class RemovalGate:
             raise _too_late() from None
 
     async def _join_group(self, group: _Group, batch: Batch, size_bytes: int) -> None:
-        """Count a small delete against the group's space budget.
+        """Count the `size_bytes` of disk space that a small delete needs against the budget shared by `group`.
 
         If the budget is used up, first wait for the earlier deletes to complete and free their space.
         """
@@ -246,7 +250,10 @@ class RemovalGate:
         return _Fit(keys, size_bytes, is_whole=True)
 
     async def _pace(self, rows: int) -> None:
-        """Limit the rows that all measurements together read in one event loop iteration."""
+        """Count `rows` read to estimate a delete's disk space; yield to the event loop after `STEP_ROWS`.
+
+        All concurrent estimates share this limit per loop iteration.
+        """
         while self._step_rows >= STEP_ROWS:  # noqa: ASYNC110 - `_begin_step` is already scheduled
             await asyncio.sleep(0)
         self._step_rows += rows
@@ -263,9 +270,9 @@ def _too_late() -> Unavailable:
 
 
 def _too_large(operation: TypedOperation, fit: _Fit, budget: int) -> InvalidRequest:
-    """Return the error for a delete that does not fit.
+    """Build the error for a delete that needs more disk space than the fullest member has.
 
-    On its code, clients (older ones too) split the transaction.
+    Clients, including older ones, react to its code `too_large` by splitting the transaction.
     """
     remedy = "Let the lease expire, or first delete its keys" if isinstance(operation, LeaseEnd) else "Delete them"
     return InvalidRequest(

@@ -33,8 +33,11 @@ class RevokeGate:
         can_raise_format: Callable[[], bool],
         now: Callable[[], float],
     ) -> None:
-        """`barrier` waits for apply, not for storage, and is closed with this object. `now` is the clock of the
-        batches' deadlines."""
+        """Create the gate that upgrades the store's data format version before a lease revoke that needs it.
+
+        The read barrier `barrier` waits until entries are applied, not for a storage commit, and is closed with this
+        object. `now` is the clock of the batches' deadlines.
+        """
         self._machine = machine
         self._proposer = proposer
         self._barrier = barrier

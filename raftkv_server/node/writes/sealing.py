@@ -98,7 +98,10 @@ class Sealing:
 
 
 async def seal(config: Config) -> Sealed:
-    """Seal the cluster of the running node of `config`. Raises Unavailable, OutcomeUnknown, …"""
+    """Stop all writes in the cluster of the running node of `config`, for a change of consensus engine.
+
+    Returns the final log position. Raises Unavailable, OutcomeUnknown or another request error.
+    """
     answer = await _ask(config, SealCall(), SEAL_S)
     return msgspec.msgpack.decode(answer, type=Sealed)
 

@@ -48,14 +48,20 @@ class SizeGate:
         members: Callable[[], Sequence[str]],
         now: Callable[[], float],
     ) -> None:
-        """`now` is the clock of the batches' deadlines."""
+        """Create the gate that raises the store's size limits before the first long key or large value is written.
+
+        `now` is the clock of the batches' deadlines.
+        """
         self._machine = machine
         self._proposer = proposer
         self._members = members
         self._now = now
 
     def check(self, sizes: int) -> None:
-        """Raise a RequestError that names the members concerned, unless all can hold these sizes."""
+        """Raise RequestError unless every member's storage supports the higher key or value size limits in `sizes`.
+
+        `sizes` is a bit mask. The error names the members concerned.
+        """
         check_reports(self._machine, self._members, format_of(Op.RAISE_LIMITS))
         reports = self._machine.members
         for size, code in _CODES.items():
@@ -68,8 +74,9 @@ class SizeGate:
                 )
 
     def add(self, batch: Batch, sizes: int, principal_id: bytes) -> None:
-        """Raise the store's size limits on behalf of the sender, then propose the single command that `check`
-        allowed.
+        """Propose raising the store's key or value size limits, and then the one command in `batch`.
+
+        `check` must have allowed `sizes`. The limits are raised on behalf of the command's sender, `principal_id`.
         """
         raising = self._proposer.propose(
             as_principal(principal_id, commands.raise_limits(sizes)), batch.deadline - self._now()

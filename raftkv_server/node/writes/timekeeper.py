@@ -72,7 +72,10 @@ class Timekeeper:
         self._due_s = -inf
 
     def on_leadership(self, leads: bool) -> None:
-        """Note a change of role, term or leader."""
+        """Record whether this node is the leader, and wake `wait_for_lead`.
+
+        Call on each change of role, term or leader.
+        """
         self.leads = leads
         self._waiting.set()
 

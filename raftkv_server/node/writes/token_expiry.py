@@ -32,7 +32,10 @@ class TokenExpirer:
         now_s: Callable[[], float],
         audit: Callable[[Mapping[str, Any]], None],
     ) -> None:
-        """`now_s` is the time of day."""
+        """Create the task that removes expired tokens.
+
+        `now_s` returns the wall-clock time, by which tokens expire.
+        """
         self._machine = machine
         self._commands = OwnCommands(propose)
         self._now_s = now_s
