@@ -98,6 +98,9 @@ class _Checkpoint:
         self._note_saved(revision, raise_for_status(outcome).revision)
 
     def _note_saved(self, revision: int, saved_at: int) -> None:
-        """Record a saved checkpoint, skipping the revision of the save itself if no other write came between."""
+        """Record that the checkpoint `revision` was saved, by a write at the revision `saved_at`.
+
+        If no other write came between the two, the checkpoint's own write counts as handled too.
+        """
         self.reached = self._saved = saved_at if saved_at == revision + 1 else revision
         self._is_behind = False

@@ -62,7 +62,10 @@ _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
 class Current(msgspec.Struct, frozen=True, kw_only=True):
-    """The content of CURRENT. `engine` is the engine's own name for its file format."""
+    """The content of the file CURRENT, which records the number of the store directory (generation) in use.
+
+    `engine` is the storage engine's own name for its file format.
+    """
 
     format: Literal[1] = 1
     engine: str
@@ -94,7 +97,11 @@ class Generations:
     """The number of the current generation, for `Storage.generation`."""
 
     def __init__(self, directory: Path, *, name: str, engine: str) -> None:
-        """`name` appears in error messages. `engine` names the file format; a store in another format is rejected."""
+        """Manage the store directories under `directory`. Touches no file yet.
+
+        `name` is the storage engine's name, for error messages. `engine` names the file format; a store in another
+        format is rejected.
+        """
         self._directory = directory
         self._name = name
         self._engine = engine
@@ -152,7 +159,7 @@ class Generations:
         return folder
 
     def switch(self) -> None:
-        """Durably point CURRENT at the generation that `finish` created."""
+        """Make the store directory that `finish` created the live store, by durably updating the file CURRENT."""
         with os_errors(self._name, "switching to a new store"):
             current = Current(engine=self._engine, generation=self.number + 1)
             write_file(self._directory / _CURRENT, msgspec.json.encode(current) + b"\n")
@@ -245,7 +252,10 @@ def _folder(directory: Path, generation: int) -> Path:
 
 
 def _read_current(directory: Path, name: str) -> Current | None:
-    """Return the content of CURRENT, or None if there is no store yet. Raises StorageError for a corrupt file."""
+    """Read the file CURRENT, which names the live store directory; return None if there is no store yet.
+
+    Raises StorageError for a corrupt file.
+    """
     path = directory / _CURRENT
     try:
         return msgspec.json.decode(path.read_bytes(), type=Current)

@@ -87,11 +87,11 @@ if sys.platform != "win32":
         return os.open(path, flags, 0o600)
 
     def read_at(descriptor: int, size: int, offset: int) -> bytes:
-        """Like `os.pread`."""
+        """Read up to `size` bytes of a file at `offset`, like `os.pread`."""
         return os.pread(descriptor, size, offset)
 
     def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
-        """Like `os.pwrite`."""
+        """Write `data` to a file at `offset`, and return the number of bytes written, like `os.pwrite`."""
         return os.pwrite(descriptor, data, offset)
 
     def lock(descriptor: int, *, shared: bool = False) -> None:

@@ -150,7 +150,7 @@ carried_out = raise_for_status  # its name up to 0.1.2
 
 
 class Standing(NamedTuple):
-    """Node state that some protocols include in each response header."""
+    """A node's Raft term, Raft log id and compacted revision, which some protocols put in each response header."""
 
     term: int = 0
     """The newest term that this node knows. Terms start again in a new epoch."""

@@ -381,7 +381,10 @@ def expire(lease: int, expiry_ms: int) -> bytes:
 
 
 def expire_part(lease: int, expiry_ms: int, keys_max: int) -> bytes:
-    """Like `expire`, but remove at most `keys_max` keys. Later expiries remove the rest."""
+    """Build a command that removes an expired lease, like `expire`, but deletes at most `keys_max` of its keys.
+
+    Later expiry commands delete the rest.
+    """
     return _command(ExpirePart(lease, expiry_ms, keys_max))
 
 

@@ -17,7 +17,10 @@ class LeaseIdGenerator:
     """
 
     def __init__(self, idempotency_key: bytes | None = None, name: str = "") -> None:
-        """`name` is the calling user, so that two users with the same idempotency key get different lease ids."""
+        """Create a generator for the request with `idempotency_key`.
+
+        `name` is the calling user, so that two users with the same idempotency key get different lease ids.
+        """
         self._key = idempotency_key
         self._name = name.encode()
         self._count = 0

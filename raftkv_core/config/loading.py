@@ -119,7 +119,10 @@ class Loader:
             self._given.update((given.path, given) for given in source)
 
     def _table(self, prefix: KeyPath, schema: type[msgspec.Struct]) -> dict[str, Any]:
-        """Return one table as plain values with defaults filled in, and record the origin of each."""
+        """Validate the configuration table at `prefix`, and return it as plain values with defaults filled in.
+
+        Also records where each value was set.
+        """
         values: dict[str, Any] = {}
         for path, field in leaves(schema, prefix):
             given = self._given.get(path)
@@ -195,7 +198,7 @@ class Loader:
         return self._file.at(path) if self._file else "configuration"
 
     def _where(self, key: str) -> str:
-        """Return ` (FILE:12)` for a key that is set, or "" for a default."""
+        """Return where the option `key` was set, such as ` (FILE:12)`, for error messages; "" for a default."""
         origin = self._origins.get(key, "default")
         return "" if origin == "default" else f" ({origin})"
 

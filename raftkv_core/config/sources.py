@@ -100,7 +100,7 @@ class Given(NamedTuple):
 
 
 def tree_of(schema: type[msgspec.Struct]) -> Tree:
-    """Return the keys of a schema, with nested tables as trees."""
+    """Return a schema's valid configuration keys as nested dictionaries, with a `Field` for each option."""
     return {key: tree_of(field.table) if field.table else field for key, field in fields(schema).items()}
 
 

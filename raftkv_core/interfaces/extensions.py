@@ -69,7 +69,10 @@ class SignIn(ABC):
 
     @abstractmethod
     def __init__(self, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema. May read local files, and raise ConfigError."""
+        """Create the plugin from its configuration. May read local files, and raise ConfigError.
+
+        `settings` is an instance of the settings class with which the plugin was registered.
+        """
 
     async def run(self) -> None:  # noqa: B027 - optional
         """Do background work, such as fetching keys, until cancelled. It is called again after an exception."""
@@ -114,7 +117,7 @@ class WriteCheck(ABC):
     """
 
     def __init__(self, store: Store, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema.
+        """Create the check. `settings` is an instance of the settings class with which the plugin was registered.
 
         `store` has admin permissions. Its node may still be starting, so a task that begins here must retry after
         Unavailable.
@@ -130,7 +133,9 @@ class WriteCheck(ABC):
         """
 
     async def check_delete(self, caller: str, start: bytes, end: bytes | None, /) -> str:  # noqa: ARG002 - optional
-        """Like `check`, for a delete of the keys with start <= key < end; None means no upper bound.
+        """Validate a delete of the keys with start <= key < end: return the reason for rejecting it, or "".
+
+        An `end` of None means no upper bound. Otherwise this works like `check`.
 
         The range overlaps one of `prefixes`, and may be wider. Deletions caused by an expired or revoked lease are
         not checked.

@@ -56,11 +56,11 @@ class Log(Protocol):
 
     @property
     def term(self) -> int:
-        """The term from the last `set_state`; 0 in a new log."""
+        """The current Raft term, as last stored with `set_state`; 0 in a new log."""
 
     @property
     def vote(self) -> str | None:
-        """The vote from the last `set_state`; None if this node has not voted in this term."""
+        """The id of the node that this node voted for in the current term (`set_state`); None if it has not voted."""
 
     @property
     def waiting_s(self) -> float:

@@ -1,4 +1,7 @@
-"""Low-level store methods used by the helpers in `raftkv_server`. Plugin authors use those helpers instead."""
+"""Low-level store methods for watch progress, leader monitoring, the user list and members' client URLs.
+
+The helpers in `raftkv_server` are built on them. Plugin authors use those helpers instead.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +44,10 @@ class PlumbingStore(ReportingStore, Protocol):
     """Low-level store methods for watches, authorization and member URLs. Coroutines may raise `Unavailable`."""
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
-        """Return how many more revisions and bytes the history can take before `revision` is compacted. Raises
-        Compacted."""
+        """Return how many more revisions and bytes can be written before `revision` is compacted.
+
+        Raises Compacted if it already is.
+        """
 
     async def progress(self) -> int:
         """Return the node's latest applied revision, for watch progress notifications.
@@ -99,6 +104,9 @@ class PlumbingStore(ReportingStore, Protocol):
         """
 
     async def names_unconfirmed(self, number: int, *, timeout_s: float) -> list[str]:
-        """Wait until all members enforce version `number` of the user list; on timeout, return the rest."""
+        """Wait up to `timeout_s` until all members enforce version `number` of the user list.
+
+        Returns the ids of the members that still do not.
+        """
 
     async def close(self) -> None: ...

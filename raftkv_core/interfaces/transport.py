@@ -67,7 +67,10 @@ class InProcessTransport(ABC):
 
     @abstractmethod
     def __init__(self, store: Store, settings: Any) -> None:
-        """`settings` is an instance of the descriptor's schema. Do not bind anything yet."""
+        """Create a transport that serves `store`. Do not bind any address before `start`.
+
+        `settings` is an instance of the settings class with which the plugin was registered.
+        """
 
     @abstractmethod
     async def start(self) -> None:

@@ -135,7 +135,7 @@ class Registry:
         return self.transport(name) if kind == "transport" else self.extension(kind, name)
 
     def defaults(self, kind: str) -> list[str]:
-        """Return the plugins that a configuration uses by default."""
+        """Return the names of the plugins of one `kind` that are used if the configuration selects none."""
         installed = self.names(kind)
         if kind not in {"storage", "consensus"}:
             return ["http"] if kind == "transport" and "http" in installed else []
@@ -227,7 +227,10 @@ _BUILTIN = ("raftkv_storage_memory", "raftkv_consensus_solo", "raftkv_server")
 
 
 def _is_named(row: PluginRow, name: str) -> bool:
-    """Compare distribution names as packaging does: `Raftkv_Storage.LMDB` equals `raftkv-storage-lmdb`."""
+    """Return whether `name` refers to this plugin, or to its entry point, package or distribution.
+
+    Distribution names are compared as packaging does: `Raftkv_Storage.LMDB` equals `raftkv-storage-lmdb`.
+    """
     if row.package in _BUILTIN and _normal(name) in ("builtin", "raftkv-core"):
         return True
     return name in {row.name, row.entry_point} or _normal(name) in {_normal(row.distribution), _normal(row.package)}

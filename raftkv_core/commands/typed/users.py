@@ -89,7 +89,7 @@ class NameAdd(_UserPermissionsChange, frozen=True):
         _check_date(self.created_s)
 
     def token_row(self) -> tuple[Any, ...]:
-        """Return the token as it is stored."""
+        """Return the new token's fields as the user record stores them, starting with its hash and creation time."""
         return self.digest, self.created_s
 
     def audit_facts(self) -> Mapping[str, Any]:
