@@ -78,7 +78,10 @@ class BackupSource:
         return cls(None, address, at, epoch, key_file, credentials_file or _path_in(CREDENTIALS_VARIABLE))
 
     def fetch(self, folder: Path) -> Path:
-        """Return a backup file: the given one, or a new one in `folder`. Raises RaftkvError or OSError."""
+        """Return the path of a local backup file, downloading or converting the backup into `folder` if needed.
+
+        Raises RaftkvError or OSError.
+        """
         if self.file is not None:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a folder or address of backups")
@@ -101,7 +104,7 @@ class BackupSource:
 
 
 def _as_backup(file: Path, folder: Path) -> Path:
-    """Convert the file if it is a snapshot of etcd."""
+    """If `file` is an etcd snapshot, convert it to a RaftKV backup in `folder`. Return the file to restore."""
     from raftkv_transport_etcd.moving.archives import is_archive  # noqa: PLC0415
     from raftkv_transport_etcd.moving.bolt import is_bolt  # noqa: PLC0415
 

@@ -18,7 +18,7 @@ __all__ = ["adopt_edits", "choose_key"]
 
 
 def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
-    """Merge the host's manual edits into the draft.
+    """Copy manual edits of a node's files on `host` into `draft`, the pending changes to the cluster folder.
 
     `generated` holds the options that `init` sets for this node. Raises ConfigError if the folder has a conflicting
     change.
@@ -80,7 +80,10 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
 
 
 def _is_renewal(old: bytes, new: bytes) -> bool:
-    """Whether each certificate in `old` has a successor in `new`."""
+    """Return whether the PEM bundle `new` renews every certificate in `old`.
+
+    A renewal has the same issuer and public key, and does not expire earlier.
+    """
     try:
         before, after = map(x509.load_pem_x509_certificates, (old, new))
     except ValueError:

@@ -84,7 +84,10 @@ def deploy(
 
 
 def _wheels(path: Path) -> list[Path]:
-    """Return RaftKV's wheels, and those that may be its dependencies."""
+    """Return the wheel files to install for `--wheel PATH`, including those in a `dependencies` subdirectory.
+
+    Raises ConfigError if none of them is RaftKV's wheel.
+    """
     found = [each for each in (path, *path.glob("*.whl")) if each.is_file()]
     if not any(each.match("raftkv-*.whl") for each in found):
         raise ConfigError(f"--wheel {path}: there is no raftkv-*.whl; `make dist` builds them")

@@ -61,7 +61,11 @@ class Host(Node):
         return str(self.options.get(("node", "id"), ""))
 
     def inspect(self, data_dir: str) -> None:
-        """Read the host's state. `data_dir` is the one in the node's folder."""
+        """Read the host's installed files, wheels and service state over SSH, and store them on this object.
+
+        `data_dir` is the option `node.data_dir` from the local copy of the node's raftkv.toml. That directory is
+        checked for data, unless this node is already installed with a different value.
+        """
         found = self.ssh.download([ETC + CONFIGURATION, _RECORD, self._history_file])
         self.secret_history = found.get(self._history_file, b"")
         self.recorded = {path.removeprefix(_RECORD): each for path, each in found.items() if path.startswith(_RECORD)}
@@ -89,7 +93,10 @@ class Host(Node):
         self.running = self.installed if self.ask() or state == "running" else ""
 
     def keep_history(self, copy: bytes) -> None:
-        """Write the secret fingerprints from `SecretHistory.save` to the host, if they have changed."""
+        """Store the checksums of all deployed versions of the secret files on the host, if they have changed.
+
+        `copy` is the result of `SecretHistory.save`.
+        """
         if copy != self.secret_history:
             self.write(self._history_file, copy)
 
@@ -103,7 +110,7 @@ class Host(Node):
         self.ssh.run(f"systemctl {verb} raftkv")
 
     def recover(self, *options: str) -> bytes:
-        """Run `raftkv recover` as the node's user."""
+        """Run `raftkv recover` with `options` on the host, as the node's OS user, and return its output."""
         command = [self._program, "recover", "--config", ETC + CONFIGURATION, *options]
         return self.ssh.run(f'cd /; PATH="$PATH:/usr/sbin:/sbin" runuser -u raftkv -- {shlex.join(command)}')
 

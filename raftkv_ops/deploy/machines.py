@@ -104,7 +104,10 @@ def make_hosts(draft: Draft, user: str | None) -> tuple[list[Host], str]:
 
 
 def _plan(draft: Draft, hosts: Sequence[Host], wheels: Sequence[Path], reinstated: Sequence[str]) -> SecretHistory:
-    """Compute each host's pending changes, and return the updated secret history. Raises ConfigError."""
+    """Compute the changes of files and release that each host needs. Raises ConfigError.
+
+    Returns the record of deployed secret versions, updated with the secrets about to be deployed.
+    """
     wanted = {host: _wanted_files(draft, host) for host in hosts if not host.obstacle}
     history = SecretHistory(draft, (host.secret_history for host in hosts))
     history.admit(
@@ -229,7 +232,7 @@ def _wanted_files(draft: Draft, host: Host) -> Files:
 
 
 def _compare(draft: Draft, host: Host, hosts: Sequence[Host], files: Files) -> None:
-    """Record the host's pending changes and uploads for `files`.
+    """Compare the host's installed files with the wanted `files`, and record the changes and uploads on `host`.
 
     Raises ConfigError for a change that would split the cluster.
     """

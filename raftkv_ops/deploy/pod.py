@@ -26,7 +26,10 @@ _WAIT_S: Final = 600.0
 
 
 class Namespace(ABC):
-    """The objects of one namespace, by names such as `pod/store-0`. Methods raise CommandFailed."""
+    """Access to the Kubernetes objects of one namespace, by names such as `pod/store-0`.
+
+    Methods raise CommandFailed.
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name

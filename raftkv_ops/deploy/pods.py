@@ -169,7 +169,10 @@ def _secret(name: str, files: Files) -> dict[str, Any]:
 
 
 def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
-    """Return all objects, and the StatefulSet among them. Raises ConfigError."""
+    """Parse the cluster folder's Kubernetes manifests; return all objects, and the StatefulSet among them.
+
+    Also sets the replica count in `draft` to the number of nodes. Raises ConfigError.
+    """
     path, count = draft.cluster.folder / WORKLOAD, len(draft.cluster.current)
     draft.changes[WORKLOAD] = re.sub(rb"(?m)^(  replicas: )\d+", b"\\g<1>%d" % count, path.read_bytes(), count=1)
     try:
@@ -186,7 +189,7 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
 
 
 def _files(objects: Sequence[Any]) -> Files:
-    """Return the files that the pods mount."""
+    """Return the contents of the files in these ConfigMaps and Secrets, which the pods mount, by file name."""
     return {
         name: b64decode(text) if each["kind"] == "Secret" else text.encode()
         for each in objects
@@ -213,7 +216,7 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
 
 
 def _compare(pod: Pod, old: Files, new: Files, newest: tuple[str, str | None]) -> None:
-    """Record the pod's pending changes.
+    """Compare a pod's deployed files (`old`) with the wanted files (`new`), and record the changes on `pod`.
 
     `newest` holds the template checksum and controller revision of an up-to-date pod.
     """

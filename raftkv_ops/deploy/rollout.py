@@ -111,7 +111,10 @@ class Rollout:
     """
 
     def __init__(self, name: str, nodes: Sequence[Node], former: Collection[str] = ()) -> None:
-        """`former` has the ids of the nodes that were removed or replaced."""
+        """Prepare a rolling deployment to the `nodes` of the cluster `name`.
+
+        `former` has the ids of the nodes that were removed or replaced.
+        """
         self._name, self._nodes, self._former = name, nodes, former
         self._begun: set[str] = set()
         self.removed: dict[str, str] = {}
@@ -333,7 +336,7 @@ class Rollout:
         node.changes = []
 
     def _await_majority(self, node: Node, *, needs_rest: bool = False) -> None:
-        """Wait until the other voters have a healthy quorum without this node.
+        """Before stopping `node`, wait until the other voters form a healthy quorum. Raises RaftkvError if not.
 
         With one or two members, the plan has already warned of an outage.
         """

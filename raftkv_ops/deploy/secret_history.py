@@ -47,7 +47,7 @@ class SecretHistory:
     """Fingerprints of all deployed versions of the secret files, merged from the cluster folder and the hosts."""
 
     def __init__(self, draft: Draft, copies: Iterable[bytes]) -> None:
-        """Load the history.
+        """Load the checksums of previously deployed secret files from the cluster folder and the hosts.
 
         `copies` holds each host's stored result of `save`, or b"" if it has none. Raises ConfigError.
         """
@@ -140,7 +140,7 @@ def _is_named_as_list(name: str) -> bool:
 
 
 def _lines(name: str, content: bytes) -> list[bytes]:
-    """Return the non-empty lines without comments.
+    """Return the lines of the secret file `name`, without empty lines and comments.
 
     A file's only line may be a secret that starts with #, so it is kept unless the file is a list.
     """

@@ -63,8 +63,10 @@ class Ssh:
 
     @contextmanager
     def limiting_time(self, *, is_needed: bool = False) -> Iterator[None]:
-        """Abandon the host if a command in the block takes `HUNG_S`, unless `is_needed`. sshd stays responsive
-        when the disk hangs.
+        """Within the block, treat the host as hung if a command takes `HUNG_S`, and raise CommandFailed.
+
+        With `is_needed`, the deployment depends on this host, so there is no time limit. The limit exists because
+        sshd stays responsive when the disk hangs.
         """
         self._timeout_s = None if is_needed else HUNG_S
         try:

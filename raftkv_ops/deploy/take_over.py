@@ -124,7 +124,10 @@ def _read_records(cluster: Cluster, inside: Sequence[Host], reached: Sequence[Ho
 
 
 def _find_recovered(cluster: Cluster, hosts: Sequence[Host]) -> list[Choice]:
-    """Return the nodes that run as a cluster of one after a recovery, unless the folder has them as voters."""
+    """Return the nodes that an earlier failover has already recovered, which now run as a cluster of one.
+
+    Nodes that the cluster folder lists as voters are left out.
+    """
     recovered = []
     for host in hosts:
         old_epoch = host.status.get("succeeds")
@@ -161,7 +164,10 @@ def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s
 
 
 def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records) -> Choice:
-    """Stop the zone's nodes, and return the one whose data survives. Raises RaftkvError if none is safe."""
+    """Stop the standby zone's reachable nodes, and choose the node whose data seeds the new cluster.
+
+    Raises RaftkvError if no choice is safe.
+    """
     were_stopped = not any(host.status for host in reached)
     nodes = [*filter(None, on_all(_stop_and_survey, reached))]
     suspects = find_suspects(records, nodes)
@@ -187,7 +193,10 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
 
 
 def _stop_and_survey(host: Host) -> StoppedNode | None:
-    """Stop a node, and read the end of its log. Returns None if it has no data, or cannot be read."""
+    """Stop a node, and return the id of its Raft log with the last term and index.
+
+    Returns None if the node has no data, or cannot be read.
+    """
     try:
         host.control("stop")
         found = _survey(host)

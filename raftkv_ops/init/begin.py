@@ -84,7 +84,7 @@ def new_cluster(folder: Path, choices: Choices) -> tuple[Cluster, Authority, Fil
 def reopen_cluster(
     cluster: Cluster, wanted: Choices, given: set[str], ca: Path | None, ca_key: Path | None
 ) -> tuple[Cluster, Authority, Files]:
-    """Like `new_cluster`, for the folder of a lost cluster.
+    """Reuse the folder of a lost cluster for a new one; return the cluster, its CA, and the files to write.
 
     Only explicitly given options override the saved settings.
     """

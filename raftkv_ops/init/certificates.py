@@ -63,7 +63,10 @@ class Authority:
 
     @property
     def is_known_to_go(self) -> bool:
-        """Whether Go can verify the whole chain. It knows fewer kinds of keys than OpenSSL."""
+        """Whether Go's TLS library supports the key types of all certificates in this CA's chain.
+
+        Go supports fewer key types than OpenSSL.
+        """
         return all(
             isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1 | ec.SECP521R1)
             if isinstance(key := certificate.public_key(), ec.EllipticCurvePublicKey)
@@ -126,7 +129,7 @@ class Authority:
 
     @property
     def root(self) -> bytes:
-        """The certificate that nodes and clients trust."""
+        """The root CA certificate in PEM format, which nodes and clients trust."""
         return self.chain[-1].public_bytes(_PEM)
 
     @property

@@ -83,7 +83,7 @@ class Ports(NamedTuple):
 
 
 class Choices(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The content of cluster.toml."""
+    """The cluster-wide settings chosen with `raftkv init`, which cluster.toml stores for later runs."""
 
     name: str
     id: str
@@ -129,7 +129,7 @@ class Cluster:
 
     @classmethod
     def new(cls, folder: Path, choices: Choices, root: bytes) -> Cluster:
-        """Return a cluster without nodes."""
+        """Return a cluster without nodes, with a new secret and admin token, and the CA certificate `root`."""
         return cls(folder, choices, {}, {ROOT: root, SECRET_FILE: fresh_secret(), TOKEN: make_token() + b"\n"})
 
     @classmethod
@@ -164,7 +164,7 @@ class Cluster:
 
     @property
     def current(self) -> dict[str, str]:
-        """Like `hosts`, without the nodes that a later one on the same host replaces."""
+        """Maps each node id to its host, without the nodes that a later node on the same host replaces."""
         newest = {host: node_id for node_id, host in self.hosts.items()}
         return {node_id: host for host, node_id in newest.items()}
 
@@ -228,8 +228,10 @@ class Cluster:
         return {_EXTRA_HOSTS: lines.encode()} if lines else {}
 
     def record_choices(self, variables: str) -> Files:
-        """Return cluster.toml, which marks the folder as complete, and admin.env with the matching `variables`
-        updated.
+        """Return the new contents of cluster.toml (the saved `raftkv init` settings) and admin.env.
+
+        The presence of cluster.toml marks the folder as complete. In admin.env, only the environment variables whose
+        names match the regex `variables` are updated.
         """
         title = "Written by `raftkv init`, which reads it again in later runs."
         chosen = {
@@ -238,7 +240,7 @@ class Cluster:
         return self._admin_environment(variables) | {CHOICES: _toml(title, {"": chosen}).encode()}
 
     def missing_environment(self) -> Files:
-        """Return admin.env, if this copy of the folder lacks it."""
+        """Return admin.env (the admin's environment variables) as a file to write; {} if it already exists."""
         return {} if (self.folder / _ENVIRONMENT).exists() else self._admin_environment(".")
 
     def own_files(self) -> Files:
@@ -333,7 +335,7 @@ class Cluster:
         return {_ENVIRONMENT: text.encode(errors="surrogateescape")}
 
     def _variables(self) -> dict[str, str]:
-        """Return the values of admin.env, quoted for a shell."""
+        """Return the environment variables with which an admin reaches the cluster (admin.env), shell-quoted."""
         ports = self.choices.ports
         hosts = ["localhost"] if self.choices.namespace else dict.fromkeys(self.hosts.values())
 
@@ -360,7 +362,7 @@ class Cluster:
 
 
 def _toml(title: str, tables: Mapping[str, Mapping[str, Any]]) -> str:
-    """Return a file with only the given keys. The table "" is the top level."""
+    """Render `tables` as TOML text under the comment `title`. The table named "" holds the top-level keys."""
     return f"# {title}\n{_tables(tables)}"
 
 

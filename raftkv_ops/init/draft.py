@@ -32,7 +32,10 @@ class Draft:
         return parse(self.get(name) or b"", self.cluster.folder / name)
 
     def plugins(self, at: str = "") -> list[str]:
-        """Return the wheels and one-file plugins of the cluster, or relative to a node's folder `at`."""
+        """Return the paths of the wheels and single-file plugins in the cluster folder's `plugins/`.
+
+        With `at`, search that node's folder instead, and return paths relative to it.
+        """
         names = {f"{at}plugins/{path.name}" for path in (self.cluster.folder / at).glob("plugins/[!.]*")}
         names |= {name for name in self.changes if name.startswith(f"{at}plugins/")}
         found = (name for name in names if name.endswith((".py", ".whl")) and self.get(name) is not None)

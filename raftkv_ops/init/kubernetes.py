@@ -64,8 +64,10 @@ def check_names(name: str, namespace: str, image: str) -> None:
 
 
 def check_workload(folder: Path, choices: Choices, replicas: int, image: str) -> None:
-    """Raise ConfigError unless the workload of an earlier run fits these choices. It may have the operator's edits,
-    so it is not written again."""
+    """Raise ConfigError unless the existing workload.yaml has the wanted namespace, replicas, image and etcd port.
+
+    The file may contain the operator's edits, so it is not written again.
+    """
     text = (folder / WORKLOAD).read_text("utf-8")
     wanted = {
         "namespace": choices.namespace,
@@ -88,14 +90,17 @@ def members_domain(name: str, namespace: str) -> str:
 
 
 def certified_hosts(name: str, namespace: str) -> list[str]:
-    """Return the hosts of the certificate that all pods share."""
+    """Return the DNS names to put into the TLS certificate that all pods share."""
     service = f"{name}.{namespace}"
     inside = [f"*.{members_domain(name, namespace)}", f"{service}.svc"]
     return [*inside, *(f"{host}.cluster.local" for host in inside), service, name, "localhost"]
 
 
 class Kubernetes:
-    """Makes the files of a cluster on Kubernetes, with the methods of `Machines`. Its hosts are names of pods."""
+    """Generates the manifests of a cluster on Kubernetes, and the commands for the operator to run next.
+
+    It has the same methods as `Machines`, with pod names in place of hosts.
+    """
 
     def __init__(self, cluster: Cluster, image: str = "") -> None:
         self._cluster = cluster
@@ -154,7 +159,10 @@ class Kubernetes:
         return text
 
     def add(self, _authority: Authority, node_id: str) -> Files:
-        """Set the pod's entry of the ConfigMap; the other entries stay as the operator left them."""
+        """Return the ConfigMap manifest with the new node's raftkv.toml set as the entry of its pod.
+
+        The other entries stay as the operator left them.
+        """
         nodes = self._read_nodes(Draft(self._cluster))
         nodes["data"][f"{self._cluster.hosts[node_id]}.toml"] = self._configuration(node_id, {})
         return {NODES: _yaml(nodes)}
@@ -238,7 +246,7 @@ class Kubernetes:
             ) from error
 
     def _holds_only(self, draft: Draft, files: Files) -> bool:
-        """Whether the Secret with the credentials has no line beyond those for these files."""
+        """Return whether the credentials Secret's manifest has only lines that would be generated for `files`."""
         return {*(draft.get(_CREDENTIALS) or b"").splitlines()} <= {*self._secret("credentials", files).splitlines()}
 
     def _configuration(self, node_id: str, members: Mapping[str, str]) -> str:

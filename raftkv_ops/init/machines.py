@@ -67,7 +67,10 @@ class Machines:
         return self._start(list(self._cluster.hosts))
 
     def parse(self, text: str) -> str:
-        """Return the host of a new node. Raises ConfigError if it is bad."""
+        """Validate and normalize the host name or address of a new node.
+
+        Raises ConfigError if it is malformed, or cannot form a cluster with the existing hosts.
+        """
         host = parse_host(text)
         check_together([*self._cluster.hosts.values(), host])
         return host
@@ -134,7 +137,7 @@ class Machines:
         return [] if self._is_trial else [self._deploy]
 
     def _present(self) -> list[str]:
-        """Return the nodes whose folders are here. Raises ConfigError if there are none."""
+        """Return the ids of the nodes that have a subfolder in the cluster folder. Raises ConfigError if none has."""
         if present := [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]:
             return present
         raise ConfigError(f"{self._cluster.folder} has no node's folder; copy them back from the hosts")

@@ -65,7 +65,7 @@ def edit(content: bytes, changes: Options) -> bytes:
 
 
 def dump(options: Options) -> bytes:
-    """Return a file with these options, and a header for each table."""
+    """Render flat options as the content of a TOML file, with a header for each table."""
     tables: dict[Key, str] = {(): ""}
     for key, value in options.items():
         before = tables[key[:-1]] if key[:-1] in tables else f"\n[{_name(key[:-1])}]\n"
@@ -74,7 +74,7 @@ def dump(options: Options) -> bytes:
 
 
 def differing(old: Options, new: Options) -> Options:
-    """Return the changes that turn `old` into `new`."""
+    """Return the options that differ between `old` and `new`, with their new values; None for a removed option."""
     return {key: new.get(key) for key in {**old, **new} if _ordered(old.get(key)) != _ordered(new.get(key))}
 
 
@@ -126,7 +126,7 @@ def holds_secret(key: Key, value: Any) -> bool:
 
 
 def is_founding(key: Key) -> bool:
-    """Whether an option is one that only a cluster's first members have."""
+    """Return whether an option is only for a cluster's initial members: `node.bootstrap` or `cluster.members`."""
     return key[:2] in [("node", "bootstrap"), ("cluster", "members")]
 
 
@@ -145,7 +145,7 @@ def named_files(options: Options) -> list[str]:
 
 
 def _nested(options: Options) -> Iterator[tuple[Key, Any]]:
-    """Yield these options, and those within their lists of tables."""
+    """Yield (key, value) for each option, and recursively for the options inside TOML arrays of tables."""
     for key, value in options.items():
         yield key, value
         for table in value if isinstance(value, list) else ():

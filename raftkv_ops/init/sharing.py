@@ -147,7 +147,7 @@ def _shared_options(draft: Draft, plugins_at: str) -> Options:
 
 
 def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
-    """Move the edits on which all these nodes agree into the shared file, so that later nodes get them."""
+    """Move manual option edits that all nodes share into the shared raftkv.toml, so that later nodes get them."""
     shared, common = draft.options(CONFIGURATION), {}
     for key, value in next(iter(edits.values()), {}).items():
         is_own = is_local(key) or key == ZONE  # a later node may be in another zone

@@ -153,14 +153,20 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
 
 
 def is_served(folder: StoreFolder) -> bool:
-    """Return whether a server responds. Raises like `dial`."""
+    """Return whether a background server for the `file:` store in `folder` responds.
+
+    Raises OSError if the server is incompatible.
+    """
     if sock := dial(folder, Purpose.PROBE, _PROBE_TIMEOUT_S):
         sock.close()
     return sock is not None
 
 
 def is_outdated(folder: StoreFolder, timeout_s: float = _PROBE_TIMEOUT_S) -> bool:
-    """Return whether a server reports that its code was changed or removed. Raises like `dial`."""
+    """Return whether the store's background server reports that its Python code was changed or removed on disk.
+
+    Raises OSError if the server is incompatible.
+    """
     return _ask(folder, Purpose.CHECK_CODE, timeout_s) == OUTDATED
 
 
@@ -202,7 +208,7 @@ def _remove_address(folder: StoreFolder) -> None:
 
 @contextmanager
 def _short_path(folder: StoreFolder) -> Iterator[str]:
-    """Yield the socket's path; on Linux, one that is short enough."""
+    """Yield a path to the server's Unix socket. On Linux, a path beyond the length limit is shortened via /proc."""
     if not system.IS_LINUX or len(os.fsencode(folder.socket_file)) <= PATH_BYTES_MAX:
         yield str(folder.socket_file)
         return

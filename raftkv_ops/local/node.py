@@ -130,7 +130,7 @@ class NodeThread:
         return theirs
 
     def adopt(self, sock: socket.socket) -> None:
-        """Serve a connected socket, and close it in the end. Any thread may call this."""
+        """Hand a connected socket to the node, which serves HTTP on it and eventually closes it. Thread-safe."""
         if not self._call_soon(lambda: self._runtime.http.adopt(sock)):
             sock.close()
 

@@ -184,7 +184,10 @@ class _Server:
 
 
 def _acquire_server_lock(folder: StoreFolder) -> DirectoryLock | None:
-    """Return the server's lock, or None if no further server is needed."""
+    """Acquire and return the lock that makes this process the store's only background server.
+
+    Returns None if another server responds, the store's folder is gone, or the wait times out.
+    """
     until = time.monotonic() + _FIRST_SESSION_S
     while folder.host.path.exists() and not is_served(folder) and time.monotonic() < until:
         with suppress(DirectoryLocked):

@@ -15,7 +15,10 @@ _CLOSE_TIMEOUT_S: Final = 30.0
 
 
 class Session:
-    """The program's side of `handshake.Purpose.SESSION`."""
+    """A program's connection to the background server of a `file:` store, which keeps the server running.
+
+    This is the client side of `handshake.Purpose.SESSION`.
+    """
 
     def __init__(self, sock: socket.socket) -> None:
         self._sock = sock

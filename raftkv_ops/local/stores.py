@@ -244,7 +244,7 @@ def _left_s(until: float) -> float:
 
 
 class MemoryStore:
-    """Keeps its keys in memory, and its log in a temporary folder."""
+    """The embedded store behind a `memory:` URL: keys are in memory, and the log is in a temporary directory."""
 
     def __init__(self, name: str) -> None:
         self._lock = MemoryLock(name)

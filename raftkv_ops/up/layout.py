@@ -216,7 +216,7 @@ def _transports(used: Sequence[str], wanted: ClusterOptions) -> list[str]:
 
 
 def _size(wanted: ClusterOptions, registry: Registry) -> tuple[int, str]:
-    """Return the number of nodes and their consensus engine."""
+    """Choose the number of nodes and the consensus engine for a new cluster, from the options or the defaults."""
     replicated = consensus_engines(registry)
     if wanted.observers:
         able = consensus_engines(registry, "observers")
@@ -308,7 +308,7 @@ def _is_asked_for(key: str, wanted: ClusterOptions) -> bool:
 
 
 def _values(directory: Path) -> dict[str, Any]:
-    """Return the keys that the node's file sets, by dotted name."""
+    """Return the options set in the raftkv.toml of a node's `directory`, by dotted name."""
     return _flat(File(directory / _CONFIG).table, "")
 
 
@@ -337,9 +337,10 @@ def _load(directory: Path, registry: Registry, environ: Mapping[str, str]) -> No
 
 
 def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, registry: Registry) -> dict[str, Any]:
-    """Return every address in a node's file, moved from its default. `number` counts nodes from 0.
+    """Return a node's address options by dotted name, with the ports shifted so that local nodes do not collide.
 
-    `values` is the node's file; its members may be a plain list of names.
+    `number` counts nodes from 0. `values` holds the options in the node's file; its members may be a plain list of
+    names.
     """
     offset = wanted.offset + number
     found: dict[str, Any] = {"node.raft_bind": _shifted(_RAFT, offset)}
@@ -379,7 +380,10 @@ def _is_bind(key: str) -> bool:
 
 
 def _moved(address: str, offset: int) -> str:
-    """Shift a port and wrap around at 65535: an engine's own ports may be high, and are rarely in use."""
+    """Return `address` with its port shifted by `offset`, wrapping around after 65535.
+
+    A consensus engine's own default ports may be high, and are rarely in use.
+    """
     _host, port = Address.parse(address)
     wrapped = _UNPRIVILEGED + (port + offset - _UNPRIVILEGED) % (65_536 - _UNPRIVILEGED)
     return _shifted(address, wrapped - port)

@@ -48,7 +48,10 @@ class LocalMember:
     """
 
     def __init__(self, node: Node, registry: Registry, *, restart: bool) -> None:
-        """Raises DirectoryLocked if the node is already running."""
+        """Lock the node's data directory and open its log file, without starting the node yet.
+
+        Raises DirectoryLocked if the node is already running.
+        """
         self.node = node
         self._restart = restart
         self._bound = [each for each in bound(node.config, registry) if each.transport]
@@ -121,7 +124,7 @@ class LocalMember:
 
     @property
     def wake_at(self) -> float | None:
-        """When to call `step` even without an event."""
+        """The time at which the caller must next call `step`, even if no process or socket event occurs."""
         if self._ended_at is not None:
             return self._ended_at + RESTART_S if self._will_restart else None
         asks = self._supervisor.state is Phase.RUNNING
@@ -170,7 +173,7 @@ class LocalMember:
             self.samples.forget_rate()
 
     def row(self, now: float) -> Row:
-        """The node's row in the table, without the comparison to other nodes."""
+        """Return the node's row for the status table of `raftkv up`, without the comparison of data hashes."""
         silent = now - self._answered_at > ANSWER_S
         status = None if silent else self._status
         state, detail = self._state(status, silent=silent)

@@ -63,7 +63,10 @@ class Samples:
 
 
 def compare(rows: Sequence[Row], digests: Mapping[str, dict[Place, str]]) -> list[Row]:
-    """Fill in `digest` for each row. `digests` holds the digests of the responding nodes, by node name."""
+    """Return the status table's rows, with `digest` showing whether each node's data matches the majority's.
+
+    `digests` holds the data hashes of the responding nodes, by node name.
+    """
     return [replace(row, digest=_agreement(digests.get(row.name, {}), digests.values())) for row in rows]
 
 

@@ -80,7 +80,7 @@ def url(config: Config, listener: Bound) -> str:
 
 
 def _reached_at(address: Address) -> str:
-    """Return the host under which this machine reaches the address."""
+    """Return the host to connect to for a local listen address: loopback for a wildcard, else its own host."""
     if address.is_wildcard:
         return "::1" if ":" in address.host else "127.0.0.1"
     return address.host
@@ -101,7 +101,10 @@ def _fault(address: Address, offset: int = 0) -> str:
 
 
 def _free_first_port(found: Sequence[Bound]) -> int:
-    """Return a port for the first node's clients, in steps of 100, that leaves all listeners on free ports."""
+    """Suggest a client port for the first node, such that all listeners would be on free ports.
+
+    Tries shifting all ports in steps of 100.
+    """
     first = next((each.address.port for each in found if each.what in {"http", "etcd"}), HTTP_PORT)
     for step in range(100, 10_000, 100):
         if not any(_fault(each.address, step) for each in found):

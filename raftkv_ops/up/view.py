@@ -20,7 +20,7 @@ _MESSAGES_MAX: Final = 20
 
 @dataclass(frozen=True)
 class Row:
-    """The current state of one node."""
+    """One node's row in the status table of `raftkv up`."""
 
     name: str
     state: str
@@ -45,7 +45,7 @@ class Row:
 
 
 def open_view() -> Plain | Table:
-    """Return the table if standard output is a terminal that supports it, else plain lines."""
+    """Return the status display of `raftkv up`: a live table on a capable terminal, otherwise plain lines."""
     if sys.stdout.isatty():
         from rich.console import Console  # noqa: PLC0415  (slow to import, and plain output does not need it)
 
@@ -149,7 +149,9 @@ _NUMBERS: Final = frozenset({"pid", "term", "applied", "revision", "writes/s", "
 
 
 def columns_of(rows: Sequence[Row], width: int) -> dict[str, list[str]]:
-    """Return titles and cells that fit on one line. Only the state may wrap: a URL on two lines cannot be copied.
+    """Return the status table's columns, as cells by title, reduced to fit a terminal of `width` characters.
+
+    Only the state may wrap: a URL on two lines cannot be copied.
 
     A single node has fewer columns, because some only make sense in comparison. On a narrow terminal, URLs lose their
     host first (a single node keeps its first URL whole, for copying), then whole columns go.
@@ -191,8 +193,10 @@ def _number(value: float | None) -> str:
 
 
 def _needed(columns: Mapping[str, Sequence[str]]) -> int:
-    """Return the width of a line. The state counts with its longest word, or "restarting", so that columns stay
-    put."""
+    """Return the terminal width that a table with these columns needs.
+
+    The state column counts with its longest word, or "restarting", so that columns do not move.
+    """
     widths = [max(map(len, (title, *cells))) for title, cells in columns.items() if title != "state"]
     words = " ".join(("restarting", *columns["state"])).split()
     return sum(widths) + max(map(len, words)) + _GAP * len(columns)
