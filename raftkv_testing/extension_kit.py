@@ -40,7 +40,7 @@ class ExtensionKit:
             await asyncio.sleep(0.002)
 
     async def cancel(self, tasks: Sequence[asyncio.Task[None]]) -> None:
-        """Cancel the plugin's tasks; they must end without an error, and so must all that they started."""
+        """Cancel the plugin's tasks, and check that they end without an error and leave no other task running."""
         for task in tasks:
             task.cancel()
         await self.until(lambda: all(task.done() for task in tasks), "its end after it was cancelled")

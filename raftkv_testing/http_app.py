@@ -89,7 +89,9 @@ class HttpApp:
             await send({"type": "lifespan.shutdown.complete"})
 
     async def _serve(self, scope: Scope, receive: Any, send: Any) -> None:
-        """Read the whole body first, and fill the scope, as a connection does."""
+        """Pass one request to the Falcon app, with its body buffered and its ASGI scope filled as the real server
+        does.
+        """
         events = [await receive()]
         while events[-1].get("more_body"):
             events.append(await receive())
@@ -107,7 +109,7 @@ class HttpApp:
 
 
 class _Connection:
-    """A connection of a worker that never runs out of capacity."""
+    """A stub for the HTTP server's connection object, which never rejects a request for lack of capacity."""
 
     def __init__(self, shared: WorkerState) -> None:
         self.shared = shared

@@ -148,7 +148,7 @@ class MachineStore:
 
     @property
     def is_cut_off(self) -> bool:
-        """Set this to act like a node that has had no leader for too long to confirm its users."""
+        """Set this to simulate a node that has been leaderless for too long to know that its user list is current."""
         return self._is_cut_off
 
     @is_cut_off.setter
@@ -205,7 +205,7 @@ class MachineStore:
                 waiter.set_result(None)
 
     def reset(self) -> None:
-        """Reset errors, held requests and records; keep the data."""
+        """Clear the injected errors and the recorded requests, and release blocked requests. The data stays."""
         self.error = self.error_once = self.outcome = self.info = None
         self.release()
         self.asked.clear()
@@ -449,7 +449,10 @@ class MachineStore:
         return self.revision
 
     def quiet_until(self, after: int, *, start: bytes = b"", end: bytes | None = None) -> int:  # noqa: ARG002
-        """Return `after` unchanged, since this store's watches yield a page for every revision."""
+        """Return the last revision known to have no change in the range; here always `after`.
+
+        This store's watches yield a page for every revision.
+        """
         return after
 
     async def raise_floor(self, revision: int) -> int:  # noqa: ARG002 - this store shows each change at once

@@ -32,7 +32,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class Contracts:
-    """The contract classes of a run. Under xdist, the workers find them and send them to the main process."""
+    """A pytest plugin that collects a run's contract test classes, to list their capabilities in the summary.
+
+    Under xdist, the workers find the classes and send them to the main process.
+    """
 
     def __init__(self, config: pytest.Config) -> None:
         self._config = config

@@ -40,7 +40,10 @@ def free_block(offsets: Iterable[int]) -> int:
 
 
 def free_http_port(nodes: int) -> int:
-    """Return a port for `raftkv up --http-port`, which shifts 8080, 6000 and 8088 of each node."""
+    """Reserve all ports for a cluster of `nodes` nodes, and return the value for `raftkv up --http-port`.
+
+    That option shifts each node's three ports, by default from 8080, 6000 and 8088 upwards, by the same amount.
+    """
     return free_block(port + node - 8080 for port in (8080, 6000, 8088) for node in range(nodes))
 
 
@@ -51,7 +54,10 @@ def _from_anywhere(ports: range) -> Iterable[int]:
 
 
 def _take(ports: list[int]) -> bool:
-    """Take all of these ports or none. On failure, some may stay locked, which only makes them unavailable."""
+    """Reserve all of these ports for this process, and return False if any is taken.
+
+    On failure, some may stay locked, which only makes them unavailable.
+    """
     if _drawn.intersection(ports) or not all(_reserved(port) and _free(port) for port in ports):
         return False
     _drawn.update(ports)

@@ -31,7 +31,9 @@ __all__ = ["RealLife", "RealNode", "RealNodes"]
 
 
 class RealNodes:
-    """Nodes with folders below `directory`."""
+    """Creates the nodes of a test cluster on real files and loopback ports, each with a subdirectory of
+    `directory`.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.nodes: dict[str, RealNode] = {}
@@ -50,7 +52,7 @@ class RealNodes:
 
 
 class RealNode:
-    """One node's folder and address, for a series of processes."""
+    """A test node's directory and peer address, which persist across restarts of its consensus engine."""
 
     def __init__(self, node_id: str, address: str, directory: Path) -> None:
         self.node_id = node_id
@@ -66,7 +68,7 @@ class RealNode:
         stored: Stored = EMPTY,
         begins_log: bool = False,
     ) -> RealLife:
-        """Start a process; see `SimulatedNode.begin`."""
+        """Start a new run of the node, and return it with the context for its engine; see `SimulatedNode.begin`."""
         assert self.life is None, f"{self.node_id} runs already"
         for name in ("consensus", "log"):
             (self.directory / name).mkdir(parents=True, exist_ok=True)
@@ -85,7 +87,10 @@ class RealNode:
 
 
 class RealLife:
-    """One process of a node. `context` is for its engine."""
+    """One run of a test node, from start to stop.
+
+    `context` gives its consensus engine real files, sockets and time.
+    """
 
     def __init__(
         self,

@@ -51,7 +51,7 @@ class Redirection:
         self._is_guarding = False
 
     def note_imported(self) -> None:
-        """Mark all existing clients as created at import time."""
+        """Mark all existing clients as created at import time, so that `guarding` blocks their requests."""
         self._imported.update(each for each in gc.get_objects() if type(each) is Nodes)
 
     @contextmanager

@@ -133,7 +133,7 @@ class SignInContract(ExtensionKit):
 
 @contextmanager
 def _without_blocking() -> Iterator[None]:
-    """Fail if this thread sleeps or connects."""
+    """Fail the test if this thread makes a blocking call, such as a sleep or a connect, inside the `with` block."""
     calls: list[str] = []
     thread = threading.get_ident()
 

@@ -108,7 +108,10 @@ class ClusterSupervisor:
             member.force()
 
     def _outcome(self, command: str, name: str, until: float) -> str | None:
-        """Return an error text, "" for success, or None while the command is pending."""
+        """Poll a start, wait, stop or kill of the node `name`.
+
+        Return an error text, "" for success, or None if pending.
+        """
         member = self._members[name]
         if command == "wait":
             return self._fault(member, until)

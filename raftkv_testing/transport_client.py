@@ -132,7 +132,7 @@ def open_socket(address: Address) -> socket.socket:
 
 
 def accepts(address: Address) -> bool:
-    """Return whether a process listens there."""
+    """Return whether a process accepts connections at `address`."""
     try:
         open_socket(address).close()
     except OSError:
@@ -141,7 +141,7 @@ def accepts(address: Address) -> bool:
 
 
 class Operation(NamedTuple):
-    """An operation of clients; a write proposes one command."""
+    """A client operation that the contract tests exercise. A write must propose exactly one command to the store."""
 
     name: str
     claim: TransportClaim | None

@@ -193,7 +193,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_what_it_says_of_itself(self, cluster: ClusterUnderTest) -> None:
-        """`status` is consistent at any time, and every member lists the same `members`."""
+        """The engine's `status` is consistent at any time, and every member lists the same `members`."""
         await (await cluster.leader()).write()
         await cluster.settle()
         for member in cluster.members.values():
@@ -211,8 +211,7 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster(base=Position(50, 4))
     async def test_a_log_may_begin_above_nothing(self, cluster: ClusterUnderTest) -> None:
-        """After a change of engine, the log starts at the sealed position; indexes continue, and terms never
-        decrease."""
+        """A log can start above index 0, as after a change of engine: indexes continue, and terms never decrease."""
         for member in cluster.members.values():
             submission = await member.write()
             assert submission.applied is not None

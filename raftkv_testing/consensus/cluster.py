@@ -115,7 +115,11 @@ class ClusterMember:
     # ---------------------------------------------------------------- life
 
     def make(self, *, room: int | None = None, begins_log: bool = False) -> None:
-        """Start a process and create its engine, without starting the engine."""
+        """Start the member's process and create its state machine and engine, without starting the engine.
+
+        `room` sets the free capacity of the state machine's buffer. `begins_log` means that the store has data but
+        the log is new, as after a change of engine.
+        """
         self.machine = RecordingMachine(
             self.node_id, self._cluster.referee, self._stored, synced=self._synced, on_epoch=self._record_epoch
         )
@@ -174,7 +178,7 @@ class ClusterMember:
         await self.engine.start(self.machine)
 
     def _record_epoch(self, history_id: bytes) -> None:
-        """Store the epoch in the log before storage has it, as the core does."""
+        """Record the id of the Raft log (epoch) in the log and the engine before storage has it, as the core does."""
         try:
             if self.life.log is not None:
                 self.life.log.set_history(history_id)
@@ -246,8 +250,10 @@ class ClusterMember:
     # ---------------------------------------------------------------- requests
 
     async def submit(self, data: bytes | None = None, *, timeout_s: float = TIMEOUT_S) -> Submission:
-        """Call `submit` once and let the referee check the outcome. If the member dies meanwhile, the call never
-        returns."""
+        """Submit one entry to the engine without retrying, and return the record of the call and its outcome.
+
+        The safety checker (`Referee`) verifies the outcome. If the member dies meanwhile, the call never returns.
+        """
         data = self._cluster.new_entry(self) if data is None else data
         submission = Submission(data, self.machine.life)
         self._cluster.referee.submissions[data] = submission
@@ -307,7 +313,12 @@ class ClusterMember:
         )
 
     async def write_at_last(self) -> Submission:
-        """Submit entries until one is acknowledged, for clusters that may be electing. Others may be applied too."""
+        """Submit entries until one is acknowledged, and return its submission.
+
+        Use it when an election may be running.
+
+        The entries of the other attempts may be applied too.
+        """
         deadline = asyncio.get_running_loop().time() + LIMIT_S
         tried: list[Submission] = []
         while asyncio.get_running_loop().time() < deadline:
@@ -395,7 +406,7 @@ class ClusterMember:
         return task.result()
 
     def where(self) -> str:
-        """Describe the member's state for error messages."""
+        """Describe the member's state, for the message of a failed assertion."""
         status = self.engine.status()
         return (
             f"{self} is {status.role} in term {status.term}, has {status.last_index} entries, {status.commit_index} "
@@ -453,8 +464,8 @@ class ClusterUnderTest:
     async def start(self, *, written: bool = True) -> None:
         """Start a new cluster. The first member bootstraps it, or all of them if they have data already.
 
-        `written`: with several members, first wait until all have one entry. Before that, the loss of the first
-        member may rightly end the cluster.
+        With `written`, a cluster of several members also writes one entry and waits until all have applied it. Before
+        that, an engine is not required to survive the loss of the first member.
         """
         try:
             await self.first.start(bootstrap=self.configured)

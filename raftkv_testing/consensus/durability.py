@@ -140,7 +140,7 @@ async def _fails(cluster: ClusterUnderTest, failing: ClusterMember) -> None:
 
 
 async def _busy(cluster: ClusterUnderTest, acknowledged: int) -> None:
-    """Write on all members until `acknowledged` more entries are applied; leave the remaining calls pending."""
+    """Write on all members until `acknowledged` more entries are applied, and leave further writes in flight."""
     choice = cluster.simulation.random
     enough = len(cluster.referee.commands) + acknowledged
 

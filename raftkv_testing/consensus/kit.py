@@ -38,7 +38,7 @@ Work = Callable[[ClusterUnderTest], Awaitable[None]]
 
 
 def needs(*capabilities: ConsensusCapability) -> Callable[[Test], Test]:
-    """Mark a test for engines that claim all of these capabilities under the tested settings."""
+    """Mark a test to run only if the engine claims all of these capabilities under the tested settings."""
 
     def mark(test: Test) -> Test:
         test.needs_capabilities = frozenset(capabilities)  # type: ignore[attr-defined]
@@ -48,7 +48,7 @@ def needs(*capabilities: ConsensusCapability) -> Callable[[Test], Test]:
 
 
 def unless(capability: ConsensusCapability) -> Callable[[Test], Test]:
-    """Mark a test for engines that do not claim the capability."""
+    """Mark a test to run only if the engine does not claim the capability."""
 
     def mark(test: Test) -> Test:
         test.unless_capability = capability  # type: ignore[attr-defined]
@@ -76,7 +76,7 @@ def on_cluster(
 
 
 class ConsensusKit:
-    """Creates the engine under test. `raftkv_testing.consensus` shows its use."""
+    """Base class of the consensus contract tests; creates the engine under test. See `raftkv_testing.consensus`."""
 
     plugin: ClassVar[ConsensusPlugin]
     """The descriptor that the plugin registers."""
@@ -121,7 +121,10 @@ class ConsensusKit:
     # ---------------------------------------------------------------- running
 
     def run(self, work: Work, *, started: bool = True, seed: int = 0, base: Position = NOTHING) -> ClusterUnderTest:
-        """Run `work` on a cluster of the right size, then check the final state."""
+        """Run the test body `work` on a new cluster, check the final state, and return the cluster.
+
+        The cluster has three members if the engine claims `replicated`, and otherwise one.
+        """
         size = MEMBERS if "replicated" in self.capabilities() else 1
         if "simulatable" in self.capabilities():
             return run_virtual(

@@ -18,7 +18,7 @@ TIMEOUT_S = 10.0
 
 
 class MembershipContract(ConsensusKit):
-    """The leader makes each change and writes it to the log, so every member knows it, even after a restart."""
+    """Tests of membership changes, which the leader logs so that every member knows them, even after a restart."""
 
     @needs("membership")
     @on_cluster()
@@ -223,7 +223,9 @@ class MembershipContract(ConsensusKit):
     @needs("membership", "replicated")
     @on_cluster()
     async def test_a_transfer_to_a_stopped_member_fails(self, cluster: ClusterUnderTest) -> None:
-        """The call fails within its timeout, writes continue, and a transfer to a running member still works."""
+        """A leadership transfer to a stopped member fails in time; writes and transfers to running members still
+        work.
+        """
         leader = await cluster.leader()
         await leader.write()
         await cluster.settle()
@@ -366,8 +368,11 @@ async def _write_until(end: float, member: ClusterMember) -> None:
 
 
 async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]], *arguments: object) -> None:
-    """Change the members. Outside the simulation this retries, because a busy machine may cause an election at any
-    time; an earlier attempt may then have succeeded."""
+    """Call `change`, a membership or leadership method of the engine, and fail the test unless it succeeds.
+
+    Outside the simulation this retries, because a busy machine may cause an election at any time; an earlier attempt
+    may then have succeeded.
+    """
     give_up = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
     may_be_made = False
     while True:

@@ -19,7 +19,10 @@ FAILOVER_S: Final = 5.0
 
 
 class ReadsContract(ConsensusKit):
-    """`ClusterMember.read` checks that each read sees everything that was acknowledged before it began."""
+    """Tests of read consistency.
+
+    `ClusterMember.read` checks that each read sees all writes acknowledged before it.
+    """
 
     @needs("linearizable_reads")
     @on_cluster()
@@ -61,7 +64,7 @@ class ReadsContract(ConsensusKit):
     @needs("linearizable_reads", "replicated")
     @on_cluster()
     async def test_a_read_after_a_failover_sees_what_was_acknowledged(self, cluster: ClusterUnderTest) -> None:
-        """After the leader dies, the first reads of its successor are complete, even without new writes."""
+        """After the leader dies, its successor's first reads see all acknowledged writes, even without new writes."""
         for _ in range(3):
             leader = await cluster.leader()
             survivors = cluster.others(leader)
@@ -152,7 +155,7 @@ async def _write_and_read(kit: ConsensusKit, cluster: ClusterUnderTest, level: L
 
 
 async def _read_until(event: asyncio.Future[ClusterMember], member: ClusterMember) -> None:
-    """Read continuously during an election: each read fails, or is complete."""
+    """Read on `member` until the election `event` ends. Each read must fail or see all acknowledged writes."""
     while not event.done():
         with suppress(Unavailable):
             await member.read("linearizable", timeout_s=0.1)
@@ -172,7 +175,7 @@ async def _read_everywhere(cluster: ClusterUnderTest, level: Level) -> None:
 
 
 async def _stays_fresh(cluster: ClusterUnderTest, old: ClusterMember, level: Level) -> None:
-    """Read on `old` while the others elect a leader and write: every successful read must be complete."""
+    """Check that the former leader `old` serves no stale read while the other members elect a leader and write."""
     others = cluster.others(old)
     end = asyncio.get_running_loop().time() + FAILOVER_S
     enough = len(cluster.referee.commands) + 20

@@ -31,7 +31,7 @@ __all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
 
 @dataclass(eq=False)
 class Submission:
-    """One client call of `submit`, whose outcome comes from the state machine of the same node."""
+    """The record of one call of the engine's `submit`: the entry, the result, and where the same node applied it."""
 
     data: bytes
     life: int
@@ -296,7 +296,10 @@ class RecordingMachine:
         self._move(Position(entry.index, entry.term))
 
     def _has_epoch(self) -> bool:
-        """Begin an epoch if there is none. Return False if `on_epoch` fails, which stops a node."""
+        """Assign the id of the Raft log (epoch) if there is none yet.
+
+        Return False if `on_epoch` fails, which is fatal.
+        """
         if not self.history_id:
             history_id = bytes.fromhex(EPOCH)
             try:
@@ -325,7 +328,7 @@ class RecordingMachine:
             self._engine_state = self._pending.pop(0).state
 
     async def make_durable(self, index: int) -> None:
-        """Wait until the index is applied, then store at once."""
+        """Wait until `index` is applied, then persist the state at once, so that it survives a power loss."""
         while self.durable.index < index:
             if self.applied.index >= index:
                 self.store()
@@ -391,7 +394,7 @@ class RecordingMachine:
 
 @dataclass
 class _Snapshot:
-    """Implements `raftkv_core.interfaces.consensus.Snapshot`."""
+    """An in-memory `raftkv_core.interfaces.consensus.Snapshot`, whose transfer can be stretched to take `seconds`."""
 
     label: Position
     data: bytes

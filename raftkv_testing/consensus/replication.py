@@ -13,7 +13,7 @@ __all__ = ["ReplicationContract"]
 
 
 class ReplicationContract(ConsensusKit):
-    """A majority decides, and every member applies its decisions."""
+    """Tests that every member applies the entries that a majority has committed, despite crashes and broken links."""
 
     @needs("replicated")
     @on_cluster()

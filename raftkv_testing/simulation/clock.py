@@ -36,7 +36,7 @@ class SimulatedTimer:
         self.cancelled = True
 
     def due(self) -> None:
-        """Call back now, or as soon as the node runs again."""
+        """Fire the timer unless it was cancelled. If the node is frozen, defer that until it resumes."""
         if self._clock.frozen:
             self._clock.when_running(self.due)
         elif not self.cancelled:
@@ -79,7 +79,7 @@ class SimulatedClock:
         return timer
 
     def when_running(self, callback: Callable[[], object]) -> None:
-        """Call back now, or when the node runs again."""
+        """Call `callback` now or, if the simulated node is frozen, when it resumes."""
         if self.frozen:
             self._held.append(callback)
         else:

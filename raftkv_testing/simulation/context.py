@@ -71,7 +71,7 @@ NOTHING: Final = Position(0, 0)
 
 @dataclass(frozen=True)
 class Stored:
-    """The durable content of storage: the state at `position`."""
+    """The state machine data that a test node keeps across restarts, as of the log position `position`."""
 
     position: Position = NOTHING
     commands: tuple[Entry, ...] = ()
@@ -117,7 +117,7 @@ class SimulatedNode:
 
     @property
     def executor(self) -> SimulatedExecutor:
-        """The log's executor in the current process."""
+        """The executor that runs the Raft log's disk operations. The node must be running."""
         assert self.life is not None, "the node is down"
         return self.life.executor
 
@@ -129,7 +129,10 @@ class SimulatedNode:
         stored: Stored = EMPTY,
         begins_log: bool = False,
     ) -> Life:
-        """Start a process. `stored` is the content of storage, which the log must match; see `open_checked_log`."""
+        """Start the node's simulated process, and return it with the context for its consensus engine.
+
+        `stored` is the content of storage, which the log must match; see `open_checked_log`.
+        """
         assert self.life is None, f"{self.node_id} runs already"
         self.disk.make_directory(LOG)
         self.life = Life(self, self._simulation.network, members, on_fatal, stored, begins_log=begins_log)
@@ -165,7 +168,7 @@ class SimulatedNode:
 
 
 class Life:
-    """One process of a node, from start to end. `context` is for its engine."""
+    """One run of a simulated node's process, from start to exit. Its consensus engine is created with `context`."""
 
     def __init__(
         self,
@@ -269,7 +272,7 @@ def open_checked_log(
 
 
 async def refuse_proposal(_command: bytes, _timeout_s: float) -> Outcome:
-    """Refuse, because an engine under test has no proposer."""
+    """Raise Unavailable for any proposed command. This stub stands in for the proposer, which test nodes lack."""
     raise Unavailable("nothing proposes commands here")
 
 

@@ -46,7 +46,7 @@ class _Write(NamedTuple):
 
 @dataclass(eq=False)
 class _Node:
-    """A file without its name: the content that processes see, the durable content, and the unsynced writes."""
+    """A simulated inode: the content that processes see, the durable content, and the unsynced writes."""
 
     seen: bytearray = field(default_factory=bytearray)
     durable: bytearray = field(default_factory=bytearray)
@@ -94,7 +94,7 @@ def _sectors(write: _Write) -> list[_Write]:
 
 
 class _NameChange(NamedTuple):
-    """Removes the name `old` and gives `node` the name `new`; either may be None."""
+    """A change of directory entries: renames the file `node`, creates it (`old` None) or unlinks it (`new` None)."""
 
     old: Path | None
     new: Path | None
@@ -254,7 +254,7 @@ class SimDisk:
     # used by the files
 
     def begin(self, operation: Operation, path: Path) -> None:
-        """Start an operation, which may fail, or crash the machine before it begins."""
+        """Count a disk operation that is about to run, and raise the crash or I/O error that was injected for it."""
         self._check_up()
         self.on_call(operation, path)
         self.done[operation] += 1
@@ -265,7 +265,9 @@ class SimDisk:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
     def point(self) -> None:
-        """Count a possible crash point, and raise SimulatedCrash if it is `crash_at`."""
+        """Count a point at which the machine could crash, and raise SimulatedCrash if its number equals
+        `crash_at`.
+        """
         self._check_up()
         crashes = self.calls == self.crash_at
         self.calls += 1

@@ -65,13 +65,15 @@ class SimulatedLog:
         self.open()
 
     def append(self, *terms: int, size: int = 10) -> list[Entry]:
-        """Append one entry per term, without waiting."""
+        """Append an entry of `size` bytes for each of `terms`, and return the entries without waiting for a sync."""
         new = entries(self.log.last_index + 1, *terms, size=size)
         self.log.append(new)
         return new
 
     def append_synced(self, *terms: int, size: int = 10) -> list[Entry]:
-        """Append one entry per term, and run the log's pending work."""
+        """Append an entry of `size` bytes for each of `terms`, and run the log's pending jobs so that they are
+        synced.
+        """
         new = self.append(*terms, size=size)
         self.executor.run()
         return new

@@ -73,7 +73,7 @@ class SimulatedNetwork:
         self._changed = asyncio.Event()
 
     def endpoint(self, name: str, clock: SimulatedClock | None = None) -> Endpoint:
-        """Create the network of one process of the node `name`."""
+        """Return the endpoint through which a new process of the node `name` listens and connects."""
         self._silent.discard(name)
         self._wake()
         return Endpoint(self, name, clock or SimulatedClock())
@@ -429,7 +429,10 @@ class _Transport(asyncio.Transport):
         self._gone(ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET)))
 
     def die(self, *, silently: bool) -> None:
-        """Handle the end of the process at this end."""
+        """Reset the connection because its process died.
+
+        With `silently`, as in a power loss, the peer is not notified.
+        """
         if silently:
             self._closing = True
             self._clear()

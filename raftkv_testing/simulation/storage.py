@@ -65,7 +65,7 @@ class StoreMedium:
         self._settle(len(self._unsynced))
 
     def replace(self, rows: dict[str, dict[bytes, bytes]]) -> None:
-        """Install another store, already synced."""
+        """Replace all data on the disk with `rows`, which count as synced, and increment the store's generation."""
         self._synced, self._unsynced = rows, []
         self.generation += 1
 

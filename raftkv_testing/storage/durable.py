@@ -150,7 +150,10 @@ class DurableContract(StorageKit):
             shutil.rmtree(folder)
 
     def _found(self, report: dict[str, Any]) -> Rows:
-        """Return the rows found on reopening after a crash, and check that a reader opened earlier found the same."""
+        """Return the rows that a writer found after a crash, according to the child process's `report`.
+
+        With `shared_readers`, also check that a reader opened before that writer found the same rows.
+        """
         assert not isinstance(report["where"], dict), f"it fails, without any crash: {report['where']}"
         storage, reader = report["storage"], report["reader"]
         if report["where"] is None:
@@ -202,7 +205,11 @@ def _assert_kept(there: int, committed: int, synced: int, at_risk: int | None, w
 
 
 def _assert_goes_on(report: dict[str, Any], found: Rows, when: str) -> None:
-    """Check that each of the two later processes added its row, and that the second one finds both."""
+    """Check that a store still keeps new commits after a crash or a full disk left it with the rows `found`.
+
+    `report` comes from two child processes that then opened the store in turn and added one row each. The second
+    process must find both rows. `when` describes the fault, for failure messages.
+    """
     later = report["later"]
     rule = f"what is committed and synced {when} must be kept too"
     assert "error" not in later, f"{rule}, but the process after the next fails: {later}"

@@ -29,7 +29,7 @@ Test = TypeVar("Test", bound=Callable[..., Any])
 
 
 def needs(*capabilities: StorageCapability) -> Callable[[Test], Test]:
-    """Mark a test for engines that claim all of these capabilities under the tested settings."""
+    """Mark a test to run only if the engine claims all of these capabilities under the tested settings."""
 
     def mark(test: Test) -> Test:
         test.needs_capabilities = frozenset(capabilities)  # type: ignore[attr-defined]
@@ -39,7 +39,7 @@ def needs(*capabilities: StorageCapability) -> Callable[[Test], Test]:
 
 
 class StorageKit:
-    """Creates the engine under test. `raftkv_testing.storage` shows its use."""
+    """Base class of the storage contract tests; creates the engine under test. See `raftkv_testing.storage`."""
 
     plugin: ClassVar[StoragePlugin]
     """The descriptor that the plugin registers."""
@@ -124,7 +124,7 @@ def raises(error: type[Exception], rule: str) -> Iterator[None]:
 
 
 def contents(source: Storage | Restore | ReadTransaction) -> Rows:
-    """Return all rows."""
+    """Return all rows of `source` as `{table: {key: value}}`, without empty tables."""
     if isinstance(source, ReadTransaction):
         scanned = {table: dict(source.scan(table)) for table in TABLES}
         return {table: rows for table, rows in scanned.items() if rows}
@@ -133,7 +133,10 @@ def contents(source: Storage | Restore | ReadTransaction) -> Rows:
 
 
 def assert_rows(source: Storage | Restore | ReadTransaction, wanted: Rows, rule: str) -> None:
-    """Check that all rows are readable and equal `wanted`; `rule` is the rule of the contract."""
+    """Check that `source` contains exactly the rows `wanted`.
+
+    `rule` states the requirement in the failure message.
+    """
     try:
         found = contents(source)
     except StorageError as error:

@@ -31,7 +31,9 @@ class LongKeysContract(StorageKit):
     """Keys and rows up to the sizes that `key_bytes_max` and `value_bytes_max` claim."""
 
     def test_what_is_claimed_fits(self, storage: Storage) -> None:
-        """The longest key with the largest row is stored, also by a restore, and each table has its own."""
+        """The longest key and largest row fit, also in a restore, and that key holds separate rows in separate
+        tables.
+        """
         key = b"k" * longest_key_bytes(storage)
         row_bytes = LARGE_ROW_BYTES_MAX if held_by(storage) & LARGE_VALUES else ROW_BYTES_MAX
         rows = {"kv": {key: bytes(range(256)) * (row_bytes // 256)}, "tombstones": {key: b"another"}}
@@ -46,7 +48,7 @@ class LongKeysContract(StorageKit):
         assert is_kept, "a restore must hold the same keys and rows as the store"
 
     def test_keys_of_every_length_are_distinct(self, storage: Storage) -> None:
-        """Each key is a prefix of the next. Deleting one leaves the others."""
+        """Keys that are prefixes of each other stay distinct: deleting one leaves the others."""
         keys = [b"k" * length for length in range(1, longest_key_bytes(storage) + 1)]
         rows = {key: b"%d" % len(key) for key in keys}
         fill(storage, {"kv": rows})
@@ -57,7 +59,9 @@ class LongKeysContract(StorageKit):
         _check(storage, {key: rows[key] for key in keys[1::2]}, keys, scans=0)
 
     def test_keys_that_begin_alike_are_in_order(self, storage: Storage) -> None:
-        """Thousands of keys share their first 500 bytes. They are put, replaced and deleted in random order."""
+        """Thousands of keys that share their first 500 bytes stay sorted through random puts, replacements and
+        deletes.
+        """
         choice, longest = seeded(0), longest_key_bytes(storage)
         stems = [b"s" * length for length in (SHARED_BYTES, *range(SHARED_BYTES + 6, longest - 4, 241), longest - 4)]
         keys = [b"r", b"t", b"s" * (SHARED_BYTES - 1)]
@@ -86,7 +90,10 @@ def _check(storage: Storage, rows: dict[bytes, bytes], asked: list[bytes], *, sc
 
 
 def _check_in(txn: ReadTransaction, rows: dict[bytes, bytes], asked: list[bytes], *, scans: int) -> None:
-    """Compare `kv` with `rows`. Each result is compared before its assertion, which would print megabytes."""
+    """Check that gets of the keys `asked`, and `scans` random range scans, agree with `rows` in the table `kv`.
+
+    Results are compared outside the assertions, which would otherwise print megabytes.
+    """
     wrong = [len(key) for key in asked if txn.get("kv", key) != rows.get(key)]
     assert not wrong, f"get must give each key's own row, or None; it does not for keys of {wrong[:5]} bytes"
     is_right = txn.get_many("kv", asked) == rows

@@ -94,7 +94,7 @@ class StorageMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.writing is None)
     @rule(table=tables, rows=rows, removed=st.lists(keys, max_size=4))
     def change(self, table: str, rows: list[tuple[bytes, bytes]], removed: list[bytes]) -> None:
-        """Make a whole commit in one step, so that short sequences contain some."""
+        """Put, delete and commit in one Hypothesis step, so that even short test sequences contain commits."""
         self.begin_write()
         self.put_many(table, rows)
         self.delete_many(table, removed)

@@ -30,7 +30,7 @@ class Child:
 
     @classmethod
     def running(cls, command: list[str]) -> Child:
-        """Start a different command that uses the same protocol."""
+        """Start a child from an arbitrary command line. It must use the same line protocol as `storage_child`."""
         child = cls.__new__(cls)
         child._start(command)
         return child
@@ -65,7 +65,9 @@ class Child:
         return self.receive()
 
     def rows(self, word: str) -> Rows:
-        """Send the command `newest` or `pinned` to the reader process, and return the rows that it sees."""
+        """Return the rows that the reader process sees now (`word` is "newest") or in its open snapshot
+        ("pinned").
+        """
         answer = self.ask(word)
         assert isinstance(answer, list), (
             f"a reader in another process must work until it is closed, but at '{word}' it failed: {answer}"

@@ -65,13 +65,16 @@ def activation_beside_a_reader(spec: Spec) -> None:
 
 
 def commits(spec: Spec) -> None:
-    """Commit all `changes` but the first, which is already synced, then call `sync`. If a step only extends a file,
-    also truncate the file within the new part, as an unfinished write would leave it."""
+    """Crash at each step of a series of commits and a `sync`, and report what later processes find in the store.
+
+    The commits are all `changes` but the first, which is already synced. If a step only extends a file, the file is
+    also truncated within the new part, as an unfinished write would leave it.
+    """
     _at_each_step(spec, partial(_ready_to_commit, spec), _go_on_with_it, cut=True)
 
 
 def full(spec: Spec) -> None:
-    """Commit and sync on a disk that accepts nothing, then on one that accepts only small writes."""
+    """Report how `commit` and `sync` behave on a full disk: one that rejects all writes, then all but small ones."""
     for taken_bytes in (0, SMALL_BYTES):
         directory = Path(spec.directory) / str(taken_bytes)
         report: dict[str, Any] = {"where": None, "full": alone(partial(_refused, spec, directory, taken_bytes))}
@@ -79,7 +82,10 @@ def full(spec: Spec) -> None:
 
 
 def syncs(spec: Spec) -> None:
-    """Make commits that the engine calls durable, in a process that dies at its first sync."""
+    """Report whether the engine really syncs the commits that it calls durable, with and without a call of `sync`.
+
+    The commits run in a process that the kernel kills at its first sync.
+    """
     for with_sync in (True, False):
         print_report(alone(partial(_find_missing_sync, spec, Path(spec.directory) / str(with_sync), with_sync)))
 
@@ -171,7 +177,10 @@ def _ready_to_commit(spec: Spec, directory: Path) -> _Run:
 
 
 def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> dict[str, Any]:
-    """Return which call was refused, its error and the remaining rows; then free the disk and continue."""
+    """Commit and sync while disk writes above `taken_bytes` fail. Return the failed call, its error and the rows.
+
+    Afterwards, commit one more row with a working disk.
+    """
     first, second, _third = changes()
     storage = spec.storage(directory)
     _commit(storage, first)
@@ -237,7 +246,10 @@ def _use_it(spec: Spec, directory: Path) -> dict[str, Any]:
 
 
 def _go_on_with_it(spec: Spec, directory: Path) -> dict[str, Any]:
-    """Run two processes that each add a row: the first dies without closing, the second closes and reopens."""
+    """Reopen the store after a fault in a reader and two writer processes, and return what each of them finds.
+
+    Each writer adds a row: the first dies without closing, the second closes and reopens.
+    """
     return {
         "reader": alone(partial(_read, spec, directory)),
         "storage": alone(partial(_go_on, spec, directory, b"first")),

@@ -75,7 +75,7 @@ class Spec(msgspec.Struct):
 
 
 def commit_number(storage: Storage, number: int) -> None:
-    """Write the commit with this number in the sequence that `committer` produces."""
+    """Commit rows that depend only on `number`, so that a test can tell which commits survived a kill."""
     with storage.write() as writing:
         writing.put_many("changes", [(b"%08d" % number, _row(number))])
         writing.put("kv", b"%d" % (number % 50), b"%d" % number)
@@ -129,7 +129,7 @@ def changes() -> list[list[Change]]:
 
 
 def change(txn: WriteTransaction, made: list[Change]) -> None:
-    """Put and delete in order, alternating between single calls and `put_many` or `delete_many`."""
+    """Apply the puts and deletes `made` to `txn` in order, alternating between single-row and batch methods."""
     for number, (table, key, row) in enumerate(made):
         if row is None:
             txn.delete_many(table, [key]) if number % 2 else txn.delete(table, key)

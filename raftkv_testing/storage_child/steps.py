@@ -119,7 +119,7 @@ class Appended(NamedTuple):
     to_bytes: int
 
     def cuts(self) -> list[int]:
-        """Return sizes that an unfinished write may leave."""
+        """Return sample file sizes to truncate to, in order to simulate a crash partway through this append."""
         middle = (self.from_bytes + self.to_bytes) // 2
         return sorted({self.from_bytes + 1, middle, self.to_bytes - 1} - {self.from_bytes, self.to_bytes})
 
@@ -138,8 +138,11 @@ class Death(NamedTuple):
 
 
 def kill_at(step: int, writer: Process, directory: Path) -> Death:
-    """Kill the process once its directory has gone through `step` states, if there are so many. Before each line
-    (`stop_before_each_line`), the process reports its position and completed work; at its end, only the work."""
+    """Single-step the `writer` process, kill it once `directory` has changed `step` times, and return where it died.
+
+    If there are fewer changes, the process runs to its end. Before each line (`stop_before_each_line`), it reports
+    its position and completed work; at its end, only the work.
+    """
     states = -1
     before: _State = {}
     done_before: Any = None

@@ -130,7 +130,7 @@ class FailuresContract(TransportKit):
 
 
 class _Failing:
-    """Like `pytest.raises(RequestError)`, but its message names the requirement."""
+    """Like `pytest.raises(RequestError)`, but fails with a message that states the violated contract requirement."""
 
     value: RequestError
 

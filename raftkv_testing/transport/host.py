@@ -156,7 +156,7 @@ class Host(ABC):
 
 
 class OnlyStore:
-    """A store with only the methods of the protocol. It records every use of another attribute."""
+    """A store wrapper that exposes only the protocol's methods, and records a transport's use of other attributes."""
 
     _METHODS: Final = frozenset(
         name

@@ -42,7 +42,7 @@ Test = TypeVar("Test", bound=Callable[..., Any])
 
 
 def needs(*claims: TransportClaim | Literal["limits"]) -> Callable[[Test], Test]:
-    """Mark a test for transports that claim all of these features."""
+    """Mark a test to run only if the transport claims all of these features; otherwise it is not collected."""
 
     def mark(test: Test) -> Test:
         test.needs_capabilities = frozenset(claims)  # type: ignore[attr-defined]
@@ -147,7 +147,10 @@ class Served:
 
 
 class TransportKit(ABC):
-    """Creates the transport under test. `raftkv_testing.transport` shows its use."""
+    """Base class of the transport contract tests; creates the transport under test.
+
+    See `raftkv_testing.transport`.
+    """
 
     plugin: ClassVar[TransportPlugin]
     """The descriptor that the plugin registers."""
@@ -239,7 +242,7 @@ class TransportKit(ABC):
 
     @contextmanager
     def hosting(self, folder: Path, **more: Any) -> Iterator[Host]:
-        """Create a `host`, and close it at the end."""
+        """Yield a transport and its store that are not started yet (see `host`), and close them afterwards."""
         host = self.host(folder, **more)
         try:
             yield host
@@ -260,7 +263,7 @@ class TransportKit(ABC):
     @pytest.fixture(scope="class")
     @classmethod
     def shared(cls, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
-        """One transport for all tests that do not stop it."""
+        """A fixture with one running transport, shared by all tests of the class that do not stop it."""
         with cls().serving(tmp_path_factory.mktemp("transport")) as served:
             yield served
 

@@ -47,7 +47,9 @@ class LifecycleContract(TransportKit):
                 served.hang_up()
 
     def test_a_port_in_use_is_a_clear_error(self, tmp_path: Path) -> None:
-        """For each listener: the transport does not start, names the port, and leaves the others unbound."""
+        """If the port of any listener is taken, the transport fails to start, names the port, and leaves no port
+        bound.
+        """
         with self.hosting(tmp_path / "count") as host:
             count = len(host.listeners)
         for number in range(count):

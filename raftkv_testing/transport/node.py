@@ -52,7 +52,7 @@ class _Admission:
 
 
 class _Barrier:
-    """Resolves reads at once, because applied entries are visible."""
+    """A stub read barrier that never makes a read wait, because this store's applied entries are visible at once."""
 
     def __init__(self, store: MachineStore) -> None:
         self._store = store
@@ -64,7 +64,7 @@ class _Barrier:
 
 
 class StandInNode:
-    """A node socket with the store behind it."""
+    """A fake node that serves a `MachineStore` to a transport's worker processes over a real node socket."""
 
     def __init__(self, store: MachineStore) -> None:
         admission = cast(Any, _Admission(store, self._die))
@@ -103,7 +103,9 @@ class StandInNode:
             connection.abort()
 
     def is_found(self) -> bool:
-        """Return whether as many connections are ready again as existed before the simulated node crash."""
+        """Return whether the workers have reconnected: as many connections are ready as before the simulated
+        crash.
+        """
         return sum(map(_is_worker_ready, self._server.connections)) >= self._before_death
 
 

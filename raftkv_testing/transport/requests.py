@@ -65,7 +65,7 @@ VALUES: Final = {
 
 
 class BytesContract(TransportKit):
-    """Keys and values are arbitrary bytes."""
+    """Tests that a transport passes arbitrary bytes in keys and values through unchanged."""
 
     def test_every_key_is_a_key_of_its_own(self, served: Served) -> None:
         """The store receives every key unchanged, and a read of the key finds its value."""

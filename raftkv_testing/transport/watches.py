@@ -98,7 +98,9 @@ class WatchesContract(TransportKit):
         served.call(change)
 
     def _assert_received(self, served: Served, after: int, received: list[Event], rest: Iterator[Event]) -> None:
-        """Check that the changes received so far and the next ones are exactly those after `after`."""
+        """Check that the watch events in `received` and `rest` are exactly the store's changes after revision
+        `after`.
+        """
         wanted = _expected(served, after)
         asked = "a watch must tell every change once, in order, and in whole"
         for number, event in enumerate(wanted):
