@@ -89,9 +89,7 @@ class HttpApp:
             await send({"type": "lifespan.shutdown.complete"})
 
     async def _serve(self, scope: Scope, receive: Any, send: Any) -> None:
-        """Pass one request to the Falcon app, with its body buffered and its ASGI scope filled as the real server
-        does.
-        """
+        """Pass one request to the Falcon app, with a buffered body and the ASGI scope of the real server."""
         events = [await receive()]
         while events[-1].get("more_body"):
             events.append(await receive())

@@ -31,9 +31,7 @@ __all__ = ["RealLife", "RealNode", "RealNodes"]
 
 
 class RealNodes:
-    """Creates the nodes of a test cluster on real files and loopback ports, each with a subdirectory of
-    `directory`.
-    """
+    """Creates test nodes that use real files and loopback ports, each in a subdirectory of `directory`."""
 
     def __init__(self, directory: Path) -> None:
         self.nodes: dict[str, RealNode] = {}

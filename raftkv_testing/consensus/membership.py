@@ -223,9 +223,7 @@ class MembershipContract(ConsensusKit):
     @needs("membership", "replicated")
     @on_cluster()
     async def test_a_transfer_to_a_stopped_member_fails(self, cluster: ClusterUnderTest) -> None:
-        """A leadership transfer to a stopped member fails in time; writes and transfers to running members still
-        work.
-        """
+        """A leadership transfer to a stopped member fails in time; writes and other transfers still work."""
         leader = await cluster.leader()
         await leader.write()
         await cluster.settle()

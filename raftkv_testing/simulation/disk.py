@@ -265,9 +265,7 @@ class SimDisk:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
 
     def point(self) -> None:
-        """Count a point at which the machine could crash, and raise SimulatedCrash if its number equals
-        `crash_at`.
-        """
+        """Count a point at which the machine could crash; raise SimulatedCrash if its number is `crash_at`."""
         self._check_up()
         crashes = self.calls == self.crash_at
         self.calls += 1

@@ -71,9 +71,7 @@ class SimulatedLog:
         return new
 
     def append_synced(self, *terms: int, size: int = 10) -> list[Entry]:
-        """Append an entry of `size` bytes for each of `terms`, and run the log's pending jobs so that they are
-        synced.
-        """
+        """Append an entry of `size` bytes for each of `terms`, and run the log's jobs until they are synced."""
         new = self.append(*terms, size=size)
         self.executor.run()
         return new

@@ -184,9 +184,7 @@ class BasicsContract(StorageKit):
                 )
 
     def test_scan_heads_gives_the_beginnings_of_a_scan(self, storage: Storage) -> None:
-        """`scan_heads` returns every row of any range, in both directions, with at least the requested value
-        prefix.
-        """
+        """`scan_heads` returns each row of any range, in both directions, with the requested value prefix."""
         rows = {key: (b"%03d" % number) * (4_000 if number % 2 else number) for number, key in enumerate(KEYS)}
         fill(storage, {"kv": rows})
         with storage.read() as txn:

@@ -31,9 +31,7 @@ class LongKeysContract(StorageKit):
     """Keys and rows up to the sizes that `key_bytes_max` and `value_bytes_max` claim."""
 
     def test_what_is_claimed_fits(self, storage: Storage) -> None:
-        """The longest key and largest row fit, also in a restore, and that key holds separate rows in separate
-        tables.
-        """
+        """The longest key and largest row fit, also in a restore; that key has a separate row in each table."""
         key = b"k" * longest_key_bytes(storage)
         row_bytes = LARGE_ROW_BYTES_MAX if held_by(storage) & LARGE_VALUES else ROW_BYTES_MAX
         rows = {"kv": {key: bytes(range(256)) * (row_bytes // 256)}, "tombstones": {key: b"another"}}
@@ -59,9 +57,7 @@ class LongKeysContract(StorageKit):
         _check(storage, {key: rows[key] for key in keys[1::2]}, keys, scans=0)
 
     def test_keys_that_begin_alike_are_in_order(self, storage: Storage) -> None:
-        """Thousands of keys that share their first 500 bytes stay sorted through random puts, replacements and
-        deletes.
-        """
+        """Thousands of keys with the same first 500 bytes stay sorted through random puts and deletes."""
         choice, longest = seeded(0), longest_key_bytes(storage)
         stems = [b"s" * length for length in (SHARED_BYTES, *range(SHARED_BYTES + 6, longest - 4, 241), longest - 4)]
         keys = [b"r", b"t", b"s" * (SHARED_BYTES - 1)]

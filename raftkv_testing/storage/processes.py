@@ -65,9 +65,7 @@ class Child:
         return self.receive()
 
     def rows(self, word: str) -> Rows:
-        """Return the rows that the reader process sees now (`word` is "newest") or in its open snapshot
-        ("pinned").
-        """
+        """Return the rows that the reader process sees now (`word` "newest") or in its snapshot ("pinned")."""
         answer = self.ask(word)
         assert isinstance(answer, list), (
             f"a reader in another process must work until it is closed, but at '{word}' it failed: {answer}"

@@ -47,9 +47,7 @@ class LifecycleContract(TransportKit):
                 served.hang_up()
 
     def test_a_port_in_use_is_a_clear_error(self, tmp_path: Path) -> None:
-        """If the port of any listener is taken, the transport fails to start, names the port, and leaves no port
-        bound.
-        """
+        """If a listener's port is taken, the transport fails to start, names the port, and leaves none bound."""
         with self.hosting(tmp_path / "count") as host:
             count = len(host.listeners)
         for number in range(count):

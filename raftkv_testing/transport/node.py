@@ -103,9 +103,7 @@ class StandInNode:
             connection.abort()
 
     def is_found(self) -> bool:
-        """Return whether the workers have reconnected: as many connections are ready as before the simulated
-        crash.
-        """
+        """Return whether as many worker connections are ready again as before the simulated node crash."""
         return sum(map(_is_worker_ready, self._server.connections)) >= self._before_death
 
 

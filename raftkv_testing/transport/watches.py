@@ -98,9 +98,7 @@ class WatchesContract(TransportKit):
         served.call(change)
 
     def _assert_received(self, served: Served, after: int, received: list[Event], rest: Iterator[Event]) -> None:
-        """Check that the watch events in `received` and `rest` are exactly the store's changes after revision
-        `after`.
-        """
+        """Check that the watch events in `received` and `rest` are exactly the changes after revision `after`."""
         wanted = _expected(served, after)
         asked = "a watch must tell every change once, in order, and in whole"
         for number, event in enumerate(wanted):
