@@ -43,7 +43,7 @@ def link(cuts: Iterable[Cut], twins: Mapping[int, int] | None = None) -> Links:
 
 
 def path_to(cut: Cut, links: Links) -> list[Cut]:
-    """Return the chain needed to restore `cut`: a full backup, then its increments in order."""
+    """Return the backups needed to restore the backup `cut`: a full backup, then its increments in order."""
     path = [cut]
     while before := links[path[-1]]:
         path.append(before)

@@ -52,7 +52,10 @@ class Leader:
         epoch: str,
         unsaved_since_s: float,
     ) -> None:
-        """`unsaved_since_s` is the assumed time of the last backup until the target has been read."""
+        """Prepare to back up `store` to the directory or bucket behind `connection`.
+
+        `unsaved_since_s` is the assumed time of the last backup, until the existing backups have been read.
+        """
         self._store, self._settings, self._connection = store, settings, connection
         self._cluster, self._epoch = cluster, epoch
         self._recipients = parse_recipients(settings.recipients)
@@ -207,7 +210,7 @@ class Leader:
             self._note_saved(position)
 
     def _note_saved(self, position: BackupPosition | None) -> None:
-        """Record a restorable position if it is the newest.
+        """Record that the store is backed up as far as `position`, unless a newer position is recorded.
 
         A full backup may finish before older increments do. Positions are compared by revision and not by time,
         because the previous leader's clock may differ.
@@ -216,7 +219,10 @@ class Leader:
             self.saved = position
 
     async def _schedule(self) -> None:
-        """Take full backups when due. Return once the increments have a gap and the upload queue is empty."""
+        """Take full backups when they are due.
+
+        Returns once the incremental backups have missed changes and all queued uploads are done.
+        """
         backoff = Backoff(self._settings.interval_s / 10, BACKOFF_MAX_S)
         full_at = 0.0
         while self._queue or not self._has_gap:

@@ -46,7 +46,7 @@ def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
 
 
 def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
-    """Raise BackupError unless the backup is this cluster's, and has its changes up to `due`."""
+    """Raise BackupError unless `fetched` is a backup of this cluster with all changes made before the time `due`."""
     revision, status = db.txn().revision, ask_node(db).own
     if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
         raise BackupError(

@@ -27,7 +27,7 @@ _logger = logging.getLogger("raftkv.backup")
 
 
 def marker_of(keep: str) -> bytes:
-    """Return the retention rules in canonical form, which each member publishes in its marker object."""
+    """Return the retention rules `keep` in canonical form, which members publish in the backup target to compare."""
     return ", ".join(f"{period_s} {age_s}" for period_s, age_s in sorted({*parse_rules(keep)})).encode()
 
 
@@ -40,7 +40,7 @@ class Retention:
         self.finding: Finding | None = None
 
     def now_s(self, catalog: Catalog) -> float:
-        """Return the current time for expiry, damped so that a clock jump cannot expire backups at once.
+        """Return the time against which backups expire, damped so that a clock jump cannot expire them at once.
 
         A jump before this term is visible only as a long interval between two backups.
         """

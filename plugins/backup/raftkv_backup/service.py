@@ -160,7 +160,10 @@ class _Member:
 
 
 def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) -> bool:
-    """Write this member's marker object, and return whether the leader's exists in the same target."""
+    """Write this member's marker object to the backup target, and return whether the leader's marker is there.
+
+    If it is, both members use the same directory or bucket.
+    """
     if target.get(own) != content:
         target.put(own, content)
     return own == leaders or target.get(leaders) is not None

@@ -29,7 +29,10 @@ _HEAD: Final = struct.Struct("!IIi")
 
 
 def encode(schema: bytes, rest: bytes, value: bytes | None) -> bytes:
-    """Encode a request. Without a value, it asks whether the schema is usable."""
+    """Encode a request for the validation subprocess to check `value` against `schema`.
+
+    `rest` is the value's key without the schema's prefix. Without a value, only the schema itself is checked.
+    """
     return _HEAD.pack(len(schema), len(rest), -1 if value is None else len(value)) + schema + rest + (value or b"")
 
 

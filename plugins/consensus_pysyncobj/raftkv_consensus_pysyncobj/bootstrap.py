@@ -120,9 +120,10 @@ class BootstrapCheck:
             connection.close()
 
     def _is_free(self, node_id: str, standing: Standing) -> bool:
-        """Return False if the peer has already bootstrapped the cluster that this node belongs to.
+        """Return whether a peer's reported membership, `standing`, lets this node bootstrap a new cluster.
 
-        Raises IdentityMismatch.
+        Returns False if the peer has already bootstrapped the cluster that this node belongs to. Raises
+        IdentityMismatch if the peer's members conflict with this node's.
         """
         engine = self._engine
         me, mine = engine.me, engine.context.identity.directory_id

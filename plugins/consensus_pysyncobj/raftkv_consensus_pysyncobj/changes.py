@@ -201,7 +201,7 @@ class Changes:
         return False
 
     async def _check_member(self, node_id: str, address: str, deadline: float) -> None:
-        """Accept adding a node that is a member already, if it is the same node at the same address."""
+        """Handle a request to add an existing member: succeed only if the same node responds at its address."""
         engine = self._engine
         link = engine.link(node_id)
         is_there = address in (engine.membership.now[node_id], *engine.addresses(node_id))
@@ -296,8 +296,11 @@ class Changes:
             )
 
     async def _check_leader(self, node_id: str | None, deadline: float) -> None:
-        """Raise OutcomeUnknown unless the requested member leads, or any other if none was named: the old leader may
-        have lost its majority, which leaves no leader."""
+        """After a leadership transfer, raise OutcomeUnknown unless the requested member leads.
+
+        If no member was requested, any other will do. The old leader may have lost its majority, which leaves no
+        leader.
+        """
         engine = self._engine
         raft = engine.raft
         wanted = [node_id] if node_id else engine.others()

@@ -64,7 +64,7 @@ class Clones:
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
     async def _check_address(self, hello: Hello) -> str:
-        """Return the reason to reject a peer that cannot be dialled back at its listed address, or "".
+        """Return the reason to reject a peer that cannot be dialled back at its known address, or "".
 
         Its messages would be ignored anyway.
         """

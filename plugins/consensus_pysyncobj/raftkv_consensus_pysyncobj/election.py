@@ -63,10 +63,10 @@ class Election(Protocol):
 
     @property
     def deadline(self) -> float:
-        """Monotonic time after which `tick` has something to do."""
+        """The monotonic time at which the election timeout expires and `tick` must be called."""
 
     def tick(self) -> None:
-        """Act on an election timeout that has passed. Not for a leader."""
+        """Handle the election timeout if it has expired. Do not call this on a leader."""
 
     def reset_timer(self) -> None:
         """Restart the election timer."""
@@ -141,7 +141,7 @@ _peer = functools.lru_cache(maxsize=256)(_Peer)
 
 
 class _Environment:
-    """Clock and journal of the instance that is running; everything runs on one thread."""
+    """The time and log that PySyncObj sees during the current call. All instances run on one thread."""
 
     now: float = 0.0
     journal: Journal | None = None
@@ -180,7 +180,11 @@ class _Journal(Journal):  # type: ignore[misc]  # PySyncObj is untyped
         return None, *self.log.last
 
     def add(self, _command: object, _index: int, _term: int) -> None:
-        """Ignore the first entry of a new leader, the only one that PySyncObj adds: `on_elected` appends it."""
+        """Ignore PySyncObj's request to append an entry.
+
+        The library only adds a new leader's first entry, and the `on_elected` callback appends that one to the real
+        log.
+        """
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:
         self.log.set_state(term, vote)

@@ -17,7 +17,10 @@ __all__ = ["forward", "forwarded"]
 
 
 async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) -> Position:
-    """Forward one entry; see `Consensus.submit`."""
+    """Send a proposed entry from this follower to the leader, and return its position in the leader's log.
+
+    The index is 0 if no response arrives. Raises Unavailable if the leader refuses. See `Consensus.submit`.
+    """
     term = engine.raft.term
     answer = await engine.ask(
         leader, lambda number: Forward(number, term, entry), deadline, give_up=lambda: engine.raft.term != term

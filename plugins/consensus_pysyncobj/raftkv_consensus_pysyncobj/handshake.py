@@ -49,7 +49,7 @@ class OtherSecret(WireError):
 
 
 def lost_disk_message(node_id: str) -> str:
-    """Error for a node whose data directory is not the member's."""
+    """Return the error message and remedy for a node that has a member's id but a different data directory."""
     return (
         f"{node_id} is {OTHER_DIRECTORY}. A node that lost its disk needs a new id: "
         "start it with another node.id (NODE_ID) and node.bootstrap = false, then "
@@ -131,8 +131,10 @@ class Greeting:
         return self.marks.introduce(self.process, mark) if self.marks else None
 
     def proof(self, *parts: bytes | str, previous: bool = False) -> bytes:
-        """Sign `parts` with the secret, or the `previous` one. They are encoded as a list, so that adjacent parts
-        cannot be shifted into each other."""
+        """Return an HMAC of `parts` that proves knowledge of the cluster secret, or of the `previous` secret.
+
+        The parts are encoded as a list, so that bytes cannot be shifted from one part into the next.
+        """
         secret = self.previous_secret if previous else self.secret
         return hmac.digest(secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
 

@@ -55,7 +55,7 @@ class _Saved(msgspec.Struct):
 
 
 class Peers(Protocol):
-    """The subset of `RaftNode` that `Marks` uses."""
+    """The part of `RaftNode` that log rollback detection (`Marks`) needs to reach the other members."""
 
     membership: Membership
     places: Places
@@ -312,7 +312,10 @@ class Marks:
         )
 
     def _refuse(self, witness: str, reason: str) -> None:
-        """Stop the node; permanently, unless its settings allow the loss of writes."""
+        """Stop this node, because the peer `witness` has shown that its log lost or changed committed entries.
+
+        The node also refuses later starts, unless its settings allow the loss of writes.
+        """
         address = self._peers.places.listed(witness)
         reason = f"{reason}. The witness is {witness} at {address}"
         if self._context.syncs and not self._refusal.reason:

@@ -77,7 +77,7 @@ class Membership:
         self._configs = [_Config(at.index, *decode_members(stored))] if stored else []
 
     def note(self, entry: Entry) -> bool:
-        """Record a membership entry; return whether it was a new one."""
+        """Adopt the members in a log entry if it is a new membership change, and return whether it was."""
         if entry.kind != EntryKind.CONFIG or entry.index <= self.index:
             return False
         self._configs.append(_Config(entry.index, *decode_members(entry.data)))

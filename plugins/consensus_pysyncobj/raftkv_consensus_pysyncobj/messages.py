@@ -73,8 +73,11 @@ class Commit(_Message, tag="commit"):
 
 
 class Ack(_Message, tag="ack"):
-    """If `matched`, the sender's log durably matches the leader's up to `index`. Else the sender needs entries from
-    `index` on; 0 requests nothing."""
+    """A follower's response to the leader's entries or heartbeat.
+
+    If `matched`, the follower's log durably matches the leader's up to `index`. Otherwise the follower needs entries
+    from `index` on; 0 requests nothing.
+    """
 
     term: int
     round: int

@@ -1,4 +1,4 @@
-"""Shared base of a member's parts: its log, Raft, links, waiting tasks and requests to peers."""
+"""The state that the modules of the Raft engine share: log, Raft state, peer connections and pending requests."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ class RaftNode(ABC):
 
     @abstractmethod
     def resume_trim(self) -> None:
-        """Drop the entries that the last `trim` kept for a member, if it needs them no more."""
+        """Trim the log entries that the last `trim` retained for a lagging member, once it no longer needs them."""
 
     async def until(self, condition: Callable[[], bool], deadline: float) -> bool:
         """Wait until `condition` holds; False if `deadline` (monotonic) passes first. Checked whenever something

@@ -25,7 +25,7 @@ class Meeting(NamedTuple):
 
 
 class Places:
-    """The addresses of all nodes, as this one knows them."""
+    """Chooses where to dial each peer, from the configuration, the membership and past connections."""
 
     def __init__(self, context: ConsensusContext, membership: Membership) -> None:
         self._context = context

@@ -1,4 +1,7 @@
-"""The engine that the core calls: its start and stop, its steps on the event loop, and how it applies entries."""
+"""The `Consensus` implementation of the `pysyncobj` plugin: one Raft member on the node's event loop.
+
+This module starts and stops the member, drives its timers, and applies committed entries to the state machine.
+"""
 
 from __future__ import annotations
 
@@ -322,7 +325,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.wake()  # acknowledgements to the leader leave before entries are applied
 
     def _apply_run(self) -> bool:
-        """Apply a run of entries that are committed and durable here; return whether more are left."""
+        """Apply one batch of entries that are committed and synced on this node; return whether more are left."""
         raft, machine = self.raft, self.machine
         before, end = machine.applied.index, min(raft.commit, self.log.synced_index)
         self._applied = before
@@ -573,7 +576,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.wake()
 
     async def _leave(self) -> None:
-        """Transfer leadership, as this node must not lead."""
+        """Give up leadership because this node must not lead: transfer it, or step down if that fails."""
         term = self.raft.term
         with suppress(RequestError):  # without a successor, the other members hold an election
             await self.changes.hand_over(None, HAND_OVER_TIMEOUT_S)

@@ -93,6 +93,6 @@ class Raft:
             self.followers.pop(node_id, None)
 
     def _track(self, node_id: str, next_index: int) -> None:
-        """Begin to track a peer whose log is unknown."""
+        """Start tracking a peer's replication progress. Its log is unknown, so sending begins at `next_index`."""
         connected = node_id in self._connected
         self.followers[node_id] = Follower(node_id, next_index, self._monotonic(), connected=connected)

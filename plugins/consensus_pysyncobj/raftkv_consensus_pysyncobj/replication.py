@@ -50,7 +50,10 @@ def quorum_value(others: Sequence[N], mine: N) -> N:
 
 
 class Replicator(Votes):
-    """Handles messages about entries, as a follower and as the leader. The leader's part begins at `_on_elected`."""
+    """Replicates the Raft log: sends and commits entries as the leader, and appends them as a follower.
+
+    The leader's methods begin at `_on_elected`.
+    """
 
     def __init__(
         self,
@@ -120,7 +123,7 @@ class Replicator(Votes):
         self._fatal(f"the engine failed on {on}: {error!r}")
 
     def stop(self) -> None:
-        """Stop sending messages after syncs."""
+        """Stop sending the messages that wait for a log sync, such as acknowledgements."""
         self._stopped = True
 
     @property
@@ -196,7 +199,7 @@ class Replicator(Votes):
         return new
 
     def _acknowledge(self, peer: str, ack: Ack) -> None:
-        """Send an acknowledgement, unless the same sync also allows a newer one."""
+        """Acknowledge synced entries to the leader, unless a newer acknowledgement is ready and covers them."""
         newest = self._newest_ack
         if ack is newest or not ack.index <= newest.index <= self._log.synced_index:
             self._send(peer, ack)
@@ -305,7 +308,7 @@ class Replicator(Votes):
         self.raft.round = max(self.raft.round + 1, int(self._context.clock.boottime() * ROUNDS_PER_SECOND))
 
     def serve_lagging(self) -> None:
-        """Send more entries to lagging followers that may be sent more."""
+        """Send the next batch of entries to each lagging follower that flow control no longer holds back."""
         for peer in [peer for peer in self.raft.followers if peer in self.lagging]:
             follower = self.raft.followers[peer]
             if not self._must_wait(follower):
@@ -365,8 +368,10 @@ class Replicator(Votes):
         )
 
     def _inflight_is_full(self, follower: Follower) -> bool:
-        """Whether too much is in flight. Does not apply to a follower that needs a snapshot, as the log no longer has
-        its next entry."""
+        """Return whether a follower has too many unacknowledged bytes to be sent more entries.
+
+        Always False for a follower that needs a snapshot because the log no longer has its next entry.
+        """
         return follower.inflight_bytes > INFLIGHT_BYTES_MAX and follower.next > self._log.base.index
 
     def throttle_wait_s(self, peer: str) -> float:

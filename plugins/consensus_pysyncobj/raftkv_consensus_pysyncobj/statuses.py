@@ -23,7 +23,7 @@ _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
 
 class Statuses:
-    """Status of all members, this node included."""
+    """Reports the status of all cluster members, from this node's own view or by querying the leader."""
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine

@@ -34,7 +34,10 @@ class Throttle:
     """
 
     def __init__(self, clock: Clock, rate_bytes: int, *, burst_s: float) -> None:
-        """Unused allowance of up to `burst_s` carries over, as callers check only now and then."""
+        """Allow each lagging member `rate_bytes` per second of catch-up traffic.
+
+        Up to `burst_s` seconds of unused allowance carry over, because callers check only now and then.
+        """
         self._clock = clock
         self._rate_bytes = rate_bytes
         self._burst_s = burst_s

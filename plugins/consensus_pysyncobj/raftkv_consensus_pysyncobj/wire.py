@@ -210,8 +210,10 @@ class Wire:
         queue_bytes_max: int,
         tls: MemberTlsSettings = _NO_TLS,
     ) -> None:
-        """Reconnect when a peer's host has not responded for `silence_s`, or when more than `queue_bytes_max` wait
-        to be sent.
+        """Prepare the peer connections, which authenticate with the cluster `secret`.
+
+        A connection is reopened when the peer's host has not responded for `silence_s`, or when more than
+        `queue_bytes_max` bytes wait to be sent.
         """
         self.context = context
         self.queue_bytes_max = queue_bytes_max

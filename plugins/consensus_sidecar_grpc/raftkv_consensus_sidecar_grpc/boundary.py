@@ -49,7 +49,11 @@ class Boundary(StateMachineServicer):
     def __init__(
         self, context: ConsensusContext, applied: Callable[[Sequence[Entry]], None], token_file: str = ""
     ) -> None:
-        """`applied` is called with the entries just applied. `token_file` holds the tokens that `Apply` requires."""
+        """Prepare the RPC service that the sidecar calls; `listen` starts it.
+
+        `applied` is called with the entries just applied. `token_file` holds the tokens that the legacy `Apply` RPC
+        requires.
+        """
         self._context = context
         self._on_applied = applied
         self._tokens = Tokens(token_file) if token_file else None

@@ -57,7 +57,7 @@ class ExitStatus(NamedTuple):
 
 
 def _environment() -> dict[str, str]:
-    """Give the sidecar half of the usable cores, unless GOMAXPROCS is set. DESIGN.md has the reason."""
+    """Return the sidecar's environment, in which GOMAXPROCS defaults to half the usable cores (see DESIGN.md)."""
     threads = os.environ.get("GOMAXPROCS") or str(max(1, system.usable_cores() // 2))
     return {**os.environ, "GOMAXPROCS": threads}
 

@@ -20,8 +20,10 @@ __all__ = ["Proposals"]
 
 
 class Proposals:
-    """Submits entries to the sidecar that `serving` returns; `serving` raises Unavailable if there is none. Each
-    entry is sent at once, as the core has batched them already."""
+    """Submits proposed log entries to the sidecar, each at once, because the core has batched them already.
+
+    The callback `serving` returns the running sidecar's session, or raises Unavailable.
+    """
 
     def __init__(self, context: ConsensusContext, serving: Callable[[], Session]) -> None:
         self._context = context
@@ -30,7 +32,7 @@ class Proposals:
         """Entries submitted since the start."""
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position:
-        """Submit one entry; see `Consensus.submit`."""
+        """Send one entry to the sidecar, and return its position in the leader's log; see `Consensus.submit`."""
         try:
             check_entry(entry)
         except MachineFault as error:

@@ -96,8 +96,11 @@ class Session:
         address: str,
         logger: Any,
     ) -> Session:
-        """Start the process. `answer` handles its frames. Raises NotStarted, or ConfigError if the program can never
-        run."""
+        """Start a sidecar process with `command`, send it the configuration `line`, and return its session.
+
+        `answer` handles the requests that the sidecar sends to the node. Raises NotStarted, or ConfigError if the
+        program can never run.
+        """
         wire = FrameSocket(answer)
         try:
             child = await Child.start(command, line, wire, logger)

@@ -217,8 +217,10 @@ class SidecarConsensus(Consensus):
             await self.context.clock.sleep(WATCH_RETRY_INTERVAL_S)
 
     async def _notice_silence(self, session: Session) -> None:
-        """Detect a silent sidecar. Counts missing statuses instead of time: if this process was suspended, statuses
-        are waiting to be read."""
+        """Log a warning and forget the known leader when the sidecar stops sending its periodic status.
+
+        This counts missed statuses instead of time: if this process was suspended, statuses are waiting to be read.
+        """
         self._missed = 0
         while not (await asyncio.wait((session.child.ended,), timeout=STATUS_INTERVAL_S))[0]:
             self._missed += 1
@@ -269,7 +271,7 @@ class SidecarConsensus(Consensus):
         return (self._known.leader or None) if self._known.role != pb.ROLE_STOPPED else None
 
     def _applied(self, entries: Sequence[Entry]) -> None:
-        """Note membership changes among the entries that were just applied."""
+        """Update the cached member list from any membership changes among the entries just applied."""
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
                 self._known.membership.ParseFromString(entry.data)

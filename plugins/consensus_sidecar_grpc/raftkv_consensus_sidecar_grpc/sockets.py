@@ -20,7 +20,7 @@ _SIDECAR_NAME: Final = "raft.sock"
 
 
 class Sockets:
-    """The two addresses in gRPC's format, `unix:/path` or `host:port`."""
+    """The addresses at which the node and its sidecar serve gRPC to each other, as `unix:/path` or `host:port`."""
 
     def __init__(self, directory: Path, settings: SidecarSettings) -> None:
         """Choose the addresses, creating a socket directory if needed. Raises OSError if that fails."""

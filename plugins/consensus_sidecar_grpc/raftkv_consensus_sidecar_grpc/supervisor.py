@@ -60,7 +60,10 @@ class Supervisor:
         watch: Callable[[Session], Coroutine[Any, Any, None]],
         lost: Callable[[], None],
     ) -> None:
-        """`watch` runs for each started sidecar; `lost` is called when one has exited."""
+        """Locate the sidecar binary and prepare its configuration, without starting it.
+
+        `watch` runs for each started sidecar; `lost` is called when a sidecar has exited.
+        """
         self._context = context
         self._settings = settings
         self._boundary = boundary
@@ -203,7 +206,10 @@ class Supervisor:
     # ---------------------------------------------------------------- restarts
 
     async def keep_running(self, heard: asyncio.Event) -> None:
-        """Start the task that restarts exited sidecars. Returns after the first status, or after a fatal failure."""
+        """Start the task that restarts the sidecar whenever it exits.
+
+        Returns once `heard` is set, which signals the sidecar's first status report, or after a fatal failure.
+        """
         self._supervising = self._context.spawn(self._supervise(), "sidecar")
         hearing = asyncio.ensure_future(heard.wait())
         await asyncio.wait((hearing, self._supervising), return_when=asyncio.FIRST_COMPLETED)

@@ -182,7 +182,10 @@ class Database:
     # ---------------------------------------------------------------- the map
 
     def renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool:
-        """Return whether a map resize replaced `read`'s transaction `failed`, so that the call can be retried."""
+        """Return whether a failed read can be retried because a map resize replaced its LMDB transaction.
+
+        `failed` is the transaction in which the call on `read` failed.
+        """
         with self.lock:
             return not read.ended and read.txn is not failed
 

@@ -112,8 +112,11 @@ class LmdbStorage(Storage):
     # ---------------------------------------------------------------- space
 
     def space(self) -> Space:
-        """Return used and free bytes. The reserve's file already reduces the free space of the file system; here it
-        is also subtracted from the store's own limit."""
+        """Return the store's used and free bytes. The disk space reserved for emergencies does not count as free.
+
+        The reserve file already reduces the file system's free space; here it is also subtracted from the store's own
+        size limit.
+        """
         pages = self._database.pages()
         free, limit = pages.free_bytes + self._growth_bytes(pages), self._database.limit_bytes or 0
         held = self._reserve.size_bytes if self._reserve.held else 0

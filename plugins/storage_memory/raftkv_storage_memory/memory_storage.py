@@ -79,7 +79,7 @@ class MemoryStorage(Storage):
             self._restore.discard()
 
     def _switch(self, tables: MemoryTables) -> None:
-        """Replace the tables. The old ones stay in memory only while snapshots use them."""
+        """Make restored `tables` the live data. The old tables stay in memory only while snapshots use them."""
         self._tables, self._restore = tables, None
         self._generation += 1
 

@@ -95,7 +95,10 @@ class MemoryTables:
     def scan(
         self, table: str, start: bytes, end: bytes | None, reverse: bool, pin_now: Callable[[], Pin]
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield rows in order, read in chunks. `pin_now` raises if the transaction has ended meanwhile."""
+        """Yield a table's rows with start <= key < end as of one snapshot, reading them in chunks.
+
+        `pin_now` returns that snapshot, and raises if the transaction has ended meanwhile.
+        """
         found = self._tables[table]
         pin_now()
         return self._scan(found, start, end, reverse, pin_now)
@@ -140,7 +143,7 @@ class MemoryTables:
             return pin
 
     def unpin(self, pin: Pin) -> None:
-        """Close a snapshot. If it was the pin's last, merge the pin's undo log into the next older pin."""
+        """Close a snapshot. If no other reads the same commit, merge its undo log into the next older one."""
         with self._lock:
             pin.open -= 1
             if pin.open:
@@ -164,7 +167,7 @@ class MemoryTables:
             return count
 
     def _drop_tombstones(self, oldest: Pin) -> None:
-        """After the oldest pin has closed, remove the tombstones that only it needed from the index."""
+        """After the oldest snapshot has closed, remove from the index the deleted keys that only it could see."""
         for name, notes in oldest.notes.items():
             table = self._tables[name]
             for key in notes.keys() & table.tombstones:
@@ -188,8 +191,10 @@ class MemoryTables:
         self._writing = False
 
     def apply(self, changed: Mapping[str, Mapping[bytes, bytes | None]]) -> None:
-        """Commit the changes. A pin on the previous state hides the unfinished commit, so the lock is not held
-        throughout."""
+        """Commit `changed`, the new rows by table and key; None deletes a row.
+
+        A snapshot of the previous state hides the unfinished commit from readers, so the lock is not held throughout.
+        """
         before = self.pin()
         try:
             for name, rows in changed.items():
@@ -261,7 +266,7 @@ def _row_at(table: _Table, key: bytes, pin: Pin | None) -> bytes | None:
 
 
 def _merge_notes(notes: dict[str, _Rows], older: dict[str, _Rows]) -> None:
-    """Merge a closing pin's undo log into that of the next older pin, whose entries take precedence."""
+    """Merge a closing snapshot's undo log into that of the next older snapshot, whose entries take precedence."""
     for name, rows in notes.items():
         mine = older.get(name)
         if mine is None:

@@ -15,7 +15,7 @@ __all__ = ["main"]
 
 
 def main(connect: Callable[[], Awaitable[Store]] = connect_to_node) -> int:
-    """Serve with the configuration that RAFTKV_RESOLVED names. Returns the exit status."""
+    """Run the HTTP server, and return its exit status. The variable RAFTKV_RESOLVED names the configuration file."""
     follow_supervisor()
     try:
         try:

@@ -30,7 +30,7 @@ class Counters:
     """The counters in shared memory. The master creates them, and workers inherit them."""
 
     def __init__(self, routes: Sequence[str], workers: int) -> None:
-        """`routes`: names of the routes to count; number 0 is for requests without a route."""
+        """Allocate request counters for each worker and each of `routes`. Index 0 counts unrouted requests."""
         self.routes = tuple(routes)
         size = _FIXED + len(self.routes) * _PER_ROUTE
         # The age of the worker that owns each array. A worker that is being replaced still owns its array.

@@ -42,7 +42,11 @@ class Problem(Exception):
         headers: Mapping[str, str] | None = None,
         members: Mapping[str, float | str] | None = None,
     ) -> None:
-        """`members`: additional fields of the document."""
+        """Create an error with an HTTP `status`, a machine-readable `code` and the message `detail`.
+
+        `outcome` says whether the request may have been applied. `members` are additional fields of the JSON
+        document.
+        """
         super().__init__(detail)
         self.status = status
         self.code = code

@@ -120,7 +120,10 @@ class Http1:
                 return
 
     def on_half_close(self) -> bool:
-        """Return whether to still respond after EOF. Watches and lock waits are cancelled: the client may be gone."""
+        """Handle EOF from the client; return whether to keep the connection open for the pending response.
+
+        Watches and lock waits are cancelled, because the client may be gone.
+        """
         request = self._request
         if request is None or not request.is_complete or request.route.waits:
             return False

@@ -28,7 +28,10 @@ class Port(NamedTuple):
 
 
 def read_port(url: SplitResult, own: Credentials, client: Credentials) -> Port:
-    """Probe a port's TLS setup. `own` are this port's credentials, and `client` etcd's. Raises OSError."""
+    """Probe the TLS setup of the port at `url`, and whether it would work for etcd's existing clients.
+
+    `own` are credentials that work at this port, and `client` those of an etcd client. Raises OSError.
+    """
     if url.scheme != "https":
         return Port(has_tls=False)
     port = Port(names=frozenset(read_certified_names(url, own)))

@@ -108,7 +108,7 @@ class Follower:
         say(f"copied revision {newest}; revisions before {start} count as compacted here")
 
     def step(self, wait_s: float, until: int | None = None) -> None:
-        """Replay the revisions that the watch has delivered, up to `until`."""
+        """Apply to RaftKV the next revisions from the watch on etcd, up to `until`; wait `wait_s` for some."""
         if (revisions := self._take(wait_s)) and until is not None and revisions[-1][0] > until:
             revisions = [each for each in revisions if each[0] <= until]
             self.close()
@@ -131,7 +131,7 @@ class Follower:
             self._report_lag(self.revision)
 
     def catch_up(self, revision: int) -> None:
-        """Replay up to `revision`. RaftKV gets further only if a new snapshot has to be copied."""
+        """Replay etcd's changes into RaftKV up to `revision`, or beyond if a new snapshot has to be copied."""
         while self.revision < revision:
             self.step(0.1, revision)
 

@@ -204,7 +204,10 @@ class Move:
             self._send_users(follower, users)
 
     def _follow(self, follower: Follower) -> None:
-        """Replicate and verify until `--cut` or the operator has disconnected etcd's clients."""
+        """Verify the copied data, and keep replicating etcd until its clients are disconnected for the cutover.
+
+        The command given with `--cut`, or the operator, disconnects them.
+        """
         follower.catch_up(self.etcd.header().revision)
         compare(self.etcd, self.raftkv, follower)
         follower.sync_leases()

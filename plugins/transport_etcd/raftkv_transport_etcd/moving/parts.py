@@ -25,7 +25,9 @@ _REPLACED_MAX: Final = COMMAND_REPLACED_BYTES_MAX // LARGE_ROW_BYTES_MAX
 def copy_commands(
     source: str, revision: int, changes: Iterable[tuple[MovedKey, bool]], newest: list[MovedKey]
 ) -> Iterator[bytes]:
-    """Yield the batched copy commands, except the final one: keys modified at `revision` go into `newest`.
+    """Yield the commands that copy etcd's keys at `revision` into RaftKV, in batches.
+
+    Keys modified at `revision` itself are appended to `newest` instead, for the caller's final command.
 
     Each change is a key and whether it overwrites an existing one.
     """

@@ -89,7 +89,10 @@ class Server:
         return self.repeat(send)
 
     def stream(self, path: str, requests: Iterator[Message], kind: type[MessageT]) -> Any:
-        """Return gRPC's iterator of responses, which can be cancelled. Use it within `repeat`."""
+        """Open the streaming RPC at `path`, and return gRPC's cancellable iterator of responses.
+
+        Use it within `repeat`, which retries failures on the next member.
+        """
         method = self._channels[self._current].stream_stream(_full_method_path(path), _serialize, kind.FromString)
         return method(requests, metadata=self._metadata())
 
@@ -97,7 +100,7 @@ class Server:
         return self.call("KV/Range", pb.RangeRequest(**fields), pb.RangeResponse)
 
     def header(self) -> pb.ResponseHeader:
-        """Return a header with the newest acknowledged revision."""
+        """Query the cluster for a response header, which has its newest acknowledged revision."""
         return self.range(key=b"\0", count_only=True).header
 
     def members(self) -> Sequence[pb.Member]:

@@ -26,7 +26,10 @@ class Streams:
     """Counts the open watch and keep-alive streams per etcd member. An unreachable one keeps its last count."""
 
     def __init__(self, members: Sequence[pb.Member], given: Sequence[SplitResult], credentials: Credentials) -> None:
-        """Members are queried at the `given` URLs, and at their advertised URLs if none of those reaches them."""
+        """Prepare to read the metrics of etcd's voting members.
+
+        A member is queried at the `given` URLs, and at its advertised URLs if none of those reaches it.
+        """
         self._members = [each for each in members if not each.isLearner]  # a learner serves neither kind
         self._given, self._credentials = set(given), credentials
         self._counts: dict[int, int] = {}

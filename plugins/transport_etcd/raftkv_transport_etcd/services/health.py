@@ -60,14 +60,17 @@ class Health:
         return ""
 
     async def check(self, request: HealthCheckRequest, _address: str) -> HealthCheckResponse:
-        """As in etcd, only the server as a whole has a status: whether it can serve serializable reads."""
+        """Serve the gRPC health `Check`: report SERVING if the node can serve serializable reads.
+
+        As in etcd, only the server as a whole has a status.
+        """
         if request.service:
             raise InvalidRequest('unknown service; ask for "", the whole server', code="no_such_route")
         is_down = await self.failure_of("serializable_read")
         return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING if is_down else HealthCheckResponse.SERVING)
 
     async def watch(self, request: HealthCheckRequest) -> AsyncGenerator[bytes, None]:
-        """Yield the status, and then each change of it."""
+        """Serve the gRPC health `Watch`: yield the serialized serving status now and whenever it changes."""
         if not self._watches_left:
             raise Overloaded("this worker has too many watches of its health; use Check, or retry later")
         sent, response = None, HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)

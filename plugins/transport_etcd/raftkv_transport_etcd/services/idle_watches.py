@@ -92,7 +92,7 @@ class IdleWatches:
         return 2 * revisions_left <= limits[0] or 2 * bytes_left <= limits[1]
 
     async def _first_safe(self, newest: int, limits: tuple[int, int]) -> int:
-        """Bisect for the oldest revision in the newer half of the history."""
+        """Bisect for the oldest revision not close to compaction: the first in the newer half of the history."""
         at_risk, safe = self._oldest, newest
         while safe - at_risk > 1:
             middle = (at_risk + safe) // 2

@@ -71,7 +71,7 @@ class Locks:
         return self._leader(claims, revision)
 
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
-        """Send the leader, and then each new leader and each value that a leader proclaims."""
+        """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value."""
         if not (requests := await call.receive()):
             raise InvalidRequest("the request is missing", code="malformed")
         name = requests[0].name

@@ -32,7 +32,10 @@ class Progress:
         watches: Collection[Watch],
         answer: Callable[[int], None],
     ) -> None:
-        """`watches` is a view of the stream's watches. `answer(revision)` sends the response."""
+        """Prepare to serve progress requests for `watches`, a live view of the stream's watches.
+
+        `answer(revision)` sends the progress response to the client.
+        """
         self._store = store
         self._groups = groups
         self._call = call

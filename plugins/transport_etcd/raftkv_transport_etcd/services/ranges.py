@@ -66,7 +66,10 @@ class Ranges:
         return response
 
     async def stream(self, store: Store, request: pb.RangeRequest) -> AsyncGenerator[bytes, None]:
-        """Yield a response for each page. As in etcd, only the last one has the header, `count` and `more`."""
+        """Serve RangeStream: yield a serialized response for each page of the range.
+
+        As in etcd, only the last response has the header, `count` and `more`.
+        """
         check_range(request)
         if not self._node.newest_sent:
             await self._make_first_revision(request)

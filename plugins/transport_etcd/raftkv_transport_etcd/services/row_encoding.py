@@ -56,7 +56,10 @@ class _Encoder:
         """The encoded size of each row so far, packed at 64 bits per row."""
 
     def add(self, tag: int, numbers: int) -> list[int]:
-        """Encode a varint field for all rows, as one plane per output byte. The numbers must be below 2**63."""
+        """Encode a protobuf varint field for all rows at once. `numbers` packs one value below 2**63 per row.
+
+        Returns one *plane* per output byte: a large integer that holds that byte for every row.
+        """
         present = self._mark_nonzero(numbers)
         planes = [tag * present]
         self.sizes += present
@@ -69,13 +72,16 @@ class _Encoder:
         return planes
 
     def add_lengths(self, tag: int, strings: list[bytes]) -> list[int]:
-        """Encode the tag and length prefix of a bytes field for all rows, as one plane per output byte."""
+        """Encode the tag and length prefix of a protobuf bytes field for all rows at once.
+
+        Returns one *plane* per output byte: a large integer that holds that byte for every row.
+        """
         lengths = _as_integer(array("Q", [*map(len, strings)]))
         self.sizes += lengths
         return self.add(tag, lengths)
 
     def split(self, planes: list[int]) -> list[bytes]:
-        """Transpose byte planes into the encoded bytes of each row."""
+        """Return the encoded bytes of each row, given `planes`: integers that each hold one byte of every row."""
         empty = _SEPARATOR + bytes(len(planes))
         table = bytearray(empty) * self._count
         for at, plane in enumerate(planes, len(_SEPARATOR)):

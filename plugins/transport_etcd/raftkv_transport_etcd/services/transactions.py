@@ -45,8 +45,10 @@ _OPERATORS: Final = {
 
 
 def plain_gets(request: pb.TxnRequest) -> list[pb.RangeRequest]:
-    """Return the operations if the transaction does nothing but get a few keys; otherwise []. Such a transaction
-    needs no command. Raises InvalidRequest."""
+    """Return the operations if the transaction does nothing but get a few keys; otherwise [].
+
+    Such a transaction can be served without a log entry. Raises InvalidRequest.
+    """
     if request.compare or request.failure or len(request.success) > PLAIN_GETS_MAX:
         return []
     gets = [each.request_range for each in request.success]
@@ -82,7 +84,7 @@ async def execute(send: Callable[[bytes], Awaitable[Outcome]], command: bytes) -
 
 
 def _count(request: pb.TxnRequest, operations_max: int) -> int:
-    """Return the number of all compares and operations, after checking the limits."""
+    """Count a transaction's compares and operations, including nested ones. Raises InvalidRequest if too many."""
     lengths = len(request.compare), len(request.success), len(request.failure)
     if max(lengths) > operations_max:
         raise InvalidRequest(

@@ -62,7 +62,10 @@ class Watch:
         revision: int,
         moved: asyncio.Event,
     ) -> None:
-        """Create a watch at the store's current `revision`. `moved` is the stream's `Progress.moved` event."""
+        """Create a watch at the store's current `revision`.
+
+        `moved` wakes the task that serves the stream's progress requests when the watch changes state.
+        """
         self.call = call
         self.span = span
         self.moved = moved
@@ -90,7 +93,10 @@ class Watch:
         return self.sent or self.began_after
 
     def skip_quiet_part(self, page: ChangesPage) -> None:
-        """Advance to just before the first unsent change in `page`, so that compacting up to there is harmless."""
+        """Advance the watch's revision to just before the first change in `page` that it has not sent.
+
+        A compaction up to that revision then cannot cancel the watch.
+        """
         first = bisect_right(page.changes, self.after, key=_revision_of)
         self.after = max(self.after, page.changes[first].revision - 1 if first < len(page.changes) else page.revision)
 

@@ -33,7 +33,10 @@ class AccessControl:
     """Authenticates and authorizes the requests of one HTTP listener."""
 
     def __init__(self, bind: str, authenticator: Authenticator, *, hosts: Collection[str] = ()) -> None:
-        """`hosts`: names allowed in Host, in addition to addresses, `localhost` and this machine's name."""
+        """Set up access control for the listener at the address `bind`.
+
+        `hosts` are names allowed in the Host header, in addition to addresses, `localhost` and this machine's name.
+        """
         self._authenticator = authenticator
         self._open_store = authenticator.enter() if authenticator.is_open else None
         address = Address.parse(bind)

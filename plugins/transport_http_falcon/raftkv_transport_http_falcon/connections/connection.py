@@ -91,7 +91,11 @@ class ServerConnection(asyncio.Protocol):
     )
 
     def __init__(self, shared: WorkerState, loop: asyncio.AbstractEventLoop, is_stale: bool = False) -> None:
-        """With `is_stale`, the connection waited so long for `accept` that its writes are rejected."""
+        """Create the protocol for an accepted connection.
+
+        `is_stale` means that it waited so long for `accept` that the client may have given up, so its write requests
+        are rejected.
+        """
         self.shared = shared
         self.loop = loop
         self.is_lost = False
@@ -239,7 +243,10 @@ class ServerConnection(asyncio.Protocol):
                 self._refuse(scope[REFUSAL])
 
     def _count_body_bytes(self, other: ServerConnection) -> int:
-        """Return the body bytes that `other` has reserved; 0 for this connection, so each user can send one body."""
+        """Return the memory that the connection `other` has reserved for request bodies.
+
+        This connection counts as 0, so that each user can always send one body.
+        """
         return 0 if other is self else other._reader.reserved + (other._exchange.reserved if other._exchange else 0)
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:

@@ -72,8 +72,11 @@ class Receiver(Source, Protocol):
     """The connection callbacks that the HTTP request parser (`Reader`) invokes."""
 
     def take(self, scope: Scope, body: bytes, *, keep_alive: bool, reserved: int) -> None:
-        """Accept a complete request. `reserved`: its share of `bodies_bytes`, which the receiver has to release.
-        Raises Problem."""
+        """Accept a completely parsed request for handling. Raises Problem.
+
+        `reserved` is the memory that its body takes from the worker's budget (`bodies_bytes`); the receiver must
+        release it.
+        """
 
     def admit(self, scope: Scope) -> bool:
         """Check a request before its body arrives. Returns whether the body will be read. Raises Problem."""
@@ -120,7 +123,7 @@ class Reader:
     def __init__(
         self, receiver: Receiver, shared: WorkerState, loop: asyncio.AbstractEventLoop, base_scope: Scope
     ) -> None:
-        """`base_scope`: the entries that the scopes of all requests share."""
+        """Create a parser that passes requests to `receiver`. Each request's ASGI scope extends `base_scope`."""
         self._receiver = receiver
         self._shared = shared
         self._limits = shared.limits

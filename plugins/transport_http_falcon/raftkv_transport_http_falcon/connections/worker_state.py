@@ -41,7 +41,10 @@ class WorkerState:
         *,
         node_id: str,
     ) -> None:
-        """`management`: the application of the management listener, and its address."""
+        """Create the state for a worker whose application `data` serves the client listener.
+
+        `management` is the application and address of the management listener, if there is one.
+        """
         self.limits = limits
         self.metrics = metrics
         self.log = RequestLog(limits)

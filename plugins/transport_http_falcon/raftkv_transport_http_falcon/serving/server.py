@@ -67,7 +67,10 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
         sockets: Sequence[socket.socket],
         from_file: Mapping[str, Any],
     ) -> None:
-        """`sockets` come from `listen`; gunicorn takes them over. `from_file` is from `read_gunicorn_config`."""
+        """Configure gunicorn to serve on the listening `sockets`, which it takes over.
+
+        `from_file` holds the user's gunicorn settings, from `read_gunicorn_config`.
+        """
         self.config = config
         self.settings = settings
         added_paths = [route.path for _, route in find_routes(node_registry(config.disabled))]
@@ -124,7 +127,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
             arbiter.LISTENERS[:] = [*clients, *management]
 
     def _split(self, listeners: list[Any]) -> tuple[list[Any], list[Any]]:
-        """Split listeners, in the order of `listen`, into those for clients and the management listener's."""
+        """Split the listening sockets into those for clients and the management socket, which is last if present."""
         clients = len(listeners) - bool(self.settings.management_bind)
         return listeners[:clients], listeners[clients:]
 

@@ -22,7 +22,10 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 async def announce(store: Store, shared: WorkerState) -> None:
-    """Keep the response headers `Raftkv-Succeeds` and `Raftkv-Impaired` up to date, until cancelled."""
+    """Keep the response headers `Raftkv-Succeeds` and `Raftkv-Impaired` up to date, until cancelled.
+
+    They tell clients which cluster (epoch) this one has replaced in a recovery, and whether this member is degraded.
+    """
     known = b""
     while True:
         shared.set_header("raftkv-impaired", store.leader_monitor().impairment)

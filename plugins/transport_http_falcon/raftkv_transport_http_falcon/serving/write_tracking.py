@@ -40,9 +40,10 @@ class _Tracked:
 
 
 def _begin_write(method: Callable[..., Awaitable[Any]], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
-    """Call a write method, and count the write at once rather than when it is awaited.
+    """Call a write method of the store, and record at once that the current request may have changed data.
 
-    The plugin may hand the write to a task, and fail before that task starts.
+    Recording that when the write is awaited would be too late: the plugin may hand the write to a task, and fail
+    before that task starts.
     """
     scope = CURRENT_SCOPE.get({WRITES: 0})
     write = method(*arguments, **options)

@@ -182,7 +182,10 @@ class _Import:
             self.unchanged += len(part) - len(puts)
 
     async def _changes(self, puts: list[Operation]) -> list[Operation]:
-        """Filter out puts that would change nothing. Reads with a query, which unlike `get_many` limits its bytes."""
+        """Return those of `puts` that would change the stored data.
+
+        The keys are read with a read-only transaction, which unlike `get_many` limits the size of its result.
+        """
         query = commands.txn([], [commands.op_get(key) for key in {key for _op, key, *_ in puts}])
         _succeeded, results = raise_for_status(await self._store.query(query, timeout_s=self._timeout_s)).payload
         last: dict[bytes, Operation] = {}

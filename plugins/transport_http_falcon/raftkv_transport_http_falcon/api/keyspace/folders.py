@@ -78,8 +78,11 @@ class Folders:
         reverse: bool,
         **options: Any,
     ) -> tuple[Range, list[bytes]]:
-        """Read a page and its folders, both sorted: up to `limit` in total, all of one revision. The page ends with
-        the row that reaches `bytes_max` bytes. `read` is `Store.range`."""
+        """List one page of a range; return the keys outside any folder, and the folders (common prefixes).
+
+        Both are sorted and of one revision, up to `limit` in total. The page ends with the row that reaches
+        `bytes_max` bytes. `read` is `Store.range`.
+        """
         rows: list[tuple[bytes, Record]] = []
         folders: list[bytes] = []
         last: bytes | None = None

@@ -199,7 +199,7 @@ async def _read_current(req: Request, key: bytes, **options: Any) -> Record | Re
 
 @lru_cache(maxsize=256)
 def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
-    """Parse a query string into the arguments of `Store.get` and the `left` flag.
+    """Parse a GET's query into the arguments of `Store.get`, and whether `?left` requests the key's remaining TTL.
 
     Cached, because clients repeat the same few queries.
     """

@@ -147,7 +147,10 @@ class SemaphoreResource(LockResource):
 
 
 def _will_retry(req: Request, error: BaseException) -> bool:
-    """Whether the client will retry the request, on any node. It will not if it disconnected or its wait is over."""
+    """Return whether the client is expected to retry its lock request after `error`, on any node.
+
+    It will not if it has disconnected, or if its time to wait for the lock is over.
+    """
     if b"idempotency-key" not in req.fields:
         return False
     if isinstance(error, RequestError):

@@ -41,7 +41,7 @@ class BackupResource(Resource):
 
 
 async def _backup_parts(store: Store, *, stale: bool) -> AsyncGenerator[bytes, None]:
-    """Yield b"" once the backup has begun, then its bytes."""
+    """Yield a backup of the store in chunks. The first is empty, and signals that the backup could be opened."""
     async with open_backup(store, stale=stale) as backup:
         yield b""
         try:

@@ -81,9 +81,10 @@ class Request(falcon.asgi.Request):
             raise await self._sequence_passed(error) from None
 
     async def _sequence_passed(self, error: OutcomeUnknown) -> Problem:
-        """Build the error for an out-of-order sequence number, including the deduplication TTL.
+        """Build the HTTP error for a write whose idempotency key has an outdated sequence number.
 
-        From the TTL, the client can tell whether an earlier attempt may have been applied.
+        The error states how long the store remembers idempotency keys, from which the client can tell whether an
+        earlier attempt may have been applied.
         """
         problem = from_error(error)
         with suppress(RequestError):  # without it, the client treats the outcome as unknown
