@@ -77,7 +77,10 @@ class AsyncView(BaseView[V]):
         await asyncio.sleep(0)  # the loop closes the connection in its next iteration
 
     def snapshot(self) -> Snapshot[V]:
-        """See `View.snapshot`. Raises RuntimeError before the view has been started, as every read does."""
+        """Return the cached keys as they are now, as a mapping that never changes. See `View.snapshot`.
+
+        Raises RuntimeError before the view has been started, as every read does.
+        """
         if not self._is_started:
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
         return super().snapshot()

@@ -38,7 +38,7 @@ Keyed by the frame's `id`, since the frame's variables may refer to the block.
 
 
 def take_block(frame: FrameType | None) -> Block | None:
-    """Return the block that a frame is entering, or None if the frame calls `__enter__` directly."""
+    """Return the record of the `with` statement that `frame` is entering; None for a direct `__enter__` call."""
     block = _NOT_ENTERED.pop(id(frame), None) if frame else None
     if block:
         block.frame = None

@@ -100,7 +100,7 @@ def _to_union_member(plain: Any, union: Any, place: str) -> Any:
 
 
 def _count_kept(plain: Any, again: Any) -> int:
-    """Return how many fields of `plain` are also in `again`, at any depth."""
+    """Count the fields of the JSON value `plain`, at any depth, that survive in its round-tripped copy `again`."""
     if isinstance(plain, dict) and isinstance(again, dict):
         return sum(1 + _count_kept(plain[name], again[name]) for name in plain.keys() & again.keys())
     return sum(map(_count_kept, plain, again)) if isinstance(plain, list) and isinstance(again, list) else 0

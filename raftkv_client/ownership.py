@@ -93,7 +93,7 @@ def _identify_caller() -> ref[object]:
 
 
 class Acquisition(Generic[F]):
-    """One attempt to take a lease or lock, and the claim that results from it."""
+    """One attempt to acquire a lease or lock: who made it, its state, and the lease held if it succeeded."""
 
     def __init__(self, hold: Hold, lost: F, through: Acquisition[F] | None = None) -> None:
         """Create a pending attempt.
@@ -165,7 +165,10 @@ class Ledger(Generic[F]):
         """The errors that failed attempts have raised."""
 
     def bind_acquire(self, acquire: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
-        """Record a placeholder for the running task. It counts as failed until the returned function succeeds."""
+        """Wrap `acquire` so that the running asyncio task owns the lock, even if the call runs on a thread.
+
+        This records a placeholder attempt for the task, which counts as failed until the returned function succeeds.
+        """
         placeholder = Acquisition(self._unused.hold, self._unused.lost, bound)
         self.register(placeholder)
         earlier_calls = count()
@@ -184,7 +187,7 @@ class Ledger(Generic[F]):
         return call
 
     def bind_release(self, release: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
-        """Return a function that releases, on any thread, what the running task would release now."""
+        """Wrap `release` so that it releases the running asyncio task's acquisition, even on another thread."""
         own = self._find_for_release(bound)
         if own is None:
             return release
@@ -213,7 +216,7 @@ class Ledger(Generic[F]):
             self._write_context([*kept, attempt])
 
     def start(self, attempt: Acquisition[F], *, blocking: bool) -> None:
-        """Record that this thread or task runs the attempt.
+        """Record that the current thread or task is starting `attempt` to acquire the lock or lease.
 
         Re-entry raises RuntimeError, or Held if not `blocking`.
         """
@@ -253,7 +256,7 @@ class Ledger(Generic[F]):
                 self._granted.remove(attempt)
 
     def read(self, bound: Acquisition[F] | None) -> Acquisition[F]:
-        """Return the acquisition whose fence, token and flag the caller sees."""
+        """Return the acquisition that supplies the lock object's `fence`, `token` and `lost` for this caller."""
         return self._find_own(bound) or next(iter(self._list_granted()), self._last)
 
     def release(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
@@ -299,7 +302,7 @@ class Ledger(Generic[F]):
         return record if ledger is self and record and not record.is_discarded else None
 
     def _replace_placeholder(self, claim: Acquisition[F]) -> None:
-        """Credit a claim to the task that looked up `acquire`, if there is one."""
+        """Assign a successful acquisition to the asyncio task on whose behalf `acquire` was called, if any."""
         record = self._read_task_record()
         if record and record is not self._unused and record.hold is self._unused.hold:
             record.replaced_by = claim

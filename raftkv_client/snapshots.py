@@ -44,7 +44,7 @@ class Draft(Generic[V]):
     """A mutable copy of a snapshot. Readers see none of its changes before `finish`."""
 
     def __init__(self, base: Snapshot[V], decode: Callable[[bytes], V], *, in_place: bool = False) -> None:
-        """Copy `base`. With `in_place`, modify its values directly instead."""
+        """Start a draft as a copy of the snapshot `base`. With `in_place`, modify `base` itself instead."""
         self._decode = decode
         self._values = cast("dict[str, V]", base._values) if in_place else dict(base._values)
         self._errors = dict(base.errors)

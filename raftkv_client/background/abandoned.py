@@ -71,7 +71,10 @@ def release_later(hold: Hold) -> Latch:
 
 
 def limit_releases(operations: Operations) -> None:
-    """Retry the releases of a client that is being closed only for their time to live and the client's timeout."""
+    """Limit how long a closing client keeps retrying to release its locks and leases in the background.
+
+    Each release is retried only for its lease's time to live plus the client's timeout.
+    """
     for release in _list_releases(operations):
         release.extra_s = operations.timeout
 

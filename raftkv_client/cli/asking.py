@@ -288,8 +288,10 @@ class CliClient(Client):
         return self._pool.run(known_quotas(self._operations, timeout=None))
 
     def execute(self, changes: Iterable[Operation], results: list[Any]) -> int:
-        """Like `Client.batch`, but add results to a list while it runs. Returns the last revision, 0 without
-        changes."""
+        """Execute `changes` in transactions like `Client.batch`, appending to `results` after each one.
+
+        Returns the last revision, or 0 without changes.
+        """
         return self._pool.run(in_parts(self._operations, changes, results, None))
 
     def transfer(

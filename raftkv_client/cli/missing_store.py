@@ -25,7 +25,9 @@ class IfMissing(Enum):
 
 
 def choose_store(url: str, if_missing: IfMissing) -> str:
-    """Apply `if_missing` to a `file:` URL without a store, and return the URL to connect to.
+    """Return the URL to connect to, handling a `file:` URL whose directory has no store yet.
+
+    `if_missing` selects whether to create the store, read it as empty, or refuse.
 
     Raises InvalidRequest, or ValueError for an invalid URL.
     """

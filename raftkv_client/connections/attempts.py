@@ -250,7 +250,7 @@ class _RetryState:
         return left_s, _limit_silence(share_s if share_s < left_s else math.inf)
 
     def check_origin(self, answer: Response) -> None:
-        """Record which attempt a response belongs to.
+        """Check that a response is from the current cluster, and note if it belongs to an earlier, slow attempt.
 
         Raises ConnectionError if a recovered cluster has replaced its sender.
         """
@@ -296,8 +296,9 @@ class _RetryState:
             self._nodes.sequence_numbers.release(self.sequence)
 
     def abandon(self) -> None:
-        """Record a cancelled write that may still be applied, so that `settle` fences it off before the next
-        write.
+        """Record a cancelled write that may still be applied, so that it cannot overtake the client's next write.
+
+        `settle` consumes its sequence number before that write is sent.
         """
         if self.sequence and (self._is_in_flight or self._may_be_applied):
             self._nodes.sequence_numbers.abandoned.add(self.sequence)

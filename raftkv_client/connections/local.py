@@ -145,7 +145,7 @@ def background_work(is_background: bool = True) -> Iterator[None]:
 
 
 def may_open(folder: str) -> bool:
-    """Return False if the caller is background work, and opening the folder would create a store."""
+    """Return whether the caller may open the `file:` store in `folder`. Background work must not create one."""
     return not (_IS_BACKGROUND.get() and lacks_store(folder))
 
 
@@ -211,7 +211,10 @@ class LocalStore:
         return self._shared.store.is_removed()
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
-        """See `Store.get`."""
+        """Read a key directly from the embedded store, without HTTP.
+
+        Returns the result in a 1-tuple, or None if a normal request is needed.
+        """
         shared = self._shared
         if shared.process != os.getpid() or self._user not in shared.users or sys.is_finalizing():
             return None

@@ -41,7 +41,7 @@ class Silent(TimeoutError):
 
 
 class Overdue:
-    """An attempt whose response may still arrive."""
+    """A slow request attempt whose connection stays open during the retry, as its response may still arrive."""
 
     def __init__(self, connection: OpenConnection, number: int, sent: float, refused_epochs: tuple[str, ...]) -> None:
         self._connection = connection

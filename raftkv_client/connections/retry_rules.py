@@ -21,7 +21,7 @@ configured otherwise, and would then apply the write twice."""
 
 
 class Failure(NamedTuple):
-    """The facts about a failed attempt."""
+    """The error and circumstances of a failed request attempt, from which `decide_retry` decides on a retry."""
 
     code: str
     is_retryable: bool

@@ -18,7 +18,10 @@ _FAILED_MAX: Final = 32
 
 
 class Route(NamedTuple):
-    """A connection's peer address, and the generation of its URL's pool when it was opened."""
+    """The address that a connection leads to, and the pool's generation when the connection was opened.
+
+    A failure advances the generation, so that older connections to the same URL are not reused.
+    """
 
     address: object
     generation: int
@@ -57,7 +60,7 @@ class Routes:
             self._generation = max(self._generation, route.generation + 1)
 
     def rank(self, address: object) -> int:
-        """Return a sort key that puts the most promising address first."""
+        """Return a sort key for a host's address: those that have not failed first, the latest failure last."""
         failed = self._failed
         return failed.index(address) if address in failed else -1
 

@@ -45,7 +45,7 @@ class FifoSemaphore:
 
 
 def _wake(waiter: asyncio.Future[bool], is_given: bool) -> bool:
-    """Wake a waiter. Returns False if it no longer waits."""
+    """Wake a waiting task with whether it got the semaphore. Returns False if the task no longer waits."""
     if waiter.done():
         return False
     waiter.set_result(is_given)

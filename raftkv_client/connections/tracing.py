@@ -29,7 +29,10 @@ def is_tracing() -> bool:
 def trace_attempt(
     node: Node, request: Request, encoded: bytes, number: int, send: Callable[[bytes], _Attempt]
 ) -> _Attempt:
-    """Run `send` within a span, on the encoded request with the trace's headers. `number` counts from 1."""
+    """Send one attempt of a request within an OpenTelemetry client span, and return its response.
+
+    `send` gets the `encoded` request with the trace headers added. `number` counts attempts from 1.
+    """
     from opentelemetry import trace  # noqa: PLC0415
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator  # noqa: PLC0415
 

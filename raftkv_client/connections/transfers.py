@@ -44,7 +44,7 @@ class Transfer(BlockingPool):
         """If not 0, this replaces the timeout for each part."""
 
     def request(self, target: str, headers: Mapping[str, str]) -> Request:
-        """Make a POST if there are parts to send, else a GET."""
+        """Build the HTTP request without sending it: a streamed POST for an upload, or a GET for a download."""
         return Request("GET", target, headers) if self._parts is None else Streamed("POST", target, headers)
 
     def exchange(self, node: Node, data: bytes, timeout: float, rivals: Rivals = NO_RIVALS) -> Response:

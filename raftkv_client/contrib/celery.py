@@ -31,7 +31,7 @@ _RETRY_INTERVAL_S: Final = 60.0
 
 
 class _CannotLead(ClientError):
-    """The broker is unreachable, or the store refused a record because another process may lead by now."""
+    """Raised if this scheduler must not send tasks: the broker is unreachable, or its leadership may be lost."""
 
 
 class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types

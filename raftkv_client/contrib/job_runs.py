@@ -214,6 +214,9 @@ def next_run_s(job: Job) -> float:
 
 
 def encode(job: Job, last_run: datetime | None = None) -> bytes:
-    """Return the record that job_records.py describes. The summary leaves out arguments, which may be secrets."""
+    """Serialize a job for the store: its next run time, the pickled job and a JSON summary (job_records.py).
+
+    The summary leaves out the job's arguments, which may be secrets.
+    """
     summary = json.dumps({"schedule": str(job.trigger), "last_run_at": last_run and last_run.isoformat()})
     return b"\n".join([str(next_run_s(job)).encode(), pickle.dumps(job.__getstate__(), 5), summary.encode()])

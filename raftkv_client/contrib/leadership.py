@@ -41,7 +41,7 @@ class Leadership:
         """The leadership that `poll` last found. Each term is a new object."""
 
     def poll(self, check: Callable[[], None] = lambda: None) -> Lock | None:
-        """Return the leadership if this process has it or wins it now. Raises RequestError.
+        """Return the election's lock if this process leads or can win now; otherwise None. Raises RequestError.
 
         check: raises if this process is not fit to lead; called before each try to win.
         """

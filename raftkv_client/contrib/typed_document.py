@@ -117,7 +117,10 @@ class TypedDocument:
 
 
 def input_type(field: FieldInfo) -> Any:
-    """Return the field's type, or a stand-in if the field parses its text itself."""
+    """Return the type for which to decode a settings field's stored value; usually its annotation.
+
+    A field that parses its own input gets `str` (for `Json`) or the marker `_Undecoded` (for `NoDecode`).
+    """
     markers = [*field.metadata, *map(type, field.metadata)]
     if Json in markers or field.annotation is Json:
         return str

@@ -107,7 +107,10 @@ def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
 
 
 def _own_link(survey: Survey) -> Iterator[Finding]:
-    """One fault at the queried node is likelier than the same fault at all others."""
+    """Warn about the queried node's own network link if it gets no status from any connected member.
+
+    One fault at that node is likelier than the same fault at all others.
+    """
     if survey.has_asked_all and len(survey.voters) > 2 and len(survey.statuses) == 1 and not survey.away:
         summary = f"{survey.asked} gets no status from any connected member, so its own link is the likely fault"
         remedy = "Check its MTU and the firewall in front of its Raft port, and ask another member about the cluster"

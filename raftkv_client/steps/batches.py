@@ -262,6 +262,6 @@ def bounds(prefix: Data, start: Data | None, end: Data | None) -> dict[str, byte
 
 
 def change_of(row: dict[str, Any]) -> Change:
-    """Convert a row of `/v1/changes`."""
+    """Convert one JSON event of a `/v1/changes` response to a `Change`."""
     key = field_of(row, "key").decode("utf-8", "surrogateescape")
     return Change(row["type"], key, field_of(row, "value"), row["revision"])

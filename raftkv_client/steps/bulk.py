@@ -69,7 +69,10 @@ def delete_range(
 def in_parts(
     operations: Operations, changes: Iterable[Operation], results: list[Any] | deque[Any], timeout: float | None
 ) -> Steps[int]:
-    """Execute changes, and append their results to `results`. Returns the last revision, 0 without changes."""
+    """Execute any number of `changes` in size-limited transactions, appending their results to `results`.
+
+    Returns the last revision, or 0 without changes.
+    """
     revision, waiting, size = 0, list[Operation](), 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:

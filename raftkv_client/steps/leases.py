@@ -111,7 +111,10 @@ class Hold:
         return bool(self._unreleased)
 
     def copy_for(self, block: FrameType | None) -> Hold:
-        """Return a new, unacquired copy of this template. `block` is the frame of the `with` statement, if any."""
+        """Return an unacquired copy of this lease or lock request, to use for one acquisition.
+
+        `block` is the frame of the `with` statement, if any.
+        """
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
         hold._process, hold._until = os.getpid(), shared_float(-math.inf)
@@ -254,7 +257,10 @@ class Claim(Hold):
         holders: int | None = None,
         shared: bool = False,
     ) -> None:
-        """Describe the request. `wait` is in seconds, or None for no limit; `holders` is a semaphore's capacity."""
+        """Prepare a request for the lock, election or semaphore `name`, without sending it.
+
+        `wait` is in seconds, or None for no limit; `holders` is a semaphore's capacity.
+        """
         super().__init__(operations, ttl)
         self.what = repr(name)
         self.places = int(holders or 1)

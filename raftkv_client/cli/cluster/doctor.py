@@ -98,7 +98,7 @@ def _poll_until_checked(ask: Callable[[], tuple[Survey, list[Finding]]]) -> tupl
 
 
 def _print_findings(findings: list[dict[str, Any]]) -> None:
-    """Print a remedy once below all findings that share it."""
+    """Print the health findings with their severity. Consecutive findings with the same remedy show it once."""
     for (remedy, command), group in groupby(findings, lambda finding: (finding["remedy"], finding["command"])):
         for finding in group:
             label = typer.style(finding["severity"].ljust(_INDENT), fg=_COLOURS[finding["severity"]], bold=True)

@@ -65,7 +65,7 @@ def _change(connect: Connect, method: str, path: str, timeout_s: float, **parame
 
 
 def _with_example(connect: Connect, command: str) -> Connect:
-    """Add an example with --url to the error for an unreachable node."""
+    """Wrap `connect` so that its error for an unreachable node suggests `raftkv members COMMAND --url …`."""
     return partial(connect, example=f"raftkv members {command} --url {MOVED_URL}")
 
 

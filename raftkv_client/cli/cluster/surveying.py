@@ -69,7 +69,7 @@ def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
 
 
 def without_unused_ports(db: CliClient, members: list[Any]) -> list[Any]:
-    """Replace the address of a `file:` store's member: its configuration has a port, but nothing listens there."""
+    """Return `members` for display. For a `file:` store the address becomes "-", as nothing listens on it."""
     return [{**member, "address": "-"} for member in members] if db.is_local else members
 
 

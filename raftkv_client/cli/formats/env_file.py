@@ -46,7 +46,7 @@ def warn_of_readers(rows: Sequence[Row]) -> Iterator[str]:
 
 
 def _line(row: Row) -> str:
-    """Quote a value so that a shell that sources the file runs nothing of it."""
+    """Format a key as a `NAME=value` line, quoted so that a shell that sources the file executes nothing."""
     name, value = row.texts()
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_.-]*", name):
         raise Unfit(row.key, f"{name!r} is not the name of a variable")

@@ -98,7 +98,10 @@ class _Converter:
 
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> yaml.ScalarNode:
-        """Escape what is not printable: outside of double quotes, a reader folds some kinds of line breaks."""
+        """Choose YAML quotes for a string, so that parsers read it back unchanged.
+
+        Unprintable text is escaped in double quotes, because elsewhere a parser folds some kinds of line breaks.
+        """
         style = '"' if not data.isprintable() else "'" if _TYPED_ELSEWHERE.fullmatch(data) else None
         return self.represent_scalar(f"{_TAG}str", data, style)
 

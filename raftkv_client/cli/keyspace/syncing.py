@@ -123,7 +123,10 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
 
 
 def compare(db: CliClient, rows: Mapping[bytes, Row], *, prune_prefix: bytes | None) -> Plan:
-    """Compare rows with the store. Keys under `prune_prefix` that are not among them are to be removed."""
+    """Return the plan of writes that makes the store match `rows`, skipping keys that already do.
+
+    The plan also deletes the unleased keys under `prune_prefix` that are not in `rows`.
+    """
     stored, revision = _read(db, rows, prune_prefix)
     writes, unchanged, leased = [], 0, 0
     for key, row in sorted(rows.items()):

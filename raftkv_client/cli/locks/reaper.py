@@ -120,7 +120,10 @@ class _ProcessTree:
         return all(fields[_SESSION] != os.getsid(0) for fields in _descendants().values())
 
     def end_what_is_due(self) -> float | None:
-        """Send the signals that are due. Returns the seconds until the next check, or None."""
+        """While the command is being stopped, signal its remaining processes; SIGKILL after the grace period.
+
+        Returns the seconds until the next check, or None if no check is needed.
+        """
         if self._is_stopping and not self._runs:
             self._end_all()
             self._kill_at = min(self._kill_at, time.monotonic() + self._grace_s)
