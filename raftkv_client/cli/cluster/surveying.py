@@ -1,4 +1,4 @@
-"""Collects the members' statuses for `raftkv status` and `doctor`: at one URL, at all, or with --config."""
+"""Collects the members' statuses for `raftkv status` and `doctor`: over HTTP, or through a local socket."""
 
 from __future__ import annotations
 
