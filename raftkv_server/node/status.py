@@ -126,11 +126,13 @@ class NodeStatus:
     now_s: Callable[[], float]
     """The time of day."""
     leader_changes: Callable[[], int]
+    commit_metrics: Callable[[], Mapping[str, float]]
+    """Returns the part of the storage metrics that needs no call to the storage engine."""
     why_not_joined: Callable[[], str] = lambda: ""
     """Returns why a member refuses to let this node join, or ""."""
 
     def __post_init__(self) -> None:
-        self.recent_syncs = RecentSyncs(lambda: self.engine.status().figures)
+        self.recent_syncs = RecentSyncs()
         self._commit_durations = Durations("commits")
         self._round_trips = Durations("peer_round_trips")
         self.warnings = self.restart_check.origin.warnings or self.warnings  # the supervisor also saw the file
@@ -152,10 +154,9 @@ class NodeStatus:
 
         Call this about once a second.
         """
-        self.recent_syncs.poll()
-        storage = self.metrics["storage"]()
-        self._commit_durations.note(storage["commits"], storage["commit_s_total"])
-        consensus = self.engine.status().figures
+        consensus, commits = self.engine.status().figures, self.commit_metrics()
+        self.recent_syncs.poll(consensus)
+        self._commit_durations.note(commits["commits"], commits["commit_s_total"])
         self._round_trips.note(consensus.get("peer_round_trips", 0), consensus.get("peer_round_trip_seconds", 0.0))
 
     def reasons(self) -> list[str]:

@@ -94,6 +94,8 @@ class SidecarConsensus(Consensus):
         self.supervisor = Supervisor(context, settings, self.boundary, watch=self._watch, lost=self._lost)
         self._known = pb.Status(role=pb.ROLE_STARTING)
         """The sidecar's newest status."""
+        self._known_metrics: Mapping[str, int | float] = {}
+        """The metrics of that status. They are converted once, because `status` is called far more often."""
         self._missed = 0
         """Number of statuses in a row that did not arrive."""
         self._members_at = 0
@@ -243,7 +245,7 @@ class SidecarConsensus(Consensus):
             status.term = max(status.term, self._known.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
                 status.membership.CopyFrom(self._known.membership)
-            self._known = status
+            self._known, self._known_metrics = status, metrics_of(status.figures)
             if status.leader:
                 session.child.refusal = ""
             self._report_role()
@@ -316,7 +318,7 @@ class SidecarConsensus(Consensus):
         applied = 0 if self.boundary.machine is None else self.boundary.machine.applied.index
         commit = max(known.commit_index, applied)
         last = max(known.last_index, commit)
-        metrics = {**metrics_of(known.figures), **self._metrics(last)}
+        metrics = {**self._known_metrics, **self._metrics(last)}
         role = role_of(known.role) or "starting"
         findings = tuple(map(finding_of, known.findings))
         return ConsensusStatus(role, known.term, self._leader(), commit, last, metrics, self._reason(), findings)
@@ -359,7 +361,11 @@ class SidecarConsensus(Consensus):
     def _with_configured_addresses(self, members: Sequence[M]) -> Sequence[M]:
         """Replace addresses by those in the configuration: the log has a member's address from when it was added."""
         configured = {member.node_id: member.address for member in self.context.members}
-        return [replace(each, address=configured.get(each.node_id, each.address)) for each in members]
+        found = []
+        for member in members:
+            address = configured.get(member.node_id, member.address)
+            found.append(member if address == member.address else replace(member, address=address))
+        return found
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
         try:

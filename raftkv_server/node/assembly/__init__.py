@@ -37,6 +37,7 @@ from raftkv_server.node.faults import Fatal
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.storage.space import queue_bytes_max
+from raftkv_server.node.storage.sync_times import sync_totals
 from raftkv_server.node.store import LocalStore
 from raftkv_server.node.survey import describe, report_health
 from raftkv_server.node.writes.proposer import Proposer
@@ -147,8 +148,7 @@ class Assembly:
             self.env.logger.warning("slow write", **fields)
 
         def read_totals() -> WaitTotals:
-            figures = self.engine.status().figures
-            log_sync_s = figures.get("log_sync_seconds", figures.get("sync_s_total", 0.0))
+            _syncs, log_sync_s = sync_totals(self.engine.status().figures)
             return WaitTotals(log_sync_s, self.node_machine.storage_wait_s)
 
         log = SlowLog(write, self.env.clock.boottime, self.env.config.logging.slow_request_s)

@@ -69,6 +69,7 @@ def make_status(
             "digests": reads.digest_check.metrics,
             "audit": state.audit.metrics,
         },
+        commit_metrics=state.committer.metrics,
         replaying=lambda: not consensus.started,
         lag_monitor=reads.lag_monitor,
         health=reads.health,

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -56,17 +56,16 @@ class Durations:
 class RecentSyncs:
     """Tracks the log's fsync count and duration over the last five minutes. Call `poll` about once a second."""
 
-    def __init__(self, figures: Callable[[], Mapping[str, float]]) -> None:
-        """Track fsyncs through `figures`, a function that returns the consensus engine's metrics.
-
-        An engine with its own log may count `log_syncs` and `log_sync_seconds`.
-        """
-        self._figures = figures
+    def __init__(self) -> None:
         self._totals: deque[tuple[float, float]] = deque([(0, 0.0)], POLLS_KEPT)
         self.durations = Durations("log_syncs")
 
-    def poll(self) -> None:
-        syncs, seconds = sync_totals(self._figures())
+    def poll(self, figures: Mapping[str, float]) -> None:
+        """Take a sample from `figures`, the consensus engine's metrics.
+
+        An engine with its own log may count `log_syncs` and `log_sync_seconds`.
+        """
+        syncs, seconds = sync_totals(figures)
         if syncs < self._totals[-1][0]:  # a new sidecar counts from 0
             self._totals = deque([(0, 0.0)], POLLS_KEPT)
         self._totals.append((syncs, seconds))

@@ -10,7 +10,7 @@ from raftkv_server._util.slow_log import SlowLog
 
 __all__ = ["SlowWrites", "WaitTotals"]
 
-SAMPLES_PER_THRESHOLD: Final = 10
+SAMPLES_PER_THRESHOLD: Final = 4
 """Reading the totals for each entry would be too costly. A sample is reused for this part of the threshold."""
 
 _EXPLANATIONS: Final = {
