@@ -245,14 +245,14 @@ def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_recent_syncs_forget_a_fast_past_and_an_earlier_sidecar() -> None:
     """A million quick syncs long ago do not hide slow ones now, and totals that restart give no negative numbers."""
     figures = {"log_syncs": 1_000_000, "log_sync_seconds": 1_000.0}
-    recent = RecentSyncs(lambda: figures)
+    recent = RecentSyncs()
     for _ in range(POLLS_KEPT):
-        recent.poll()
+        recent.poll(figures)
     figures.update(log_syncs=1_000_020, log_sync_seconds=1_010.0)
-    recent.poll()
+    recent.poll(figures)
     assert recent.metrics() == {"syncs": 20, "sync_s": 10.0}
     figures.update(log_syncs=3, log_sync_seconds=0.5)
-    recent.poll()
+    recent.poll(figures)
     assert recent.metrics() == {"syncs": 3, "sync_s": 0.5}
     buckets = dict(recent.durations.status()["buckets"])
     assert [buckets[bound] - 1_000_000 for bound in ("0.001", "0.256", "0.512", "+Inf")] == [0, 3, 23, 23]
