@@ -10,6 +10,7 @@ The disks are simulated, which needs root and Debian's nbdkit, libnbd-bin and fu
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 from collections import defaultdict
 from collections.abc import Sequence
@@ -19,8 +20,8 @@ from pathlib import Path
 
 from benchmarks.distance import ENGINES, NAMES, start_members
 from benchmarks.rig.large_nodes import Etcd, Member, Raftkv
-from benchmarks.rig.peers import GRPC, Measured, build_sidecar, etcd_grpc, median, need, python_path
-from benchmarks.rig.slow_disk import slow_disk
+from benchmarks.rig.peers import GRPC, Measured, build_sidecar, etcd_grpc, median, python_path
+from benchmarks.rig.slow_disk import can_simulate_disks, slow_disk
 from raftkv_server.process.python_build import this_python
 from tools.go.programs import ROOT, run_program
 
@@ -44,7 +45,7 @@ def start(store: str, tree: Path | None, disks: Sequence[Path], round_trip_ms: f
     return urls
 
 
-def main() -> None:
+def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rates", type=float, nargs="+", default=[200, 1_000], help="requests a second")
     parser.add_argument("--write-ms", type=int, default=1, help="delay of each write to a simulated disk")
@@ -54,7 +55,23 @@ def main() -> None:
     parser.add_argument("--starts", type=int, default=3, help="how often each cluster is created")
     parser.add_argument("--rounds", type=int, default=2, help="measurements of each rate in each start")
     parser.add_argument("--seconds", type=float, default=3, help="duration of each measurement")
-    arguments = parser.parse_args()
+    arguments = parser.parse_args(words)
+    if min(*arguments.rates, arguments.starts, arguments.rounds, arguments.seconds) <= 0:
+        parser.error("--rates, --starts, --rounds and --seconds must be above 0")
+    if min(arguments.write_ms, arguments.round_trip_ms) < 0:
+        parser.error("--write-ms and --round-trip-ms must be at least 0")
+    if arguments.before and not (arguments.before / "pyproject.toml").is_file():
+        parser.error(f"--before: {arguments.before} is not a copy of this repository")
+    for directory in arguments.directories or ():
+        if not directory.is_dir() or not os.access(directory, os.W_OK):
+            parser.error(f"--directories: {directory} is not a writable directory")
+    if not arguments.directories and not can_simulate_disks():
+        parser.error("simulated disks need root and Debian's nbdkit, libnbd-bin and fuse3; or use --directories")
+    return arguments
+
+
+def main() -> None:
+    arguments = parse_arguments()
     sides = {store: (store, None) for store in ("etcd", *ENGINES)}
     build_sidecar(ROOT)
     if arguments.before:
@@ -64,7 +81,6 @@ def main() -> None:
     results: dict[tuple[str, float], list[Measured]] = defaultdict(list)
     with ExitStack() as stack:
         if (disks := arguments.directories) is None:
-            need("nbdkit", "nbdfuse")
             disks = [stack.enter_context(slow_disk(scratch(stack), arguments.write_ms)) for _ in NAMES]
         for title, (store, tree) in arguments.starts * list(sides.items()):
             with ExitStack() as cluster:

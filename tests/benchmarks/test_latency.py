@@ -1,0 +1,25 @@
+"""The latency benchmark's command line."""
+
+import pytest
+
+from benchmarks.latency import parse_arguments
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--rates 200 0", "above 0"),
+        ("--rounds 0", "above 0"),
+        ("--round-trip-ms -1", "at least 0"),
+        ("--before missing", "missing is not a copy"),
+        ("--directories . . missing", "missing is not a writable directory"),
+        ("", "libnbd-bin and fuse3; or use --directories"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_starts(words, message, tmp_path, monkeypatch, capsys):
+    """A rate of 0 would otherwise measure one client at full speed."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(SystemExit):
+        parse_arguments(words.split())
+    assert message in capsys.readouterr().err
