@@ -108,7 +108,7 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
     places: Sequence[Place] = ()
     """The keys or ranges to read. If only their newest records are needed, the reply may be an `Overlay`."""
     stale: bool = False
-    """Whatever the node has applied is fresh enough. Requires `places`."""
+    """Whatever the node has applied is fresh enough."""
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):

@@ -406,7 +406,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             assert error is None or isinstance(error, RequestError)
             reply(error or future.result())
 
-        if message.places and self._services.buffered is not None:
+        if (message.places or message.stale) and self._services.buffered is not None:
             self._services.buffered.ask("stale" if message.stale else level, timeout_s, message.places, reply)
         else:
             self._services.barrier.join(level, timeout_s).add_done_callback(done)

@@ -23,6 +23,7 @@ from raftkv_server.frontend import worker
 from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
+from raftkv_server.node.reads import buffered_reads
 from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT, RANGE_CHANGES_MAX
 from raftkv_server.node.storage import committer
 from raftkv_server.reads import feed, revision_notifier, scheduler
@@ -303,6 +304,37 @@ def test_range_waits_for_a_commit_only_if_many_of_its_keys_changed(run, member, 
             puts = [commands.op_put(b"%s%d" % (start, number), b"") for number in range(RANGE_CHANGES_MAX)]
             await at.node.store.propose(commands.txn([], puts, []))
             assert len((await store.range(start, end)).rows) == RANGE_CHANGES_MAX + 1
+            assert at.cost() == {"BarrierRequest": 1, "commits": 1}
+
+    run(work())
+
+
+@pytest.mark.parametrize("kind", ["shared", "socket"])
+@pytest.mark.parametrize("read", ["count", "long list", "next page"])
+def test_slow_read_of_a_changed_range_costs_one_commit(run, member, kind, read):
+    """It does not subscribe to revisions, which would make the node commit the following writes eagerly too."""
+
+    async def work():
+        async with member() as (at, _store):
+            store = await at.worker(kind)
+            options = {"count": True} if read == "count" else {"limit": 1_000}
+            if read == "next page":
+                options = {"level": "stale", "revision": (await store.range(b"a", b"z", limit=1)).info.revision}
+            page = await store.range(b"a", b"z", **options)
+            assert ([key for key, _record in page.rows], page.info.revision) == ([b"a", b"old"], 4)
+            assert at.cost()["commits"] == 1
+            assert not at.node.parts.state.notifier.watched
+
+    run(work())
+
+
+def test_deleted_keys_count_towards_the_size_of_an_overlay(run, member, monkeypatch):
+    """Many ranges of long deleted keys would otherwise make a message of megabytes."""
+    monkeypatch.setattr(buffered_reads, "OVERLAY_BYTES_MAX", len(b"first") - 1)
+
+    async def work():
+        async with member() as (at, store):
+            assert (await store.range(b"f", b"g")).rows == []
             assert at.cost() == {"BarrierRequest": 1, "commits": 1}
 
     run(work())
