@@ -237,7 +237,7 @@ def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
     async def write(parts: Any) -> None:
         for _ in range(20):
             await parts.store.propose(commands.put(b"key", b"value"))
-        parts.status.recent_syncs.poll()
+        parts.status.poll()
 
     assert "on average in the last five minutes" in examine("", write)["sync_times", "warning"]
 

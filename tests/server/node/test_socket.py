@@ -751,7 +751,7 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
             connection.send = lambda message: (sent.append(message), send(message))[1]
             for number in range(20):
                 await node.store.propose(commands.put(b"a", b"%d" % number))
-                await node.store.get(b"a")
+                await node.store.get_many([])  # waits for a commit
             assert sent == []
             connection.resume_writing()
             await wait

@@ -24,7 +24,11 @@ from raftkv_server.ipc.acknowledged import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
 from raftkv_server.node.reads import buffered_reads
-from raftkv_server.node.reads.buffered_reads import OVERLAYS_BEFORE_COMMIT, RANGE_CHANGES_MAX
+from raftkv_server.node.reads.buffered_reads import (
+    OVERLAYS_BEFORE_COMMIT,
+    OVERLAYS_BEFORE_COMMIT_ALONE,
+    RANGE_CHANGES_MAX,
+)
 from raftkv_server.node.storage import committer
 from raftkv_server.reads import feed, revision_notifier, scheduler
 from tests.support.waiting import until
@@ -82,7 +86,7 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
         async with start_node() as node, AsyncExitStack() as stack:
             node.parts.state.committer._delay_s = 3_600.0
             await node.store.propose(commands.put(b"first", b""))
-            await node.store.get(b"first")
+            await node.store.get_many([])  # waits for a commit
             yield Bench(node, layout, stack)
 
     return start
@@ -148,7 +152,7 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
             assert [key for key, _record in (await store.range(b"", None, level="stale", revision=1)).rows] == [
                 b"first"
             ]
-            await at.node.store.get(b"a")
+            await at.node.store.get_many([])
             assert (await store.get(b"a", level="stale"))[0].value == b"1"
 
     run(work())
@@ -259,7 +263,7 @@ def member(bench):
         async with bench() as at:
             store = await at.worker()
             await store.propose(commands.put(b"old", b"0"))
-            await store.get(b"old")
+            await store.get_many([])  # waits for a commit
             await store.get(b"old", level="stale")
             at.node.parts.node_machine.on_alone(False)
             await store.propose(commands.put(b"a", b"1"))
@@ -352,17 +356,21 @@ def test_a_large_buffered_value_is_read_from_storage(run, member):
     run(work())
 
 
-def test_many_gets_start_a_commit_only_once_writes_pause(run, member):
-    """Later gets then need no overlay."""
+@pytest.mark.parametrize(
+    ("is_alone", "gets"), [(False, OVERLAYS_BEFORE_COMMIT), (True, OVERLAYS_BEFORE_COMMIT_ALONE)]
+)
+def test_many_gets_start_a_commit_only_once_writes_pause(run, member, is_alone, gets):
+    """Later gets then need no overlay. A get after a put waits for no commit, on a node without peers either."""
 
     async def work():
         async with member() as (at, store):
+            at.node.parts.node_machine.on_alone(is_alone)
             for value in (b"2", b"3"):
                 revision = (await store.propose(commands.put(b"a", value))).revision
-                for _ in range(OVERLAYS_BEFORE_COMMIT - 1):
+                for _ in range(gets - 1):
                     assert (await store.get(b"a"))[0].value == value
             assert "commits" not in at.cost()
-            for _ in range(5 * OVERLAYS_BEFORE_COMMIT):  # an entry of the node's own begins the count anew
+            for _ in range(5 * gets):  # an entry of the node's own begins the count anew
                 assert (await store.get(b"a"))[0].value == b"3"
             await until(lambda: at.node.parts.machine.visible_revision == revision)
 
