@@ -102,6 +102,7 @@ func TestStepDownWithASecondFailure(t *testing.T) {
 	c := begin(t, 3, nil)
 	first := c.leader()
 	first.mustSubmit("before")
+	agree(t, c.members, "before") // an entry that only the old leader has appended may be lost
 	first.engine.StepDown(time.Hour)
 	second := leaderOf(t, c.others(first))
 	second.mustSubmit("replaced")
@@ -109,6 +110,7 @@ func TestStepDownWithASecondFailure(t *testing.T) {
 	second.stop()
 	third := leaderOf(t, c.others(second))
 	third.mustSubmit("with its vote")
+	agree(t, c.others(second), "with its vote")
 	if third == first {
 		t.Fatal("it led while it abstained")
 	}
