@@ -4,10 +4,11 @@
     python -m benchmarks.compare --before ../before --engine sidecar --only "half gets" --starts 6
     python -m benchmarks.compare --feature quotas --together
 
-Two clusters run with default settings, and take the workloads of `workloads.py` in alternating order. Each has 10,000
-keys of 256 bytes, and for lists 50,000 of 1 KiB. A ratio is the median of the rounds, with their range. One start can
-be faster than another by several per cent, so use five or more --starts for small differences: a ratio is then the
-geometric mean of the starts, with its 95 % confidence interval. `--before .` shows the noise.
+Two clusters run with default settings. Each round measures a workload of `workloads.py` on both, in alternating
+order. Each cluster has 10,000 keys of 256 bytes, and for lists 50,000 of 1 KiB. A ratio is the median of the rounds,
+with their range. The speed of a cluster varies by several per cent from one start to the next, so use five or more
+--starts for small differences: a ratio is then the geometric mean of the starts, with its 95 % confidence interval.
+`--before .` shows the noise.
 
 The rows "HTTP" need `wrk`. Go builds etcd, its client and the sidecar at the first run. The features `backups`
 and `schemas` need the optional libraries that `make dev` installs.
@@ -58,18 +59,18 @@ def measure_rounds(
     with ThreadPoolExecutor(len(arms) if options.together else 1) as pool:
         for number in range(options.rounds):
             progress(f"{title_of(work)}: round {number + 1}")
-            step = -1 if number % 2 else 1  # each measurement leaves some work behind
+            step = -1 if number % 2 else 1  # alternate, as each measurement leaves background work for the next
             rounds.append(list(pool.map(measure, arms[::step]))[::step])
     return rounds
 
 
 def compare(arms: Sequence[Arm], engine: str, workloads: Sequence[Work], options: argparse.Namespace) -> list[Result]:
-    """Measure the workloads on new clusters for each start, and print the results."""
+    """Measure the workloads on `options.starts` fresh pairs of clusters, and print the results."""
     results = [Result(title_of(work)) for work in workloads]
     for number in range(options.starts):
         progress(f"starting {engine}")
         with ExitStack() as stack:
-            order = reversed(arms) if number % 2 else arms  # the second of two equal clusters can cost 4 % more
+            order = reversed(arms) if number % 2 else arms  # the cluster that starts second can cost 4 % more
             servers = {arm.name: stack.enter_context(start_arm(arm, engine)) for arm in order}
             time.sleep(SETTLE_S)
             memory = " / ".join(f"{measure_memory_mib(servers[arm.name]):.0f}" for arm in arms)

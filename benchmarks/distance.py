@@ -1,10 +1,11 @@
-"""Compare three nodes with etcd's when the members are apart: `python -m benchmarks.distance`.
+"""Compare RaftKV with etcd under network latency between three members: `python -m benchmarks.distance`.
 
-All traffic between members passes one relay, which delays each direction by half of the round trip. 0 means no
-relay. etcd's Go client is next to its member, which is the leader or a follower. The stores take turns, and each cell
-has the median rate, or its ratio to etcd's, and the 99th percentile.
+All traffic between members passes through a relay, which delays each direction by half of the round-trip time. 0
+means no relay. etcd's Go client connects directly to the leader or to a follower. The stores are measured
+alternately. Each cell has the median rate, or its ratio to etcd's, and the p99 latency.
 
-The floor is HashiCorp Raft with the sidecar's log and peer transport alone. It has no client and no state machine.
+The column "floor" is the minimum cost of the sidecar engine: HashiCorp Raft with only the sidecar's log and peer
+transport, without a client or a state machine.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ WORK: Final = {
 
 
 def advertise(binds: Sequence[str], round_trip_ms: float, stack: ExitStack) -> Sequence[str]:
-    """Return the addresses at which members reach each other."""
+    """Return the members' peer addresses: those of a delaying relay, or `binds` if `round_trip_ms` is 0."""
     if not round_trip_ms:
         return binds
     ports = dict(zip(free_ports(len(binds)), (int(each.rpartition(":")[2]) for each in binds), strict=True))
@@ -76,7 +77,7 @@ def start_members(members: Sequence[Member], round_trip_ms: float, stack: ExitSt
 
 
 def start_floor(folder: Path, round_trip_ms: float, stack: ExitStack) -> Callable[[int, float], Measured]:
-    """Return a function that measures puts, given the callers and the seconds."""
+    """Start a bare HashiCorp Raft cluster. Return a function `(callers, seconds)` that measures its puts."""
     binds = [f"127.0.0.1:{port}" for port in free_ports(len(NAMES))]
     members = dict(zip(NAMES, advertise(binds, round_trip_ms, stack), strict=True))
     unused = {"session": 32 * "0", "cluster_name": "floor", "node_address": "unix:/a", "sidecar_address": "unix:/b"}
@@ -113,7 +114,7 @@ def measure(members: Sequence[Member], role: str, operation: str, callers: int, 
 
 
 def compare(runs: Mapping[str, Callable[[], Measured]], rounds: int) -> str:
-    """Return the cells of one row."""
+    """Run each store's measurement `rounds` times, and return the cells of one Markdown table row."""
     found: dict[str, list[Measured]] = {store: [] for store in runs}
     for number in range(rounds):
         for store in reversed(found) if number % 2 else found:

@@ -1,9 +1,10 @@
-"""Measure how long clients wait after the leader has failed, beside etcd: `python -m benchmarks.failover --help`.
+"""Compare the failover time of RaftKV and etcd, as clients see it: `python -m benchmarks.failover --help`.
 
-Three nodes run as shipped. etcd's Go client and our Python client know all addresses, and write, read and watch all
-the time. They repeat a call after 0.25 s. Then all processes of the leader are killed (kill -9), or with --silent,
-stopped, so that their connections stay open. Each figure is the longest pause that a client saw, as the median of the
-rounds. Each round has new clusters, one after the other. A pause of 3 s lasted until the round's end.
+Three nodes run with default settings. etcd's Go client and our Python client have all addresses, and write, read and
+watch continuously. They retry a call after 0.25 s. Then all processes of the leader are killed (SIGKILL), or with
+--silent suspended (SIGSTOP), so that their connections stay open. Each result is the longest gap between a client's
+successful calls, as the median of the rounds. Each round starts new clusters, one at a time. A result of 3 s means
+that the client had not recovered when the round ended.
 
 With --restart nothing is killed. Instead, each node in turn is stopped normally and started again, as for an upgrade.
 The output shows the longest time in each round between two acknowledged writes of a client that retries.
@@ -45,7 +46,7 @@ BEFORE_S, AFTER_S = 1.5, 3.0
 
 
 def statuses(urls: list[str]) -> list[dict[str, object]]:
-    """Return the statuses of all nodes that answer."""
+    """Return the statuses of all nodes that respond."""
     found = []
     for url in urls:
         try:
@@ -65,7 +66,7 @@ def settled(urls: list[str]) -> list[dict[str, object]] | None:
 
 
 def put(url: str, key: str) -> int:
-    """Return the HTTP status of one write; 0 if there was no answer in time."""
+    """Return the HTTP status of one write; 0 if there was no response in time."""
     connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=ATTEMPT_S)
     try:
         connection.request("PUT", f"/v1/kv/{key}", VALUE)
@@ -88,7 +89,10 @@ def longest_pause_s(call: Callable[[], object], interval_s: float) -> float:
 
 
 def measure_pauses(grpc_urls: list[str], urls: list[str], leader: list[int], how: int) -> dict[str, float]:
-    """Send a signal to the leader's processes. Returns the longest pause of each client and call."""
+    """Send the signal `how` to the `leader` processes.
+
+    Return the longest outage in seconds, by client and operation.
+    """
     argv = [str(build(GRPC)), "-operation=pauses", "-connections=1", "-url", ",".join(grpc_urls)]
     pipe, ours = subprocess.PIPE, {}
     with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL) as go, ExitStack() as stack:
@@ -116,7 +120,7 @@ def measure_pauses(grpc_urls: list[str], urls: list[str], leader: list[int], how
 
 
 def fail_leader(peer: str, how: int) -> dict[str, float]:
-    """`peer` is "etcd", or one of our engines."""
+    """Start a cluster, signal its leader, and return the clients' outages. `peer` is "etcd" or a consensus engine."""
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
         if peer == "etcd":
             with etcd(Path(name), 3) as urls:
@@ -127,7 +131,7 @@ def fail_leader(peer: str, how: int) -> dict[str, float]:
             node = answer(f"{urls[0]}/v1/status")["pid"]
             families = (processes(pid) for pid in processes(up.pid) if pid != up.pid)
             leader = max((family for family in families if node in family), key=len)
-            up.send_signal(signal.SIGSTOP)  # it would start the node again, on the cores that the others need
+            up.send_signal(signal.SIGSTOP)  # or `raftkv up` would restart the node, using the survivors' CPU
             try:
                 return measure_pauses(etcd_urls(urls, port), urls, leader, how)
             finally:
@@ -135,7 +139,7 @@ def fail_leader(peer: str, how: int) -> dict[str, float]:
 
 
 def restarted(urls: list[str], pid: int) -> bool:
-    """Whether all nodes agree again, and none still has the process `pid`."""
+    """Whether the node process `pid` was replaced, and all nodes are ready and caught up."""
     found = settled(urls)
     return found is not None and pid not in [status["pid"] for status in found]
 

@@ -1,10 +1,11 @@
 """Measure the cost of a growing store: `make bench`, or `python -m benchmarks.growth --help`.
 
-Compares one node with few keys to one with many, both with LMDB and as shipped: puts a second (in turns, the median
-of the rounds), the time of a start, and private memory (RssAnon; the system can reclaim pages of the store itself at
-any time). Then it measures the time from `raftkv up` in an empty folder to the first answered write. With three nodes
-and values of 100 bytes, it also measures how long it takes to load the keys, to back them up, and to start another
-cluster from the backup. `--copies` measures only these three, `--no-copies` everything else. Needs `wrk`.
+Compares a node with few keys to a node with many, both with LMDB and default settings: puts per second (the median of
+alternating rounds), start-up time, and private memory (RssAnon; the kernel can reclaim the store's mapped pages at
+any time). Then it measures the time from `raftkv up` in an empty directory to the first acknowledged write. With
+three nodes and values of 100 bytes, it also measures how long it takes to load the keys, to back them up, and to
+start another cluster from the backup. `--copies` measures only these three, `--no-copies` everything else. Needs
+`wrk`.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ def seconds_to_start(folder: Path) -> float:
 
 
 def seconds_to_first_write() -> float:
-    """Return the time from `raftkv up` in an empty folder to the first answered write."""
+    """Return the time from `raftkv up` in an empty directory to the first acknowledged write."""
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
         began = time.monotonic()
         with raftkv(Path(name), "lmdb") as ((url,), _process):
@@ -74,7 +75,10 @@ def seconds_to_first_write() -> float:
 
 
 def seconds_to_copy(keys: int) -> tuple[float, ...]:
-    """Return the times for `COPIES`; the last one ends when all nodes are ready."""
+    """Return the seconds to load, to back up and to restore `keys` keys.
+
+    The restore lasts until all nodes are ready.
+    """
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as name:
         folder, backup = Path(name), Path(name) / "backup"
         with raftkv(folder, "lmdb", 3) as ((url, *_urls), _process):
@@ -92,7 +96,7 @@ def seconds_to_copy(keys: int) -> tuple[float, ...]:
 
 
 Row = tuple[str, str, float, float]
-"""Name of the figure, its format, and its value with few and with many keys."""
+"""A metric's name, its format specifier, and its values with few and with many keys."""
 
 
 def copies(sizes: tuple[int, int], rounds: int) -> list[Row]:

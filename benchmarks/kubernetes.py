@@ -1,7 +1,7 @@
 """Measure what a Kubernetes control plane costs its store: `python -m benchmarks.kubernetes --help`.
 
 An apiserver, the controllers and the scheduler run on three nodes of etcd, and then of RaftKV with each engine. The
-figures are the processor time of all the store's processes. Kubernetes' programs must be on PATH.
+results are the CPU time of all the store's processes. Kubernetes' programs must be on PATH.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from tests.kubernetes.controllers import controllers
 from tests.support.apiserver import Apiserver
 
 SETTLE_S = 5.0
-"""For the controllers to finish their start."""
+"""Time for the controllers to finish starting."""
 
 
 @contextmanager
 def store(name: str, folder: Path, *, keeps_up: bool = False) -> Iterator[list[str]]:
-    """Run etcd, or RaftKV with the engine `name`. Yields the addresses for etcd's clients."""
+    """Run etcd, or RaftKV with the engine `name`, and yield the endpoints for etcd clients.
+
+    RaftKV's nodes are restarted under `raftkv serve`, unless `keeps_up` leaves them running under `raftkv up`.
+    """
     if name == "etcd":
         with etcd(folder, 3) as urls:
             yield urls
@@ -51,7 +54,7 @@ def store(name: str, folder: Path, *, keeps_up: bool = False) -> Iterator[list[s
 
 
 def measure(name: str, idle_s: float, configmaps: int, *, keeps_up: bool) -> tuple[float, float]:
-    """Return the store's processor seconds while the control plane is idle, and while it creates ConfigMaps."""
+    """Return the store's CPU seconds while the control plane is idle, and while it creates ConfigMaps."""
     with (
         tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder,
         store(name, Path(folder), keeps_up=keeps_up) as urls,

@@ -1,18 +1,18 @@
-"""Measure what a large store costs three nodes, beside etcd: `python -m benchmarks.large --help`.
+"""Measure what a large store costs three nodes, compared with etcd: `python -m benchmarks.large --help`.
 
-Each GB has a million small values and 15,000 large ones. Two members are restored from a generated backup; etcd's
-are loaded. A third joins. Then come 2,000 puts of random keys, a backup, the restart of a follower, and the third
-member's catch-up by a copy, after the others have dropped the entries that it missed. A client writes up to 20 times
-a second during all but the restore. `pysyncobj` sends its copies at full speed here, as the others always do; at its
-default rate, a step would also count minutes of those writes.
+Each GB has a million small values and 15,000 large ones. Two members are restored from a generated backup; etcd is
+filled by transactions instead. A third member joins. Then come 2,000 puts of random keys, a backup, the restart of a
+follower, and the third member's catch-up from a snapshot, after the other members have trimmed the entries that it
+missed. A client writes up to 20 times a second during every step except the restore. `pysyncobj` sends snapshots at
+full speed here, as the other stores always do; at its default rate, a step would also count minutes of those writes.
 
-Each step prints its processor time by member and process. The last table compares the runs. Exits with 1 if there was
-an election or a failed write.
+Each step prints its CPU time by member and process. The last table compares the runs. Exits with 1 if there was an
+election or a failed write.
 
     python -m benchmarks.large --gigabytes 1 --stores sidecar,pysyncobj,etcd
     python -m benchmarks.large --gigabytes 1,10 --stores sidecar
 
-Runs take turns, and each deletes its data. One needs six times its size on the disk, and 2 GB.
+The runs are sequential, and each deletes its data. A run needs disk space for six times its data, plus 2 GB.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ NAMES: Final = ("one", "two", "three")
 PUTS: Final = 2_000
 CLIENTS: Final = 8
 AFTERMATH_S: Final = 2.0
-"""Time for the members to commit what they have acknowledged, which belongs to its cost."""
+"""Time for the members to commit acknowledged writes to storage, which counts towards the cost of the puts."""
 
 
 class Run:
-    """One store at one size. Its steps fill `figures`."""
+    """The benchmark of one store at one data size. `measure` collects the results in `figures`."""
 
     def __init__(self, folder: Path, store: str, data: Data) -> None:
         self.figures: dict[str, float] = dict.fromkeys(("elections", "failed writes", "slowest write, s"), 0.0)
@@ -120,7 +120,10 @@ class Run:
         self._report("restart", meter.step, follower.name)
 
     def _catch_up(self) -> None:
-        """The others are restarted twice, so that they have their default settings again when it returns."""
+        """Measure how the third member catches up from a snapshot.
+
+        The other members are restarted twice: first to trim their logs, then to restore their default settings.
+        """
         *others, three = self._members
         copies = three.copies()
         three.stop()
@@ -152,7 +155,7 @@ class Run:
         return retry_request(find, "an election")[0]
 
     def _report(self, name: str, step: Step, *concerned: str) -> None:
-        """Print a step, and keep the figures of the `concerned` members; by default of all."""
+        """Print a step's measurements, and record those of the `concerned` members (default: all) for the summary."""
         figures = self.figures
         figures[f"{name}, s"] = step.cpu_of(*concerned)
         figures[f"{name}, MiB"] = max(step.memory_mib.get(each, 0.0) for each in concerned or step.memory_mib)
@@ -171,7 +174,7 @@ class Run:
 
 
 def print_table(results: dict[tuple[str, float], dict[str, float]]) -> None:
-    """Print all figures, with their ratios to the same store's first size."""
+    """Print all results, with their ratios to the same store's first size."""
     print(f"\n{'':22}" + "".join(f"{f'{store} {size:g} GB':>20}" for store, size in results))
     for name in dict.fromkeys(name for figures in results.values() for name in figures):
         cells = []

@@ -2,7 +2,7 @@
 
 etcd's Go client offers a fixed rate of requests to all three members, half gets and half puts. A latency counts from
 the request's planned start. Every store uses the same three disks and the same delay between its members. Only one
-cluster runs at a time, since idle ones take CPU time too. Each figure is the median of the rounds of all starts.
+cluster runs at a time, since idle ones take CPU time too. Each result is the median of the rounds of all starts.
 
 The disks are simulated, which needs root and Debian's nbdkit, libnbd-bin and fuse3. --directories uses real ones.
 """

@@ -84,7 +84,7 @@ def measure(opening: str, address: str, folder: str) -> dict[str, float]:
     found["disk, MB"] = sum(each.stat().st_size for each in Path(folder).rglob("*")) / 1e6
     four = run_programs(opening, address, 4)
     if address.startswith("file:"):
-        with Client(address) as db:  # its close waits for the server's end
+        with Client(address) as db:  # close() waits until the background server has exited
             db.get("key")
     return found | {f"{name}, four processes": four[name] for name in ("puts/s", "gets/s")}
 

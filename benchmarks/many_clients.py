@@ -1,12 +1,11 @@
-"""What many quiet clients cost on RaftKV and on etcd: `python -m benchmarks.many_clients --help`.
+"""Measure the cost of many mostly idle clients on RaftKV and on etcd: `python -m benchmarks.many_clients --help`.
 
-Each client has a lease, a watch of its own keys, and now and then writes one of them. Printed for each peer:
+Each client has a lease, watches its own keys, and occasionally writes one of them. For each server, this prints:
 
-- the processor time of a put of other keys, without the clients and beside their watches, less what those cost by
-  themselves;
-- processor time and own memory of all processes while the clients run;
+- the CPU time of a put of unwatched keys, with and without the clients' watches, less the idle CPU time;
+- the CPU time and private memory of all processes while the clients run;
 - how long it takes from a client's write to the event of its watch;
-- what one change costs that all clients watch, and how long it takes until all have heard of it.
+- the CPU time of a change that all clients watch, and the latency until the last client has received it.
 
 Needs `wrk`, and Go unless `--peers raftkv` leaves etcd out. A client takes a file descriptor here and one in the
 node: see `ulimit -n`.
@@ -47,7 +46,10 @@ WRITTEN_AT: Final = re.compile(rb"at=([0-9.]+);")
 
 
 class Watch(asyncio.Protocol):
-    """One client's stream of events. `begun` is done when an answer has `sign` in it."""
+    """One client's watch connection, which puts the latency of each event into `took_s`.
+
+    The future `begun` resolves when a response contains `sign`, the bytes that confirm the watch.
+    """
 
     def __init__(self, request: bytes, sign: bytes, took_s: asyncio.Queue[float]) -> None:
         self._request = request
@@ -71,7 +73,7 @@ class Watch(asyncio.Protocol):
 
 
 class Peer(ABC):
-    """One node and all its processes."""
+    """The server under test: a single RaftKV or etcd node, with all its processes."""
 
     name: str
     script: str
@@ -91,7 +93,7 @@ class Peer(ABC):
 
     @abstractmethod
     def register(self, clients: int) -> None:
-        """Give each client its lease, and a key that ends with it."""
+        """Grant each client a lease, and attach a key to it."""
 
     @abstractmethod
     def keep_alive(self, number: int) -> None: ...
@@ -115,7 +117,7 @@ class Peer(ABC):
         return (self.cpu_s() - before) / (time.monotonic() - began)
 
     async def put_us(self, seconds: float) -> float:
-        """Return the microseconds of processor time that a put adds."""
+        """Return the CPU time per put in microseconds, less the server's idle CPU time."""
         idle = await self.idle_cores(seconds)
         before, began = self.cpu_s(), time.monotonic()
         found = await asyncio.to_thread(wrk, self.url, self.script, "put", seconds=seconds, connections=8)
@@ -123,7 +125,7 @@ class Peer(ABC):
         return 1e6 * spent / (found.rate * seconds)
 
     async def watch(self, prefixes: Sequence[str], took_s: asyncio.Queue[float]) -> list[asyncio.Transport]:
-        """Open one watch for each prefix, and return when all have begun."""
+        """Open one watch for each prefix, and return when all are established."""
         loop, address = asyncio.get_running_loop(), urlsplit(self.url)
         transports: list[asyncio.Transport] = []
         for first in range(0, len(prefixes), OPENED_AT_ONCE):
@@ -190,7 +192,7 @@ class Etcd(Peer):
 
 
 async def act(peer: Peer, clients: int, seconds: float, every_s: float) -> int:
-    """Let each client renew its lease and write once every `every_s`. Return the total number of turns."""
+    """Let each client renew its lease and write once every `every_s`. Return the total number of writes."""
     began, turns = time.monotonic(), int(seconds * clients / every_s)
     for turn in range(turns):
         number = turn % clients
@@ -208,7 +210,7 @@ async def measure_broadcast(peer: Peer, clients: int) -> None:
     """Measure changes that every client watches."""
     took_s: asyncio.Queue[float] = asyncio.Queue()
     transports = await peer.watch(["news/"] * clients, took_s)
-    await peer.idle_cores(1.0)  # the work of opening the watches is over
+    await peer.idle_cores(1.0)  # let the server finish opening the watches
     last_s, before = [], peer.cpu_s()
     for _ in range(BROADCASTS):
         await asyncio.to_thread(peer.put_time, "news/of")
@@ -261,7 +263,7 @@ def main() -> None:
     names = arguments.peers.split(",")
     need("wrk")
     for clients in map(int, arguments.clients.split(",")):
-        os.environ["RAFTKV_TRANSPORT__HTTP__CONNECTIONS_MAX"] = str(2 * clients + 1_000)  # also those just closed
+        os.environ["RAFTKV_TRANSPORT__HTTP__CONNECTIONS_MAX"] = str(2 * clients + 1_000)  # allow for closing ones
         for name in names:
             with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as folder, ExitStack() as stack:
                 peer: Peer

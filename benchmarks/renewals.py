@@ -1,4 +1,4 @@
-"""Compare the processor time of a streamed renewal with etcd's: `python -m benchmarks.renewals --help`.
+"""Compare the CPU time of a lease keep-alive with etcd's: `python -m benchmarks.renewals --help`.
 
 etcd's Go client renews 10,000 leases on 64 streams at the leader. All processes of all nodes count.
 """

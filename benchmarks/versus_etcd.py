@@ -1,17 +1,18 @@
 """Compare RaftKV with etcd on this machine, in the same run: `make bench`, or `python -m benchmarks.versus_etcd
 --help`.
 
-Each runs as shipped, with one node or, with `--nodes 3`, three. The load is 10,000 keys with 256-byte values over 64
-keep-alive connections; `--connections` takes other numbers and prints a table for each. The servers take turns, so a
-machine that slows down slows both. Each figure is the median of the rounds, and the ratio is what counts.
+Each runs with default settings, with one node or, with `--nodes 3`, three. The load is 10,000 keys with 256-byte
+values over 64 keep-alive connections; `--connections` takes other numbers and prints a table for each. The servers
+are measured alternately, so a machine that slows down slows both. Each result is the median of the rounds, and the
+ratio is what counts.
 
 wrk loads RaftKV, and etcd through its HTTP gateway. In addition, etcd's own client loads both over gRPC
 (`etcd_grpc/`, a Go program that is built when it is first needed). It uses as many workers over 4 connections, as one
-connection for each worker cost both ends half as much again.
-`--grpc-only` leaves out the others. In the row `watch event`, each worker watches one key, which a single client puts
-again as soon as all have the event; the cost of the put is shared among them.
+connection for each worker cost both ends half as much again. `--grpc-only` skips the HTTP rows. In the row
+`watch event`, each worker watches one key, which a single client puts again as soon as all have the event; the cost
+of the put is shared among them.
 
-`server us` is the processor time of all nodes for one operation. On a busy machine it says more than the rate.
+`server us` is the CPU time of all nodes for one operation. On a busy machine it says more than the rate.
 
 `--engines pysyncobj,sidecar` runs one cluster with each consensus engine (`make sidecar` builds the program of the
 second). `unsynced` has `[log] sync = false`: its writes do not survive a power loss, so do not compare it with the
@@ -62,7 +63,7 @@ CONNECTIONS_TO_PRELOAD = 16
 ETCD = ("etcd", "etcd gRPC")
 """Names for the same cluster, by protocol."""
 AFTERMATH_S = 0.3
-"""Time for a server to commit what it has acknowledged, which belongs to its cost."""
+"""Time for a server to commit acknowledged writes to storage, which counts towards their cost."""
 PEERS = {1: "lmdb,memory,memory unsynced", 3: "lmdb"}
 
 
@@ -78,7 +79,7 @@ class Row:
     url: str
 
     def measure(self, roots: list[int], *, seconds: float, connections: int, grpc_connections: int) -> Measured:
-        """`roots` are the server's topmost processes."""
+        """Run this row's load, and measure the CPU time of the processes `roots` and their descendants."""
         pids = [pid for root in roots for pid in processes(root)]
         before_s = sum(map(cpu_seconds, pids))
         measured = self._load(seconds, connections, grpc_connections)

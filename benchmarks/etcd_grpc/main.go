@@ -2,8 +2,8 @@
 //
 //	etcd_grpc -url http://127.0.0.1:2379 -operation put -seconds 5 -workers 64 -connections 4 -keys 10000
 //
-// Each worker has one open request at a time; the workers share the connections evenly. The result is printed as a
-// JSON object. Reads are linearizable, which is the client's default. workloads.go has the operations; those that
+// Each worker has one request in flight at a time; the workers share the connections evenly. The result is printed as
+// a JSON object. Reads are linearizable, which is the client's default. workloads.go has the operations; those that
 // read keys need an earlier run of -operation fill.
 //
 // With -operation watch, each worker watches the same key instead. One client puts it again as soon as all workers
@@ -87,7 +87,7 @@ func main() {
 	}
 }
 
-// connect returns a client that is already connected, so that no measurement includes that.
+// connect returns a client that is already connected, so that no measurement includes the connection setup.
 func connect(url string) *clientv3.Client {
 	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(url, ","), DialTimeout: patience})
 	if err != nil {
@@ -101,7 +101,7 @@ func connect(url string) *clientv3.Client {
 	return client
 }
 
-// run lets the workers send requests until the time is over, then waits for open ones.
+// run lets the workers send requests for the duration, then waits for the requests in flight.
 func run(prepare workload, clients []*clientv3.Client, workers, keys int, duration time.Duration) measured {
 	latencies := make([][]time.Duration, workers)
 	failed := make([]int, workers)
@@ -145,7 +145,8 @@ func run(prepare workload, clients []*clientv3.Client, workers, keys int, durati
 	return result
 }
 
-// watchOthers spreads idle watches over the clients, and returns when all have begun. They end with the program.
+// watchOthers opens idle watches, spread over the clients, and returns when all are created. They stay open until the
+// program exits.
 func watchOthers(clients []*clientv3.Client, watches int) {
 	var group sync.WaitGroup
 	for i := range watches {
@@ -161,7 +162,7 @@ func watchOthers(clients []*clientv3.Client, watches int) {
 	}
 	group.Wait()
 	if watches > 0 {
-		time.Sleep(time.Second) // the work that follows their opening is no cost of a write
+		time.Sleep(time.Second) // keep the server's work for the new watches out of the measurement
 	}
 }
 

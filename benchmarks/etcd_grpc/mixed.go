@@ -13,13 +13,13 @@ import (
 
 const (
 	mixedKeys     = 10_000
-	writeInterval = 5 * time.Millisecond // of the writer beside the readers
+	writeInterval = 5 * time.Millisecond // between the background puts of besideWriter
 )
 
 // newestSeen has the newest revision of each key that any worker has written or read.
 var newestSeen [mixedKeys]atomic.Int64
 
-// mixed sends gets and puts of popular keys. It fails if a get returns an older record than any worker knew before.
+// mixed sends gets and puts of popular keys. A get fails if it returns an older revision than a worker had seen.
 func mixed(getsPercent int) workload {
 	return func(_ *clientv3.Client, worker int) request {
 		random, keys := popularKeys(worker)
@@ -58,7 +58,7 @@ func getThenSet(_ *clientv3.Client, worker int) request {
 
 var writer sync.Once
 
-// besideWriter only gets, while a client of its own puts other keys until the program ends.
+// besideWriter sends only gets, while a separate client puts other keys until the program exits.
 func besideWriter(client *clientv3.Client, _ int) request {
 	writer.Do(func() {
 		other := must(clientv3.New(clientv3.Config{Endpoints: client.Endpoints()}))
@@ -71,13 +71,13 @@ func besideWriter(client *clientv3.Client, _ int) request {
 	return get
 }
 
-// popularKeys draws the numbers of keys by Zipf's law.
+// popularKeys returns a worker's random source, and a generator of Zipf-distributed key numbers.
 func popularKeys(worker int) (*rand.Rand, *rand.Zipf) {
 	random := rand.New(rand.NewSource(int64(worker)))
 	return random, rand.NewZipf(random, 1.01, 1, mixedKeys-1)
 }
 
-// checkedGet returns the revision of the key's last change.
+// checkedGet reads a key and returns its ModRevision, or an error if the read is stale.
 func checkedGet(ctx context.Context, client *clientv3.Client, number int) (int64, error) {
 	known := newestSeen[number].Load()
 	answer, err := client.Get(ctx, benchKey(number))

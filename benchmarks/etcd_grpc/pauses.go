@@ -15,7 +15,8 @@ import (
 // attempt is the timeout after which a caller tries again, as in benchmarks/failover.py.
 const attempt = 250 * time.Millisecond
 
-// pauses writes, reads and watches until its input ends. Then it prints the longest pause of each, in seconds.
+// pauses writes, reads and watches until stdin is closed. Then it prints, for each of the three, the longest gap
+// between two successes, in seconds.
 func pauses(client *clientv3.Client) {
 	events := client.Watch(context.Background(), "go")
 	kinds := map[string]func(context.Context) error{

@@ -50,6 +50,6 @@ func offer(prepare workload, clients []*clientv3.Client, keys int, duration time
 func sleepUntil(moment time.Time) {
 	for left := time.Until(moment); left > 0; left = time.Until(moment) {
 		interval := syscall.NsecToTimespec(int64(left))
-		_ = syscall.Nanosleep(&interval, nil) // a signal only shortens this iteration
+		_ = syscall.Nanosleep(&interval, nil) // if a signal interrupts it, the loop sleeps again
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
 
-// The lists read what `-operation fill` wrote: list/00000 to list/49999, with values of 1 KiB.
+// The list workloads read the keys that `-operation fill` wrote: list/00000 to list/49999, with values of 1 KiB.
 const (
 	listKeys  = 50_000
 	listStart = "list/"
@@ -66,12 +66,12 @@ func fixed(end string) func() string {
 	return func() string { return end }
 }
 
-// unusedEnd returns a new bound above all keys of the list, so that no server can remember the range's count.
+// unusedEnd returns a new bound above all keys of the list, so that no server can use a cached count.
 func unusedEnd() string {
 	return fmt.Sprint(listEnd, time.Now().UnixNano())
 }
 
-// fill writes the keys of the lists, and those of puts and gets.
+// fill writes the keys that the list, put and get workloads use.
 func fill(client *clientv3.Client, benchKeys int) {
 	if *withLists {
 		putAll(client, listKeys, listKey, strings.Repeat("v", 1024))
@@ -104,7 +104,7 @@ func get(ctx context.Context, client *clientv3.Client, key string) error {
 	return err
 }
 
-// reads asks for a range, and fails unless the answer has these numbers of rows and of keys in all.
+// reads returns a workload of range requests. A request fails unless its response has the given rows and count.
 func reads(start string, end func() string, rows, count int, options ...clientv3.OpOption) workload {
 	return shared(func(ctx context.Context, client *clientv3.Client, _ string) error {
 		answer, err := client.Get(ctx, start, append([]clientv3.OpOption{clientv3.WithRange(end())}, options...)...)
@@ -188,7 +188,7 @@ func keepAlive(client *clientv3.Client, _ int) request {
 	}
 }
 
-// renew renews leases in turn on one stream, as a session does. 64 workers have 10,000 leases.
+// renew sends keep-alives for its leases round-robin on one stream. 64 workers have about 10,000 leases.
 func renew(client *clientv3.Client, _ int) request {
 	leases := make([]int64, 157)
 	for i := range leases {
@@ -209,7 +209,7 @@ func renew(client *clientv3.Client, _ int) request {
 	}
 }
 
-// putThenGet reads the key that it has just written, and fails if the answer is older than the put.
+// putThenGet reads the key that it has just written, and fails if the response is older than the put.
 func putThenGet(ctx context.Context, client *clientv3.Client, key string) error {
 	written, err := client.Put(ctx, key, value)
 	if err != nil {
@@ -225,7 +225,7 @@ func putThenGet(ctx context.Context, client *clientv3.Client, key string) error 
 // lock takes and releases the one mutex that all workers share.
 func lock(client *clientv3.Client, _ int) request { return lockNamed(client, "mutex") }
 
-// ownLock has no rivals.
+// ownLock takes and releases a separate mutex for each worker, so there is no contention.
 func ownLock(client *clientv3.Client, worker int) request {
 	return lockNamed(client, fmt.Sprint("mutex-", worker))
 }

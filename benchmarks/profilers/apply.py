@@ -1,4 +1,4 @@
-"""Counts the processor instructions that the state machine needs for each kind of command.
+"""Counts the CPU instructions that the state machine needs for each kind of command.
 
     python -m benchmarks.profilers.apply [OTHER_CHECKOUT]
 
@@ -34,7 +34,9 @@ for batch in pickle.load(sys.stdin.buffer):
         os._exit(any([node.do(*batch[at : at + 8])[-1].status for at in range(0, len(batch), 8)]))
     assert os.waitpid(child, 0)[1] == 0, "a command was refused"
 """
-"""Runs in either checkout. valgrind reports each child's instructions, including those from before its fork."""
+"""The script that runs in each checkout. valgrind reports each child's instructions, including those from before
+its fork.
+"""
 
 
 def _compare_and_set(key: bytes, *more: commands.Operation) -> bytes:
@@ -51,7 +53,7 @@ KINDS: Final[dict[str, Callable[[bytes], bytes]]] = {
 
 
 def count_instructions(checkout: Path) -> list[float]:
-    """Return the instructions for one command of each kind, in entries of eight."""
+    """Return the instruction count per command for each of `KINDS`, with eight commands per log entry."""
     batches = [[make(b"key%d" % (number % 100)) for number in range(COUNT)] for make in KINDS.values()]
     with tempfile.TemporaryDirectory() as folder:
         valgrind = ["valgrind", "--tool=cachegrind", "--cache-sim=no", f"--cachegrind-out-file={folder}/%p"]

@@ -1,10 +1,10 @@
 """Measure the cost of a follower that catches up after a million writes: `python -m benchmarks.catch_up --help`.
 
-Three nodes run as shipped. One is suspended (SIGSTOP), including its engine if that is a separate process, while the
-others take the writes; then it resumes. The output shows the rate of puts at the leader before and during the
-catch-up, how long the follower needs until it is at most a tenth of a second behind, and each node's processor time.
-Writes in a few large transactions are still in the log afterwards. With `--transaction 10` they are not, so the
-follower first receives a stream of the store. Needs `wrk`.
+Three nodes run with default settings. One is suspended (SIGSTOP), including its engine if that is a separate process,
+while the others take the writes; then it resumes. The output shows the rate of puts at the leader before and during
+the catch-up, how long the follower needs until it is fewer than 100 entries behind, and each node's CPU time. Writes
+in a few large transactions are still in the log afterwards. With `--transaction 10` they are not, so the follower
+first receives a snapshot. Needs `wrk`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def send(number: int, pids: list[int]) -> None:
 
 
 def used(pids: list[int]) -> float:
-    """Return the processor time of some processes, in seconds."""
+    """Return the total CPU time of the processes, in seconds."""
     return sum(map(cpu_seconds, pids))
 
 

@@ -1,9 +1,9 @@
 """Measure what one HTTP request costs a worker, without sockets or a node: `python -m benchmarks.http_request`.
 
-This uses real connections and the real Falcon application in this process, with a store that answers in the next turn
-of the event loop. So the result is the processor time of the worker's own code, which hardly depends on the machine's
-load; use it while you change that code. The output has the minimum and the median of the rounds, in microseconds a
-request.
+This uses real connections and the real Falcon application in this process, with a store that responds in the next
+iteration of the event loop. So the result is the CPU time of the worker's own code, which hardly depends on the
+machine's load; use it while you change that code. The output has the minimum and the median of the rounds, in
+microseconds per request.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ REQUESTS = {
 
 
 class StubStore:
-    """Answers in the next turn of the event loop, like a node that takes no time."""
+    """A store that responds in the next event loop iteration, like a node without latency."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -60,7 +60,7 @@ class StubStore:
         return await self._soon((self._record, self._info))
 
     def __getattr__(self, name: str) -> Any:
-        """Leave everything else, such as names, to a state machine."""
+        """Delegate all other methods, such as those for users, to a real state machine."""
         return getattr(self.machine, name)
 
     async def propose(self, _command: bytes, **_options: Any) -> Any:
@@ -68,7 +68,7 @@ class StubStore:
 
 
 class Client(asyncio.Transport):
-    """The client's end of one connection."""
+    """A fake transport that counts the responses written to one connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -89,7 +89,7 @@ class Client(asyncio.Transport):
 
 
 async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Profile | None) -> list[float]:
-    """Return the processor seconds a request for each round."""
+    """Return the CPU seconds per request, for each round."""
     loop = asyncio.get_running_loop()
     settings = HttpSettings(access="names" if operation == "named put" else "auto")
     counters = Counters(route_labels(), 1)
@@ -119,8 +119,8 @@ async def run(operation: str, rounds: int, requests: int, profiler: cProfile.Pro
             for client, connection in zip(clients, connections, strict=True):
                 client.answers = 0
                 connection.data_received(request)
-            while not all(client.answers for client in clients):  # noqa: ASYNC110 - turns of the loop are measured
-                await asyncio.sleep(0)  # one turn of the loop
+            while not all(client.answers for client in clients):  # noqa: ASYNC110 - loop iterations are measured
+                await asyncio.sleep(0)  # one event loop iteration
         measured.append((time.process_time() - began) / (requests // CONNECTIONS * CONNECTIONS))
         if profiler is not None:
             profiler.disable()

@@ -1,10 +1,9 @@
-"""Delete 100,000 keys as one change on three nodes, and show how long each node's event loop stood still meanwhile:
-`python -m benchmarks.large_delete`.
+"""Measure how long a large delete blocks each node's event loop: `python -m benchmarks.large_delete`.
 
-With `--lease`, the keys belong to one lease, which is revoked.
+Three nodes delete 100,000 keys in one revision. With `--lease`, the keys belong to one lease, which is revoked.
 
-Each node is asked for its status without pause. The node process answers that on the loop that also sends heartbeats,
-so the slowest answer is an upper limit for their delay. Exits with 1 if there was an election.
+Each node's status is polled every 5 ms. The node process responds on the loop that also sends heartbeats, so the
+slowest response is an upper bound for the delay of a heartbeat. Exits with 1 if there was an election.
 """
 
 from __future__ import annotations

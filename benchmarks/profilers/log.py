@@ -2,7 +2,7 @@
 
     python -m benchmarks.log [--directory DIR] [--seconds S]
 
-Both write to files on the same device in turns, so that other load on it slows both alike. "device alone" is one
+Both write to files on the same device alternately, so that other load on it slows both alike. "device alone" is one
 thread that writes and syncs a block again and again, in a file that was written before: nothing can be faster. "log"
 is the time that an engine sees, from `append` to `on_synced` on the event loop.
 
@@ -33,7 +33,7 @@ from raftkv_server.wal import DurableLog, ThreadExecutor
 from raftkv_server.wal.format import encode_frame
 
 SHAPES = [(1, 300), (1, 6_000), (5, 6_000), (20, 6_000), (20, 300), (1, 1 << 20)]
-"""Entries in a group, and bytes in an entry."""
+"""The batches to measure, as (entries per group, bytes per entry)."""
 ROUND_S = 0.1
 SEGMENT_BYTES = 64 << 20
 APART_S = 0.0001
@@ -47,7 +47,7 @@ HEADING = (
 
 
 def row(entries: int, size: int, bare: list[float], single: list[float], flowing: list[float]) -> str:
-    """Format one line. The times are seconds a group; the ratios compare the log to the device alone."""
+    """Format one line. The times are seconds per group; the ratios compare the log to the device alone."""
     bare_rate, log_rate = len(bare) / sum(bare), len(flowing) / sum(flowing)
     return (
         f"{entries:>3} x {size:>7,} B  {_p50(bare):>8,.0f} {_p99(bare):>8,.0f}"
@@ -66,7 +66,7 @@ def _p99(seconds: list[float]) -> float:
 
 
 class Bare:
-    """Writes and syncs blocks in a file that was filled before."""
+    """The baseline: plain writes and fdatasync calls on a zero-filled file."""
 
     def __init__(self, path: Path, block_bytes: int) -> None:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -94,7 +94,7 @@ class Bare:
 
 
 class Driver:
-    """Appends a group whenever fewer than `depth` are waiting for their sync."""
+    """Loads the log: appends a group of entries whenever fewer than `depth` groups are waiting for their sync."""
 
     def __init__(self, log: DurableLog, entries: int, data: bytes) -> None:
         self.append_s = 0.0
@@ -150,7 +150,7 @@ class Driver:
 
 
 async def compare(directory: Path, entries: int, size: int, seconds: float) -> str:
-    """Measure one shape, and return its line of the table."""
+    """Measure groups of `entries` entries of `size` bytes, and return their line of the table."""
     data = os.urandom(size)
     bare = Bare(directory / "bare", len(encode_frame(0, 1, 1, [Entry(1, 1, 0, data)] * entries)))
     log = _open(directory / f"log-{entries}-{size}")

@@ -1,15 +1,16 @@
-"""Measure what one name's flood does to another's puts, with and without limits: `python -m benchmarks.neighbour`.
+"""Measure how a noisy user affects another's puts, with and without rate limits: `python -m benchmarks.neighbour`.
 
-One node with LMDB serves both, as each node counts for itself.
+One node with LMDB serves both users, as each node enforces rate limits independently.
 
 `blue` puts 256 bytes every 5 ms, each timed from when it was due. `red` floods from six processes of wrk, which never
-wait for `Retry-After`: small puts, large values, lists, watches, claims and keep-alives. Quiet and limited rounds
-take turns, so that other load on the machine meets both alike. The flood without limits comes last, as its backlog
-would spoil later rounds. The exit status is 1 if the limited flood more than doubles blue's 99th percentile.
-Every flooded put counts, but only the median quiet round: one stall of the disk there would excuse any flood.
+wait for `Retry-After`: small puts, large values, lists, watches, lock requests and keep-alives. Quiet and limited
+rounds alternate, so that other load on the machine affects both alike. The flood without limits comes last, as its
+backlog would spoil later rounds. The exit status is 1 if the limited flood more than doubles blue's 99th percentile.
+That percentile covers all puts during the limited floods. The baseline is the median quiet round, so that one disk
+stall cannot inflate it.
 
-Then `red` crowds the node, with its limits and without: more watches than the node has connections, puts and gets of
-1 MiB, counts, and the status. `blue` holds a lock of five seconds throughout; the run fails if it loses that.
+Then `red` overloads the node, with its limits and without: more watches than the node has connections, puts and gets
+of 1 MiB, counts, and the status. `blue` holds a lock of five seconds throughout; the run fails if it loses the lock.
 """
 
 from __future__ import annotations
@@ -38,14 +39,14 @@ from raftkv_testing.deployment import Deployment
 
 LIMITS: Final = ("--writes=200/s", "--write-bytes=100KiB/s", "--reads=2000/s", "--watches=100", "--leases=100")
 FLOODS: Final = {"puts": 32, "large": 4, "lists": 8, "watches": 150, "claims": 8, "keep-alives": 8}
-"""The connections of each."""
+"""The number of connections for each kind of request."""
 CROWD: Final = {"streams": 1_100 * min(8, os.cpu_count() or 1), "huge": 100, "huge gets": 8, "counts": 8, "status": 8}
 LISTED_KEYS: Final = 5_000
 PUTS_PER_S: Final = 200
 BLUE_CONNECTIONS_MAX: Final = 64
-"""Without a bound, a stall would make blue a crowd too."""
+"""Without a bound, `blue` would open so many connections during a stall that it would overload the node itself."""
 WARM_S: Final = 1.5
-"""Time for a flood to connect, and to use up the second that it has saved."""
+"""Time for a flood to connect, and to use up its rate limit's burst allowance of one second."""
 RATIO_MAX: Final = 2.0
 
 
@@ -61,7 +62,7 @@ def flood(url: str, token: str, lease: str, kinds: Mapping[str, int] = FLOODS) -
 
 
 async def put_steadily(url: str, token: str, seconds: float) -> list[float]:
-    """Return the milliseconds of each put. A slow one does not hold back the next, so a stall counts in full."""
+    """Put at a fixed rate, and return each latency in milliseconds. A slow put does not delay the next one."""
     connections = asyncio.Semaphore(BLUE_CONNECTIONS_MAX)
 
     async def put(number: int, due: float) -> float:
@@ -85,7 +86,7 @@ def percentile(rounds: list[list[float]], part: float) -> float:
 
 
 def cpu_us(node: Deployment) -> float:
-    """Return the processor time of all its threads, which the scheduler counts in nanoseconds."""
+    """Return the CPU time of all threads of the node's processes, in microseconds."""
     tasks = (task for pid in node.pids() for task in Path(f"/proc/{pid}/task").iterdir())
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1_000
 
@@ -98,7 +99,7 @@ def main() -> None:
     print(this_python(), flush=True)
     need("wrk")
     allow_files(CROWD["streams"])
-    gc.disable()  # a collection in this process would count as 30 ms of the node's
+    gc.disable()  # a garbage collection in this process would add 30 ms to the measured latency
     times: dict[str, list[list[float]]] = {"quiet": [], "flood with limits": [], "flood without limits": []}
     got: dict[str, Any] = {}
     cores: dict[str, float] = {}

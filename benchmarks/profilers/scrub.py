@@ -1,8 +1,8 @@
-"""Measure what a scrub costs puts: `python -m benchmarks.scrub --help`.
+"""Measure how much a scrub slows down puts: `python -m benchmarks.scrub --help`.
 
-Three nodes run as shipped, and are filled with values of 1 KiB. wrk puts 256-byte values at the leader, first
-without a scrub and then while all three members scrub. Memory is what the nodes have allocated, without the pages of
-their data files.
+Three nodes run with default settings, and are filled with values of 1 KiB. wrk puts 256-byte values at the leader,
+first without a scrub and then while all three members scrub. Memory is what the nodes have allocated, without the
+pages of their data files.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Show when a single request passes each part of the store: `python -m benchmarks.timeline --help`.
 
 One client puts or reads 256-byte values over one connection to the leader or a follower, one after the other. Marked
-functions record when they are called (`timeline_marks/`). The output shows for each process when it first calls them
-after the request was sent, in microseconds, as the median of all requests. Each mark costs about one microsecond.
+functions record when they are called (`timeline_marks/`). The output shows for each process when it calls them after
+the request was sent, in microseconds, as the median of all requests. Each mark costs about one microsecond.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ WARM_UP = 200
 
 
 def ask(url: str, requests: int, *, put: bool) -> list[tuple[int, int]]:
-    """Return for each request when it was sent and when its answer arrived."""
+    """Send requests one at a time. Return the send and response time of each in nanoseconds, without the warm-up."""
     host, _, port = urlsplit(url).netloc.partition(":")
     times = []
     with socket.create_connection((host, int(port))) as connection:

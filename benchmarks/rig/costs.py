@@ -16,7 +16,7 @@ __all__ = ["CPU_US", "Sample", "measure_memory_mib", "take_sample"]
 
 CPU_US: Final = "CPU µs"
 _PROCESS_KINDS: Final = {NODE_LABEL: "nodes", "raftkv-sidecar": "sidecars", "raftkv_server.services": "services"}
-"""By a word of their command line."""
+"""Maps a substring of a process's command line to its kind."""
 _COUNTERS: Final = {
     "log entries": ("proposer", "entries"),
     "log syncs": ("consensus", "log_syncs"),

@@ -1,7 +1,8 @@
 """etcd's clients for `benchmarks.many_clients`: leases, puts, and watches that cost the client next to nothing.
 
-A watch is gRPC's request as bytes on a connection of its own, because ten thousand channels of a gRPC library would
-leave the server no processor time. It can receive 64 KiB, as it never gives the server more room.
+A watch is a pre-encoded gRPC request on a connection of its own, because ten thousand channels of a gRPC library
+would leave the server no CPU time. A watch can receive only 64 KiB, as it never extends its HTTP/2 flow-control
+window.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import grpc
 __all__ = ["CREATED", "EtcdClient", "watch_request"]
 
 CREATED: Final = b"\x18\x01"
-"""`created` in the answer to a watch."""
+"""The encoding of `created = true` in a WatchResponse."""
 HEADERS: Final = {
     ":method": "POST",
     ":scheme": "http",
@@ -25,7 +26,7 @@ HEADERS: Final = {
 
 
 def watch_request(prefix: str) -> bytes:
-    """Return all that a client sends: the preface of HTTP/2, its settings, the headers and the message."""
+    """Return the bytes that open a watch of `prefix`: the HTTP/2 preface, settings, headers and request message."""
     end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
     message = _field(1, _field(1, prefix.encode()) + _field(2, end.encode()))
     headers = b"".join(b"\0" + _text(name) + _text(value) for name, value in HEADERS.items())

@@ -14,7 +14,10 @@ class Client:
         self._connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=60)
 
     def ask(self, method: str, path: str, body: Any = b"") -> Any:
-        """Send a request and return the answer's document, if there is one. `body` is bytes or a document."""
+        """Send a request, and return the decoded JSON response, if any.
+
+        `body` is bytes, or a dict to send as JSON.
+        """
         is_document = isinstance(body, dict)
         headers = {"Content-Type": "application/json"} if is_document else {}
         self._connection.request(method, path, json.dumps(body) if is_document else body, headers)

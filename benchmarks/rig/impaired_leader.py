@@ -27,7 +27,10 @@ ATTEMPT_S: Final = 1.0
 
 
 def impair_leader(store: str, fault: str) -> float:
-    """Return the seconds until puts at both followers are quick again. `store` is "etcd", or one of our engines."""
+    """Inject `fault` at a new cluster's leader, and return the seconds until puts at both followers are fast again.
+
+    `store` is "etcd" or a consensus engine.
+    """
 
     def put(member: Member, value: bytes = b"v") -> bool:
         body = json.dumps({"key": "YQ==", "value": base64.b64encode(value).decode()}).encode()

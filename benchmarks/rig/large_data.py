@@ -19,12 +19,12 @@ from raftkv_server.fsm.times import TIMES_FORM
 __all__ = ["NOISE", "Data"]
 
 NOISE: Final = random.Random(1).randbytes(1 << 20)
-"""Values are parts of this, so that nothing can compress them."""
+"""Random bytes from which the values are sliced, so that a value cannot be compressed."""
 _OFFSETS: Final = len(NOISE) - (100 << 10)
 
 
 class Data:
-    """The same keys and values in every run of one size."""
+    """A deterministic set of keys and values with the given total size."""
 
     def __init__(self, gigabytes: float) -> None:
         self.gigabytes = gigabytes
@@ -50,7 +50,7 @@ class Data:
 
 
 class _Store(ReadTransaction):
-    """Looks like a store in which one revision has made all keys. It can only scan whole tables."""
+    """A fake read transaction over the generated keys, all at revision 1. It can only scan whole tables."""
 
     def __init__(self, data: Data) -> None:
         self._data = data

@@ -1,5 +1,6 @@
-"""Measures one step of `benchmarks.large`: processor time and private memory by process, disk, and what a steady
-writer notices meanwhile."""
+"""Measures one step of `benchmarks.large`: CPU time, private memory, disk usage, and a background writer's
+latency.
+"""
 
 from __future__ import annotations
 
@@ -32,27 +33,33 @@ WRITES_PER_S: Final = 20
 
 @dataclass
 class Step:
-    """The figures of one step. They are by member, and `COMMAND` stands for the command that was run."""
+    """The measurements of one step.
+
+    The dicts are keyed by member name, or by `COMMAND` for the step's CLI command.
+    """
 
     wall_s: float = 0.0
     cpu_s: dict[str, dict[str, float]] = field(default_factory=dict)
-    """Within a member, by kind of process."""
+    """Each member's CPU seconds, by kind of process."""
     memory_mib: dict[str, float] = field(default_factory=dict)
-    """The highest private memory of all its processes together."""
+    """Each member's peak private memory, summed over its processes."""
     disk_bytes: dict[str, int] = field(default_factory=dict)
-    """The most that its directory took."""
+    """The peak size of each member's data directory."""
     elections: int = 0
     writes: int = 0
     failed_writes: int = 0
     slowest_write_s: float = 0.0
 
     def cpu_of(self, *names: str) -> float:
-        """Return the processor time of these members; without any, that of all."""
+        """Return the total CPU time of the named members, by default of all."""
         return sum(sum(self.cpu_s.get(name, {}).values()) for name in names or self.cpu_s)
 
 
 class Meter:
-    """Samples processes, so it misses the last moments of one that ends, except for the command."""
+    """Samples the members' CPU time, memory and disk usage.
+
+    If a member's process exits, its CPU time since the last sample is missed. A command's CPU time is exact.
+    """
 
     def __init__(self, members: Sequence[Member]) -> None:
         self.step = Step()
@@ -82,7 +89,7 @@ class Meter:
     def sample(self) -> None:
         step = self.step
         for member in self._members:
-            with suppress(OSError, IndexError):  # a process has ended meanwhile
+            with suppress(OSError, IndexError):  # a process has exited meanwhile
                 pids = processes(member.process.pid) if member.process else []
                 self._last |= {(member.name, pid): (_kind(pid), cpu_seconds(pid)) for pid in pids}
                 self._note_memory(member.name, pids)

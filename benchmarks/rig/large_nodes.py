@@ -1,7 +1,7 @@
 """The members that benchmarks start and stop one by one: RaftKV's or etcd's, with default settings.
 
-Both are queried through etcd's gRPC API, so that they get the same requests. RaftKV's members are no `Deployment`,
-because that changes defaults to suit tests.
+Both are queried through etcd's gRPC API, so that they get the same requests. RaftKV's members do not use
+`Deployment`, because that changes defaults to suit tests.
 """
 
 from __future__ import annotations
@@ -58,23 +58,26 @@ class Member(ABC):
         self.log = folder / f"{name}.log"
         self.client, self.bind, self.http, self.management = (f"127.0.0.1:{port}" for port in free_ports(4))
         self.peer = self.bind
-        """Where the other members reach it."""
+        """The Raft address that the member advertises to its peers."""
         self.enter: Sequence[str] = ()
-        """A prefix for its command."""
+        """A prefix for the member's command line, for example to enter a network namespace."""
         self.process: subprocess.Popen[bytes] | None = None
         self._channel = grpc.insecure_channel(self.client, _CHANNEL)
 
     @abstractmethod
     def configure(self, founders: Sequence[Member]) -> None:
-        """The `founders` begin the cluster together; any other member waits until it is added."""
+        """Set the initial members. The `founders` bootstrap the cluster; any other member waits until it is added."""
 
     @abstractmethod
     def start(self, *, short_log: bool = False) -> None:
-        """With `short_log`, it keeps as few entries for other members as it can."""
+        """Start the member. With `short_log`, it retains as few log entries as possible for lagging members."""
 
     @abstractmethod
     def add(self, other: Any) -> list[str] | None:
-        """Make `other` a voter, or return the command that does. RaftKV's runs already; etcd's is started."""
+        """Add `other` as a voter, or return the command line that does so.
+
+        A RaftKV node must be running already; an etcd member is started by this call.
+        """
 
     @abstractmethod
     def back_up(self, file: Path) -> list[str] | None:
@@ -82,11 +85,14 @@ class Member(ABC):
 
     @abstractmethod
     def forget(self, index: int) -> None:
-        """Fill a short log until the entry at `index` is gone from it."""
+        """Append entries until the entry at `index` is trimmed.
+
+        The member must have been started with `short_log`.
+        """
 
     @abstractmethod
     def copies(self) -> int:
-        """Return a number that grows with each copy of the store that it installs."""
+        """Return a counter that increases with each snapshot that the member installs."""
 
     def _spawn(self, argv: Sequence[str], environ: Mapping[str, str]) -> None:
         with self.log.open("ab") as log:
@@ -117,7 +123,7 @@ class Member(ABC):
         )
 
     def wait_until_current(self) -> None:
-        """Return once it answers a linearizable read."""
+        """Wait until the member serves a linearizable read."""
         retry_request(
             lambda: self.call("KV/Range", pb.RangeRequest(key=b"x"), pb.RangeResponse), f"a read at {self.name}"
         )
@@ -195,7 +201,7 @@ class Raftkv(Member):
 
 
 class Etcd(Member):
-    """Its quota is raised, and so are the limits of a transaction, for loading."""
+    """An etcd member, with its backend quota and transaction limit raised for bulk loading."""
 
     def __init__(self, folder: Path, name: str) -> None:
         super().__init__(folder, name)
@@ -232,7 +238,7 @@ class Etcd(Member):
         self.call("KV/Txn", request, pb.TxnResponse, PATIENCE_S)
 
     def add(self, other: Etcd) -> None:
-        """Like `raftkv members add`, it gives the vote only to a member that has caught up."""
+        """Add `other` as a learner, and promote it once it has caught up, as `raftkv members add` does."""
 
         def change(verb: str, body: Mapping[str, object]) -> dict[str, Any]:
             url = f"http://{self.client}/v3/cluster/member/{verb}"
@@ -253,7 +259,7 @@ class Etcd(Member):
             written.writelines(part.blob for part in stream(pb.SnapshotRequest()))
 
     def forget(self, index: int) -> None:
-        """A restart keeps only the entries after the last of etcd's snapshots."""
+        """Append entries until etcd has a snapshot beyond `index`. Its next restart drops the earlier entries."""
         while self.status().raftIndex < index + 100:
             self.log_only(1)
 

@@ -1,7 +1,8 @@
-"""What distant observers cost and give: `python -m benchmarks.distance --observers`.
+"""Measure the cost and the latency of distant observers: `python -m benchmarks.distance --observers`.
 
-Clusters of three voters with no, two and four observers take turns. A relay puts 100 ms between voters and observers.
-etcd's Go client writes at the leader. All nodes share this machine's processors, which counts against the observers.
+Clusters of three voters with no, two and four observers are measured alternately. A relay adds a round trip of 100 ms
+between voters and observers. etcd's Go client writes at the leader. All nodes share this machine's CPUs, which
+overstates the observers' cost.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ SAMPLES: Final = 30
 
 
 def start(folder: Path, count: int, stack: ExitStack) -> tuple[Raftkv, list[Raftkv]]:
-    """Return the leader and the observers."""
+    """Start three voters and `count` observers. Return the leader and the observers."""
     folder.mkdir()
     nodes = [Raftkv(folder, f"n{number}", "sidecar") for number in range(3 + count)]
     voters, observers = nodes[:3], nodes[3:]
@@ -43,7 +44,7 @@ def start(folder: Path, count: int, stack: ExitStack) -> tuple[Raftkv, list[Raft
     for node, port in zip(nodes, ports, strict=True):
         node.peer = f"127.0.0.1:{port}"
     for node in observers:
-        node.configure(nodes)  # it calls the voters through the relay
+        node.configure(nodes)  # an observer connects to the voters through the relay
     for node in nodes:
         node.start()
         stack.callback(node.stop)
@@ -61,7 +62,7 @@ def processor_s(node: Raftkv) -> float:
 
 
 def put(leader: Raftkv, callers: int, seconds: float) -> tuple[float, float]:
-    """Return a put's median milliseconds, and the leader's microseconds for each."""
+    """Measure puts. Return the median latency in milliseconds, and the leader's CPU microseconds per put."""
     before = processor_s(leader)
     found = etcd_grpc(
         f"http://{leader.client}", "put", seconds=seconds, workers=callers, connections=CONNECTIONS, keys=20

@@ -46,7 +46,7 @@ VALUE = b"v" * 256
 GRPC = GoProgram("etcd_grpc", BENCHMARKS / "etcd_grpc")
 """Program that measures either server over gRPC."""
 ETCD = GoProgram("etcd", BENCHMARKS / "etcd_server", "go.etcd.io/etcd/server/v3")
-"""The peer, at the version that its go.mod pins."""
+"""The etcd server to compare with, at the version that its go.mod pins."""
 UNITS_MS = {"us": 0.001, "ms": 1.0, "s": 1000.0}
 
 
@@ -82,8 +82,10 @@ def running(
     environ: Mapping[str, str] | None = None,
     directory: Path | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a server during the block. The block starts once all of `urls` answer. `environ` is added to this process's
-    environment."""
+    """Run a server during the block.
+
+    The block starts once all of `urls` respond. `environ` is added to this process's environment.
+    """
     environ = {**os.environ, **(environ or {})}
     with (
         output.open("ab") as log,
@@ -109,11 +111,12 @@ def raftkv(
     etcd_port: int = 0,
     settings: Mapping[str, str] | None = None,
 ) -> Iterator[tuple[list[str], subprocess.Popen[bytes]]]:
-    """Run a cluster. Yields the addresses of its nodes, the leader's first, and the process above them all. If the
-    folder has data from an earlier call, the cluster continues with it.
+    """Run a cluster, and yield the nodes' URLs, the leader's first, and the `raftkv up` process.
+
+    If `folder` has data from an earlier call, the cluster continues with it.
 
     `peer` is a storage engine, optionally followed by a change from the defaults (`unsynced`). `engine` is the
-    consensus engine; by default the cluster's own. `source` is another copy of this repository, whose code is run.
+    consensus engine; by default that of `raftkv up`. `source` is another copy of this repository, whose code is run.
     `backup` provides the initial data. With `etcd_port`, the nodes also serve etcd's clients, from that port on.
     `settings` are environment variables for all nodes.
     """
@@ -140,7 +143,7 @@ def leader_first(urls: list[str]) -> list[str]:
 
 
 def etcd_urls(urls: list[str], etcd_port: int) -> list[str]:
-    """Return the addresses for etcd's clients of the nodes that `raftkv` yielded, in the same order."""
+    """Map the HTTP URLs that `raftkv` yielded to the same nodes' etcd endpoints, in the same order."""
     ports = [urllib.parse.urlsplit(url).port or 0 for url in urls]
     return [f"http://127.0.0.1:{etcd_port + port - min(ports)}" for port in ports]
 
@@ -183,13 +186,13 @@ def etcd(folder: Path, nodes: int = 1, *, installed: bool = False) -> Iterator[l
 
 
 def is_leader(etcd_url: str) -> bool:
-    """Ask a member of etcd, or a node of RaftKV at its port for etcd's clients."""
+    """Whether the etcd or RaftKV member at this etcd endpoint is the leader."""
     status = answer(f"{etcd_url}/v3/maintenance/status", b"{}")
     return bool(status.get("leader") == status["header"]["member_id"])
 
 
 def answer(url: str, body: bytes | None = None, timeout_s: float = 10.0) -> dict[str, Any]:
-    """Return the decoded JSON answer."""
+    """GET `url`, or POST `body` to it, and return the decoded JSON response."""
     with urllib.request.urlopen(url, body, timeout=timeout_s) as reply:
         return dict(json.load(reply))
 
@@ -203,9 +206,9 @@ class Measured:
     p99_ms: float
     errors: int
     server_us: float = 0.0
-    """Processor time of all the server's processes for each operation, if the caller measured it."""
+    """CPU microseconds per operation, summed over the server's processes, if the caller measured them."""
     operations: int = 0
-    """How many succeeded, if the client says that."""
+    """The number of completed operations, if the load generator reports it."""
 
 
 def wrk(url: str, script: str, *arguments: str, seconds: float, connections: int, threads: int = 1) -> Measured:
@@ -254,9 +257,12 @@ def etcd_grpc(
     keys: int = 10_000,
     rate: float = 0,
 ) -> Measured:
-    """Run etcd's own client once: one of its operations, by a number of workers that share the connections.
-    Meanwhile `watches` watch other keys. Raises RuntimeError if the program cannot be built or the server does not
-    answer. With a `rate`, it offers that many requests a second instead."""
+    """Run the Go load generator once, with `workers` concurrent workers that share the connections.
+
+    `watches` is the number of idle watches to keep open meanwhile. With a `rate`, it sends that many requests per
+    second instead of running workers. Raises RuntimeError if the program cannot be built or the server does not
+    respond.
+    """
     arguments = {
         "url": url,
         "operation": operation,
@@ -274,7 +280,7 @@ def etcd_grpc(
 
 
 def median(rounds: list[Measured]) -> Measured:
-    """Return the median of each figure, and the sum of the errors."""
+    """Return the median of each metric, and the sum of the errors."""
     return Measured(
         statistics.median(r.rate for r in rounds),
         statistics.median(r.p50_ms for r in rounds),

@@ -1,4 +1,4 @@
-"""Find the processes of a deployment, and read their private memory and processor time from /proc."""
+"""Find the processes of a deployment, and read their private memory and CPU time from /proc."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ __all__ = [
 
 
 def processes(root: int) -> list[int]:
-    """Return `root` and all processes below it."""
+    """Return the pid `root` and the pids of all its descendants."""
     found = [root]
     for pid in found:
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+        with suppress(FileNotFoundError, ProcessLookupError):  # the process has just exited
             for task in Path(f"/proc/{pid}/task").iterdir():
                 found += map(int, (task / "children").read_text().split())
     return found
@@ -43,7 +43,7 @@ def members(root: int) -> dict[str, int]:
     workers: dict[str, list[int]] = {}
     for pid in processes(root):
         environ = {}
-        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+        with suppress(FileNotFoundError, ProcessLookupError):  # the process has just exited
             environ = dict(entry.partition("=")[::2] for entry in _text(pid, "environ").split("\0"))
         if "RAFTKV_RESOLVED" not in environ:
             continue
@@ -96,7 +96,7 @@ def _parent(pid: int) -> int:
 
 
 def _stat(pid: int) -> list[str]:
-    """Return the fields from the state on. The process name before them may contain spaces."""
+    """Return the fields of /proc/PID/stat that follow the process name, which may contain spaces."""
     return _text(pid, "stat").rpartition(")")[2].split()
 
 

@@ -1,4 +1,4 @@
-"""Puts a distance between programs on one machine: a relay on loopback that delays every byte."""
+"""Simulates network latency on one machine: a TCP relay on loopback that delays every byte."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STOP_S: Final = 0.1
 
 @contextmanager
 def relayed(ports: Mapping[int, int], round_trip_s: float) -> Iterator[None]:
-    """Pass connections from each port to its target during the block. A target that does not read stalls all."""
+    """Forward connections from each port to its target port. A receiver that stops reading blocks the whole relay."""
     with ExitStack() as stack:
         targets = {stack.enter_context(socket.create_server((HOST, port))): to for port, to in ports.items()}
         stop = threading.Event()
@@ -31,7 +31,10 @@ def relayed(ports: Mapping[int, int], round_trip_s: float) -> Iterator[None]:
 
 
 def _relay(targets: Mapping[socket.socket, int], delay_s: float, stop: threading.Event) -> None:
-    """Uses `select`, because epoll and asyncio round their timeouts up to milliseconds."""
+    """Forward data with a delay until `stop` is set.
+
+    This uses `select`, because epoll and asyncio round their timeouts up to milliseconds.
+    """
     partners: dict[socket.socket, socket.socket] = {}
     delayed: deque[tuple[float, socket.socket, bytes]] = deque()
     while not stop.is_set():
@@ -49,7 +52,7 @@ def _relay(targets: Mapping[socket.socket, int], delay_s: float, stop: threading
         while delayed and delayed[0][0] <= time.monotonic():
             _due, receiver, data = delayed.popleft()
             if data:
-                with suppress(OSError):  # it has hung up, which its partner is about to learn
+                with suppress(OSError):  # the receiver has disconnected; the sender will be closed too
                     receiver.sendall(data)
             else:
                 partners.pop(receiver, receiver).close()

@@ -26,7 +26,7 @@ CONNECTIONS: Final = 4
 
 @dataclass(frozen=True)
 class Server:
-    """The addresses of a leader, and the topmost processes of its cluster."""
+    """A running cluster: its leader's URLs, and in `roots` the pids at the top of its process trees."""
 
     name: str
     grpc_url: str
@@ -42,7 +42,7 @@ class Server:
 
 @dataclass(frozen=True)
 class GrpcWork:
-    """`operation` is one of the Go program's. Meanwhile `watches` watch keys that nobody writes."""
+    """A workload of the Go program `etcd_grpc`. `watches` is the number of idle watches to keep open meanwhile."""
 
     title: str
     operation: str
@@ -74,7 +74,7 @@ class HttpWork:
     def measure(self, server: Server, seconds: float) -> Measured:
         script = "etcd.lua" if server.name == "etcd" else "raftkv.lua"
         arguments = self.operation, "linearizable"
-        threads = self.callers if self.operation in ("plain", "turn") else 1  # a thread is one client's sequence
+        threads = self.callers if self.operation in ("plain", "turn") else 1  # one thread per client id
         found = wrk(
             server.http_url, script, *arguments, seconds=math.ceil(seconds), connections=self.callers, threads=threads
         )
@@ -83,9 +83,11 @@ class HttpWork:
 
 @dataclass(frozen=True)
 class HttpList:
-    """The same read as a path of RaftKV, and as a range from the list's first key for etcd's gateway.
+    """A range read over HTTP: a GET of `path` on RaftKV, or the range from `list/` to `range_end` on etcd's gateway.
 
-    One answer is decoded beforehand, and must have `rows` rows of `count`. The measured ones must be as long."""
+    One response is decoded before the measurement, and must have `rows` rows and the total `count`. The measured
+    responses must have the same length.
+    """
 
     title: str
     path: str
@@ -156,7 +158,10 @@ def title_of(work: Work) -> str:
 
 
 def _rows_and_count(content: bytes) -> tuple[int, int]:
-    """Read a list of either server, or an export. An export that breaks off has status 200 too, and no count."""
+    """Return the number of rows and the total count in a list response of either server, or in an export.
+
+    A truncated export has status 200 too, but its count is 0.
+    """
     *rows, last = map(json.loads, content.splitlines())
     if rows:
         return len(rows), last.get("rows", 0)

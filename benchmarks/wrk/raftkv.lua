@@ -1,9 +1,9 @@
 -- Loads RaftKV over HTTP, with random keys. Arguments: `put` or `get`, a read level (for `get`), the number of keys
 -- (10,000), and the puts in a request (1): several are sent as a transaction, to consecutive keys. Other operations:
--- `add` adds to one counter. `turn` sends puts that can be repeated safely, as the Python client does; each thread is one
--- client, so it has one connection. `plain` sends plain puts, but with as much work in wrk as `turn`: that work takes
--- caches and time away from the nodes, so both must have it.
--- `vary` sends puts to a thousand folders, with values of several lengths, so that nearly each changes the use of a quota.
+-- `add` increments one counter. `turn` sends puts with a client id and a sequence number, as the Python client does;
+-- each thread is one client, so it has one connection. `plain` is its baseline: plain puts that cost wrk the same CPU
+-- time, because wrk competes with the nodes for cores and caches.
+-- `vary` puts values of several lengths under a thousand prefixes, so that nearly every put changes a quota's usage.
 -- `same` and `mixed` send puts with a timeout: always the same, or one of four.
 -- A fifth argument is a token, which plain puts and gets then carry.
 local value = string.rep("v", 256)

@@ -1,1 +1,1 @@
-"""Tools that run the tests: the gate, the matrix and the soak."""
+"""Test runners for `make check` (the gate), `make matrix` (all environments) and `make soak` (long fault tests)."""

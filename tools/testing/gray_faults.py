@@ -23,14 +23,14 @@ __all__ = ["FAULTS", "LARGE_VALUE", "Victim", "firewall"]
 
 PACKET_BYTES_MAX: Final = 1_400
 LARGE_VALUE: Final = bytes(3_000)
-"""Its log entry needs packets that `drop_large_packets` drops."""
+"""A value whose log entry needs packets large enough for `drop_large_packets` to drop."""
 
 
 class Victim(NamedTuple):
     network: Network
     name: str
     pids: Sequence[int]
-    """The processes that write to its disk."""
+    """The member's processes that write to disk."""
     peer_port: int
 
     @property
@@ -65,7 +65,7 @@ def _dropping(victim: Victim, matches: Sequence[str]) -> Iterator[None]:
 
 @contextmanager
 def delay_fsyncs(seconds: float, victim: Victim) -> Iterator[None]:
-    """Tracing also slows the victim's other system calls."""
+    """Delay each of the victim's fsyncs by `seconds`, using strace. Tracing also slows its other system calls."""
     calls = "fsync,fdatasync,msync"
     command = ["strace", "-qq", "-f", "-o", os.devnull, f"--trace={calls}", f"--inject={calls}:delay_exit={seconds}s"]
     with subprocess.Popen([*command, *(f"--attach={pid}" for pid in victim.pids)]) as tracer:  # noqa: S603
@@ -79,7 +79,7 @@ def delay_fsyncs(seconds: float, victim: Victim) -> Iterator[None]:
 
 
 def _is_traced(pid: int) -> bool:
-    """A process that has exited needs no tracer."""
+    """Whether a tracer is attached to the process, or the process has exited."""
     with suppress(FileNotFoundError, ProcessLookupError):
         status = Path(f"/proc/{pid}/status").read_text()
         return "TracerPid:\t0\n" not in status or "zombie" in status
@@ -87,17 +87,17 @@ def _is_traced(pid: int) -> bool:
 
 
 def drop_large_packets(victim: Victim) -> AbstractContextManager[None]:
-    """An MTU black hole: heartbeats pass."""
+    """Simulate an MTU black hole: drop large packets from and to the victim, but let heartbeats pass."""
     return _dropping(victim, [f"meta length > {PACKET_BYTES_MAX}"])
 
 
 def block_peer_port(victim: Victim) -> AbstractContextManager[None]:
-    """A one-way cut: the victim can still connect to the others."""
+    """Drop packets to the victim's Raft port. The victim can still connect to the other members."""
     return firewall(victim.host, f"tcp dport {victim.peer_port} drop")
 
 
 def forget_connections(victim: Victim) -> AbstractContextManager[None]:
-    """As after the restart of a NAT: open connections fall silent, and new ones work."""
+    """Drop the packets of the victim's open connections, as a restarted NAT would. New connections work."""
     ports = set()
     for line in _run(victim.host, "ss", "-Htn", "state", "established", "src", str(victim.host.address)).splitlines():
         ports.add(max(int(end.rpartition(":")[2]) for end in line.split()[2:4]))  # the caller's ephemeral port

@@ -67,7 +67,7 @@ def fetch_interpreter(version: tuple[int, int], environ: Mapping[str, str]) -> I
     if (conda := find_conda(environ)) is None:
         raise RuntimeError(f"Python {dotted(version)} is missing: install it, or micromamba to fetch it with")
     print(f"==> Downloading Python {dotted(version)} from conda-forge to {prefix}", flush=True)
-    shutil.rmtree(prefix, ignore_errors=True)  # what an interrupted download left
+    shutil.rmtree(prefix, ignore_errors=True)  # remove the remains of an interrupted download
     options = ["--yes", "--quiet", "--prefix", str(prefix), "--override-channels", "--channel", "conda-forge"]
     done = subprocess.run(  # noqa: S603 - our own command line
         [conda, "create", *options, f"python={dotted(version)}"],

@@ -49,7 +49,10 @@ CHECKS = (
     *(f"{storage}-{engine}" for storage in ("lmdb", "memory") for engine in ("solo", "pysyncobj", "sidecar")),
     *("go", "install", "lowest", "types", "docs", "lint"),
 )
-"""Checks of the matrix, the longest first, so that it does not end up running alone."""
+"""The matrix's environments that name no Python version.
+
+The slowest come first, so that none runs alone at the end.
+"""
 GATE_CHECKS = ("go", "types", "lint")
 SHORT_SUITES = ("quick", "rest", "gate", "mid")
 WITHOUT_PROJECT = ("go", "lint")
@@ -76,7 +79,7 @@ def uses(environments: Iterable[str], version: tuple[int, int]) -> bool:
 
 
 def find_host(environment: str) -> tuple[str, list[str]]:
-    """Return the environment of tox that runs this one, and the arguments for it.
+    """Return the tox environment in which `environment` runs, and the extra arguments for tox.
 
     `quick` and `rest` both run in `gate`, so that its packages are installed and compiled only once. `brief` runs in
     `full`.
@@ -90,7 +93,7 @@ def find_host(environment: str) -> tuple[str, list[str]]:
 
 
 class Tox:
-    """Runs tox with every interpreter on PATH, and ends it when this process has to end."""
+    """Runs tox with every interpreter on PATH, and terminates it when this process is interrupted."""
 
     def __init__(self, interpreters: Iterable[Interpreter], options: Sequence[str]) -> None:
         folders = [os.environ.get("PATH", ""), *(str(each.path.parent) for each in interpreters)]
@@ -148,7 +151,10 @@ class Tox:
 
 
 def end(process: subprocess.Popen[bytes]) -> None:
-    """End the whole process group like Ctrl-C does, so that tests clean up; kill it if that takes too long."""
+    """Send SIGINT to the process group, so that tests clean up.
+
+    Escalate to SIGTERM and SIGKILL if it keeps running.
+    """
     for number, patience_s in ((signal.SIGINT, 15), (signal.SIGTERM, 5), (signal.SIGKILL, 5)):
         if process.poll() is None:
             os.killpg(process.pid, number)
@@ -210,7 +216,7 @@ def set_up(tox: Tox, environments: Sequence[str]) -> None:
 
 
 def runs_in_parallel(environment: str) -> bool:
-    """Whether an environment runs beside another one: the checks, `mid` with its single test, and the whole gate."""
+    """Whether the environment may run in parallel with another one. Only `CHECKS` and `SHORT_SUITES` may."""
     return environment in CHECKS or environment.partition("-")[2] in SHORT_SUITES
 
 

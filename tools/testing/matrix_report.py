@@ -1,4 +1,4 @@
-"""Combine and judge the reports of the matrix's environments."""
+"""Summarize the reports of the test environments, and decide whether the run has passed."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ __all__ = ["Result", "prefix_of", "print_summary", "read_result", "summary_fault
 
 @dataclass(frozen=True)
 class Result:
-    """The result of one environment. `skips` has counts by reason, `failures` has reasons by test, and `ran` and
-    `deselected` are tests."""
+    """The result of one environment.
+
+    `skips` has counts by reason, `failures` has reasons by test, and `ran` and `deselected` list test ids.
+    """
 
     environment: str
     ok: bool
@@ -62,7 +64,7 @@ def summary_faults(results: Sequence[Result], interpreters: Sequence[Interpreter
 def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters: Sequence[Interpreter]) -> int:
     """Print failures, a table, the skips and the total; return the exit status of the whole run.
 
-    Failures are repeated here, as their place in the output is far above by then.
+    Failures are repeated here, as their original output has scrolled away by then.
     """
     for each in results:
         for name, why in each.failures.items():
@@ -93,7 +95,7 @@ def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters
 
 
 def prefix_of(version: tuple[int, int]) -> str:
-    """Return how the names of a Python's environments begin, such as `py312-`."""
+    """Return the prefix of a Python version's tox environments, such as `py312-`."""
     return "py{}{}-".format(*version)
 
 

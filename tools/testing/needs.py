@@ -1,6 +1,8 @@
-"""List what tests may need of a machine or an environment. These needs are the only permitted reasons to skip.
+"""The prerequisites that a test may require of the machine.
 
-A test that needs something that a machine may lack says so, and is skipped with the reason given here:
+A missing prerequisite is the only valid reason to skip.
+
+A test declares its prerequisites with a mark, and is skipped with the reason given here if one is missing:
 
     @pytest.mark.needs("loop_devices", "root")
 
@@ -24,7 +26,7 @@ __all__ = ["MACHINE", "PLUGINS", "Need", "PluginUnderTest", "missing", "postgres
 
 
 class Need(NamedTuple):
-    """`reason` is the text of the skip; `present` checks the machine."""
+    """A prerequisite of a test. `present` checks whether the machine has it, and `reason` is the skip message."""
 
     reason: str
     present: Callable[[], bool]

@@ -13,7 +13,7 @@ __all__ = ["Passed"]
 
 
 class Passed:
-    """A working tree with changes has no commit, so nothing counts for it."""
+    """A cache of passing results for the current commit. It is disabled while the working tree has changes."""
 
     def __init__(self, root: Path, folder: Path) -> None:
         self._root = root
@@ -25,7 +25,7 @@ class Passed:
         return Result(**json.loads(file.read_text())) if self._commit and file.exists() else None
 
     def note(self, result: Result) -> None:
-        """A failure undoes an earlier pass."""
+        """Save a passing result, or delete the environment's saved result if it has failed."""
         file = self._folder / f"{result.environment}.json"
         if self._commit and self._clean_commit() == self._commit:
             file.unlink(missing_ok=True)
@@ -36,6 +36,6 @@ class Passed:
 
     def _clean_commit(self) -> str:
         command = ["git", "status", "--porcelain=v2", "--branch"]
-        done = subprocess.run(command, cwd=self._root, capture_output=True, check=False)  # noqa: S603 - our own
+        done = subprocess.run(command, cwd=self._root, capture_output=True, check=False)  # noqa: S603 - fixed argv
         lines = done.stdout.decode().splitlines()
         return lines[0].split()[-1] if lines and all(line.startswith("#") for line in lines) else ""

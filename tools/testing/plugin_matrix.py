@@ -2,8 +2,8 @@
 
     python -m tools.testing.plugin_matrix lmdb-sidecar [PYTEST-OPTION...]
 
-The name may begin with a Python, as in `py312-lmdb-sidecar`. For a kind that it leaves out, as `py312` does, the
-plugin is that of `raftkv up`.
+The environment's name may begin with a Python version, as in `py312-lmdb-sidecar`. If it names no storage or no
+consensus plugin, the default of `raftkv up` is used.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Measures how long a fault keeps clients from their normal latency."""
+"""Measures how long it takes until request latency is back to normal after a fault."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 __all__ = ["measure_recovery_s"]
 
 NORMAL_S: Final = 0.4
-"""Less than one fsync of a slow disk in `gray_faults`."""
+"""The highest latency that counts as normal. It is less than one fsync of the slow disk in `gray_faults`."""
 STEADY_S: Final = 2.0
 INTERVAL_S: Final = 0.05
 

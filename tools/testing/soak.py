@@ -1,10 +1,10 @@
 """Run tests that take long or depend on chance, as many as requested: `make soak`. The gate runs short versions.
 
     make soak ARGS="--minutes 60 --engine sidecar"   # three real nodes, random faults of all kinds, clients checked
-    make soak ARGS="--kills 100"                     # the same nodes; kills the leader so often, or all nodes
-    make soak ARGS="--damages 200"                   # damages the disk of one member so often, and lists all failures
+    make soak ARGS="--kills 100"                     # the same nodes; kills the leader 100 times, and all nodes 20 times
+    make soak ARGS="--damages 200"                   # corrupts a member's disk 200 times, and lists all failures
     make soak ARGS="--seeds 10000"                   # whole clusters in simulated time, one for each seed
-    make soak ARGS="--rounds 20"                     # repeats each power loss, kill and full disk so often
+    make soak ARGS="--rounds 20"                     # repeats each power loss, kill and full disk 20 times
 
 Without any of these options: ten minutes for each engine, and a thousand seeds. The run ends at the first failure.
 Ctrl-C ends a run of real nodes early, with its report.

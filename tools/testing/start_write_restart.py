@@ -76,7 +76,7 @@ def _read(port: int) -> bytes:
 
 
 def _request(method: str, url: str, body: bytes | None = None) -> int:
-    """Return the HTTP status; 0 if there was no answer."""
+    """Return the HTTP status; 0 if there was no response."""
     request = urllib.request.Request(url, data=body, method=method)  # noqa: S310 - built here
     try:
         with urllib.request.urlopen(request, timeout=60) as reply:  # noqa: S310 - the URL is built here

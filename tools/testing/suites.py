@@ -61,7 +61,7 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
         "tests/ops/chart/test_rollout.py",
     ],
 }
-"""Files and folders for each package, each plugin and each promise of the README. All others belong to `rest`."""
+"""The test paths of the suite `quick`, by the feature that they cover. All other files belong to `rest`."""
 
 _QUICK_PATHS: Final = {path for patterns in QUICK.values() for pattern in patterns for path in ROOT.glob(pattern)}
 _SLOWEST: Final = {ROOT / "tests/integration", ROOT / "tests/robustness"}
@@ -124,7 +124,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep a suite's ordinary tests, and any test whose full id is an argument.
+    """If a suite is selected, deselect the tests marked `long` or `install`, unless their full id is an argument.
 
     Real clusters run first. They mostly wait, and at the end the other workers would be idle.
     """

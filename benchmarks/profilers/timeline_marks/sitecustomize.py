@@ -77,7 +77,7 @@ def _wrap(owner: Any, method: str, meaning: str) -> None:
 
 
 class _Record:
-    """The files that this process writes."""
+    """Records the function calls of this process in two files: timestamps and function names."""
 
     def begin(self) -> None:
         """Open new files; also called in a forked child."""
