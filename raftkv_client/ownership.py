@@ -146,7 +146,7 @@ class Acquisition(Generic[F]):
 
 
 class Ledger(Generic[F]):
-    """The acquisitions of one lock object, for any number of threads. It sends no requests.
+    """Tracks which thread or task holds each acquisition of one shared lock object. It sends no requests.
 
     In all methods, `bound` is the acquisition whose result the caller uses, or None for the lock object itself.
     """
@@ -348,9 +348,10 @@ class Ledger(Generic[F]):
         return min(granted, key=lambda each: (each.hold.is_inherited, each.is_for_block), default=own[-1])
 
     def _list_granted(self) -> list[Acquisition[F]]:
-        """Return the unreleased acquisitions of this process, oldest first, then those inherited through a fork.
+        """Return the lock's unreleased acquisitions, oldest first; those inherited through a fork come last.
 
-        If an exclusive lock has several, the first is already lost, so choosing it does no harm.
+        A caller without an acquisition of its own uses the first suitable one. An exclusive lock has several only if
+        the older ones have expired or were revoked, so that caller cannot act for the new holder by mistake.
         """
         return sorted(self._granted, key=lambda each: each.hold.is_inherited)
 
@@ -387,9 +388,11 @@ class Ledger(Generic[F]):
         )
 
     def _forget(self, acquisition: Acquisition[F]) -> None:
-        """Remove a released acquisition from the current `contextvars` context.
+        """Remove a released lock acquisition from the calling thread's or task's list of acquisitions.
 
-        Copies of the context keep it, so work that outlives a holder is fenced off.
+        That list is kept per `contextvars` context. A subtask that was started while the lock was held has a copy of
+        the context, and so still sees the released acquisition: its fenced writes fail, instead of using the next
+        holder's fencing token.
         """
         known = self._read_context()
         kept = [each for each in known if each in self._blocks or acquisition not in (each, each.current)]

@@ -36,7 +36,7 @@ __all__ = [
 Data = str | bytes
 T = TypeVar("T")
 _Type = type[T]
-"""`Change.type` hides the builtin."""
+"""An alias of `type[T]`, because the field `Change.type` hides the builtin."""
 
 
 class Duration(Protocol):

@@ -90,7 +90,7 @@ class View(BaseView[V]):
     def _start(self, pool: BlockingPool) -> None:
         self._pool = pool
         self._mutex = threading.RLock()
-        """Taken directly: Ctrl-C in the `with` of a Condition can leave its mutex taken."""
+        """The condition's lock. It is acquired directly, as Ctrl-C in a Condition's `with` can leave it locked."""
         self._progress = threading.Condition(self._mutex)
         self._role = _ThreadRole()
         if not (self._is_closed or is_uwsgi_master()):

@@ -34,9 +34,7 @@ for batch in pickle.load(sys.stdin.buffer):
         os._exit(any([node.do(*batch[at : at + 8])[-1].status for at in range(0, len(batch), 8)]))
     assert os.waitpid(child, 0)[1] == 0, "a command was refused"
 """
-"""The script that runs in each checkout. valgrind reports each child's instructions, including those from before
-its fork.
-"""
+"""The script to run. valgrind reports each child's instructions, including those from before its fork."""
 
 
 def _compare_and_set(key: bytes, *more: commands.Operation) -> bytes:

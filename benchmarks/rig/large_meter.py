@@ -1,6 +1,4 @@
-"""Measures one step of `benchmarks.large`: CPU time, private memory, disk usage, and a background writer's
-latency.
-"""
+"""Measures one step of `benchmarks.large`: CPU time, private memory, disk usage and write latency."""
 
 from __future__ import annotations
 

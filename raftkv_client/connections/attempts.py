@@ -51,7 +51,7 @@ Steps = Generator["Exchange | Pause", Any, T]
 ATTEMPT_S: Final = NODE_TIMEOUT_S
 """How long to wait for a node before trying another node or connection."""
 ATTEMPT_MAX_S: Final = 1_000_000.0
-"""Sockets accept timeouts of at most some weeks, but callers may pass more."""
+"""The longest timeout of one attempt. Callers may pass more, but sockets accept at most some weeks."""
 PROBE_INTERVAL_S: Final = REFUSAL_S
 """The minimum time without a response before each `Call.probe`.
 

@@ -18,7 +18,10 @@ NODE_TIMEOUT_S: Final = 5.0
 PATIENCE: Final = 1.1
 """The ratio of the client's timeout to the node's."""
 REFUSAL_S: Final = NODE_TIMEOUT_S * PATIENCE
-"""An attempt of this length needs no deadline of its own, whose parsing would slow down every write."""
+"""The attempt timeout from which a write is sent without `timeout_s`, as the node's default expires in time.
+
+Parsing that parameter would slow down every write.
+"""
 _DEADLINE_MIN_S: Final = 0.4
 _ROUND_TRIP_S: Final = 0.1
 _TAKES_DEADLINE: Final = r"/v1/(kv|counters|txn|revert|leases|quotas|settings|compact)\b"

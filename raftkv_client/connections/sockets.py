@@ -24,7 +24,7 @@ __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stoppe
 
 T = TypeVar("T")
 IDLE_S: Final = 10.0
-"""Connections that were idle for longer are not reused: the node closes them after 15 s, perhaps just then."""
+"""The idle time after which a connection is not reused, because the node may be about to close it."""
 PART_BYTES: Final = 64 << 10
 """Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small response."""
 

@@ -75,7 +75,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         self._recorded: Job | None = None
         """The job that the scheduler is starting."""
         self._thread: threading.Thread | None = None
-        """Uses `_runs` for a scheduler on an event loop."""
+        """The thread that records due runs if the scheduler runs on an event loop, which must not block."""
         self._woken = threading.Event()
         self._ready: deque[DueJob] = deque()
         """The run that the thread has recorded. Whoever pops it must start it or give it back."""

@@ -25,7 +25,7 @@ from raftkv_client.transactions import put
 __all__ = ["Scheduler"]
 
 _BROKER_TRUSTED_S: Final = 0.5
-"""Tasks that are due together share one check of the broker."""
+"""How long a successful check of the broker is cached, so that tasks that are due together share one check."""
 _RETRY_INTERVAL_S: Final = 60.0
 """How long a task waits whose schedule has raised."""
 

@@ -19,7 +19,7 @@ class Timetable:
         self.view = view
         self._times: dict[str, float] = {}
         self._heap: list[tuple[float, str]] = []
-        """Also has outdated times, which are dropped when they come first or become too many."""
+        """(next run time, job name) pairs. Outdated pairs are dropped when they reach the top or become too many."""
         self._changed: deque[Iterable[str]] = deque()
         view.on_change(self._changed.append)
         view.on_change(lambda _names: wake())

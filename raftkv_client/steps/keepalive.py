@@ -43,7 +43,7 @@ class Renewer:
         self._lock = threading.Lock()
         self.stop: Callable[[], object] = lambda: None
         self.check_home: Callable[[], None] = lambda: None
-        """Called before each round, and before a hold leaves, to notice a blocked event loop."""
+        """Checks for a blocked event loop. Called before each renewal round, and before a lease is removed."""
 
     @property
     def holds(self) -> list[Hold]:

@@ -81,11 +81,14 @@ class Hold:
         self._unreleased_until = -math.inf
         self.is_taken = False
         self.has_expired = False
-        """Whether its time had run out at `end`. The store may still have it, as leases do not age in an outage."""
+        """Whether the TTL had run out at `end`.
+
+        The store may still have the lease, as leases do not age in an outage.
+        """
         self.task: Task[Any] | None = None
         """The asyncio task that requested the lease."""
         self.block: FrameType | None = None
-        """The frame whose `with` holds it."""
+        """The stack frame whose `with` statement holds the lease."""
         self.refusal = ""
         """A suffix for error messages if the last renewal failed authentication."""
         self.stall_s = 0.0

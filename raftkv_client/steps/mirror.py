@@ -77,7 +77,7 @@ class Follower(Generic[V]):
         self.error: RequestError | None = None
         """The error that interrupted the updates; None again once the cache has caught up."""
         self.changes_in_place = False
-        """Saves a copy of all keys at each change, but alters earlier snapshots. For a reader of single keys."""
+        """Whether updates modify the current snapshot instead of copying it. Safe only for readers of single keys."""
         self._must_list = False
         self._check_at = 0.0
         self._checks: deque[tuple[int, float]] = deque(maxlen=100)

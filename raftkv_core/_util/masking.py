@@ -20,7 +20,7 @@ _URL = re.compile(
     r"(?P<scheme>\b[a-z][a-z0-9+.-]*://)(?P<user>\S*@)?(?P<host>[^/?#\s]*)(?P<path>[^?#\s]*)(?P<query>\S*)", re.I
 )
 _TOKEN_IN_PATH = re.compile(r"[\w:-]{20,}")
-"""Webhooks carry their credential as a long segment of the path."""
+"""Matches a long segment of a URL's path, which is where webhooks carry their credential."""
 _INLINE = (
     re.compile(r"((?:password|pwd|secret|token|\Bkey|-key)\s*=\s*|\bbearer\s+)('[^']*'|[^\s;]+)", re.I),
     re.compile(r"^([\w.-]+:)\S+(?=@(tcp|unix)\()"),  # MySQL's user:password@tcp(host)

@@ -30,7 +30,7 @@ __all__ = ["SecretHistory"]
 _RECORD: Final = "hosts/fingerprints"
 _LINE_BYTES_MIN: Final = 8
 _DOCUMENT: Final = re.compile(rb'\s*[{\[]\s*["{]|.*^-----BEGIN ', re.DOTALL | re.MULTILINE)
-"""JSON or PEM, whose lines recur in new versions. Any other file may list tokens, whatever its name."""
+"""Matches JSON or PEM, whose lines recur in new versions. Any other file may list tokens, whatever its name."""
 
 
 class _Version(NamedTuple):

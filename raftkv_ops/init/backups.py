@@ -35,7 +35,7 @@ __all__ = [
 
 RECIPIENTS: Final = ("service", "backup", "recipients")
 RETIRED_KEYS: Final = "hosts/retired-backup-keys"
-"""The former public keys, so that a stale key file brings none back."""
+"""The file that lists former public backup keys, so that a stale key file cannot bring one back."""
 
 
 def needs_new_key(draft: Draft, key_file: Path | None) -> bool:

@@ -44,7 +44,7 @@ __all__ = [
 ]
 
 _NAME: Final = re.compile(r"[a-z]([a-z0-9-]{0,50}[a-z0-9])?")
-"""At most 52 letters: Kubernetes appends 11 to a StatefulSet's name in a label."""
+"""A valid cluster name. It has at most 52 characters, as Kubernetes appends 11 to a StatefulSet's name in a label."""
 _NAMESPACE: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _IMAGE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:/@-]*")
 _WAITING: Final = "kustomization.yaml"

@@ -54,7 +54,7 @@ _MANAGEMENT: Final = "transport.http.management_bind"
 _ETCD: Final = "transport.etcd.bind"
 _LOG: Final = "node.log"
 _SEGMENT: Final = "16MiB"
-"""The smallest allowed size: all nodes preallocate two segments each at start, on one disk."""
+"""The log's segment size. It is the smallest allowed, as all nodes preallocate two segments on one disk."""
 _OURS: Final = frozenset({_CONFIG, _DATA, SECRET_FILE, _LOG, f"{_LOG}.1"})
 _OBSERVER: Final = "node.join_as_observer"
 _TITLE: Final = """\

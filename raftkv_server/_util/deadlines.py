@@ -16,8 +16,10 @@ SWEEP_S: Final = 0.1
 """Interval between deadline checks while many futures are added. It bounds how late a timeout fires."""
 QUIET_FUTURES_MAX: Final = 8
 QUIET_SWEEP_S: Final = 1.0
-"""Maximum time between checks with so few futures, or no new ones, as in an idle worker. It bounds how long finished
-futures are kept."""
+"""Maximum time between checks with at most `QUIET_FUTURES_MAX` futures, or no new ones, as in an idle worker.
+
+It bounds how long finished futures are kept.
+"""
 
 Watched = tuple[float, asyncio.Future[Any], Callable[[asyncio.Future[Any]], Exception]]
 

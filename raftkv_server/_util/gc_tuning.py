@@ -15,8 +15,10 @@ from typing import Final
 __all__ = ["tune_gc"]
 
 _YOUNG_OBJECTS: Final = 10_000
-"""A pending request has about twenty objects; the default of 700 would start a collection every few dozen
-requests."""
+"""The threshold of the garbage collector's youngest generation.
+
+A pending request has about twenty objects, so the default of 700 would start a collection every few dozen requests.
+"""
 
 
 def tune_gc() -> None:

@@ -23,7 +23,7 @@ class SlowLog:
 
     def __init__(self, write: Callable[..., None], now: Callable[[], float], threshold_s: float = inf) -> None:
         self.threshold_s = threshold_s
-        """Callers compare a duration with this before they gather the fields of a line."""
+        """The duration from which an operation is slow. Callers check it before they gather a line's fields."""
         self._write = write
         self._now = now
         self._window_end = -inf

@@ -46,7 +46,7 @@ class Passwords:
         self._key = secrets.token_bytes(32)
         self._thread = ThreadPoolExecutor(1, "passwords")
         self._hashing_thread = ThreadPoolExecutor(1, "new passwords")
-        """Separate from the login thread, so that neither kind of work waits for the other."""
+        """Hashes new passwords. It is separate from the login thread, so that neither waits for the other."""
         self._throttles: dict[tuple[str, str], _LoginThrottle] = {}
         self._verified: dict[str, tuple[bytes, bytes]] = {}
         """Per user: an HMAC of the last correct password and its stored hash, and the secret derived from it."""

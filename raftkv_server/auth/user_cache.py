@@ -95,7 +95,7 @@ class UserCache:
         self._shown_rules = shown_rules
         self._store = store
         self._applied_changes: Callable[[], int] = getattr(store, "applied_user_changes", lambda: 0)
-        """`Store` does not require this method, so a plugin's wrapper may lack it."""
+        """Returns the node's version of the user list; always 0 if a plugin's store wrapper lacks that method."""
         self._id = secrets.randbits(63)
         self.number = 0
         """The version of the cached user list."""

@@ -31,7 +31,7 @@ Each refresh forces an early storage commit, so a shorter time would slow all pu
 RENEW_AFTER: Final = 0.9
 """The fraction of `TRUST_S` after which a put starts a refresh."""
 DRIFT: Final = 1.05
-"""Allows for clocks that run at different rates."""
+"""Safety factor on the wait for other workers' caches to expire, as their clocks may run at different rates."""
 _PAGE_KEYS: Final = 1_000
 _NO_KEY: Final = b"\xff" * (1 << 16)
 """A prefix that is longer than any key."""

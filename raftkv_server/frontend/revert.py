@@ -46,7 +46,7 @@ has strict transactions, so one large value fits although it exceeds this.
 _REPLACED_BYTES_MAX: Final = 8 << 20
 _EXAMINED_KEYS_MAX: Final = 20_000
 _EXAMINED_BYTES_MAX: Final = 128 << 20
-"""A part also ends after this much, however little differs, because its transaction examines all of it."""
+"""Limits on the keys and bytes that one revert transaction covers. Unchanged keys count, as it examines them too."""
 _STRICT_FORMAT: Final = 5
 _PAGE_ROWS: Final = 500
 _PAGE_BYTES: Final = 1 << 20

@@ -75,7 +75,7 @@ class Quotas:
         self._slots: list[tuple[int, ...]] = [()]
         """The first slots of the quotas between two bounds, outermost first."""
         self._innermost: dict[bytes, tuple[int, ...]] = {}
-        """The same for each prefix that has no other quota below it."""
+        """Like `_slots`, but keyed by prefix, for each quota that has no other quota below it."""
         ends: list[bytes | None] = []
         for number, prefix in enumerate((*self.prefixes, None)):
             while ends and (end := ends[-1]) is not None and (prefix is None or end <= prefix):

@@ -52,7 +52,7 @@ class IndexPublisher:
         os.ftruncate(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._memory = mmap.mmap(descriptor, _WORDS_BYTES + TOKEN_BYTES)
         self._words = memoryview(self._memory)[:_WORDS_BYTES].cast("Q")
-        """Aligned words, so that a reader gets either the old number or the new one, never a mix."""
+        """The shared memory as aligned 64-bit words, so that a reader never sees a partly written number."""
         self._descriptor = descriptor
         self.token = self._memory[_WORDS_BYTES:] = os.urandom(TOKEN_BYTES)
         """Identifies the memory. In another container the process id in `place` may belong to a different process."""

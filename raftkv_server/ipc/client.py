@@ -75,9 +75,11 @@ The node enforces deadlines itself, and its errors are more precise.
 """
 
 COMMANDS_TARGET: Final = 32
-"""Number of commands sent at once without waiting for the end of the loop iteration. The node can then process them
-while this process still reads other requests; with one frame per iteration, the two would take turns. Fewer make
-smaller groups, and thus more syncs."""
+"""Number of commands sent at once without waiting for the end of the loop iteration.
+
+The node can then process them while this process still reads other requests; with one frame per iteration, the two
+would wait for each other. Fewer make smaller groups, and thus more syncs.
+"""
 
 LARGE_BYTES: Final = 16 << 10
 AHEAD_BYTES: Final = 256 << 10
@@ -129,7 +131,7 @@ class NodeClient:
         self._gathered: list[_Gathered] = []
         self._commands: dict[int, asyncio.Future[Outcome]] = {}
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
-        """The future, and whether the request may change something."""
+        """The pending requests by id: each one's future, and whether it may modify state."""
         self._streams: dict[int, IncomingSnapshot] = {}
         self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""

@@ -108,7 +108,7 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
     places: Sequence[Place] = ()
     """The keys or ranges to read. If only their newest records are needed, the reply may be an `Overlay`."""
     stale: bool = False
-    """Whatever the node has applied is fresh enough."""
+    """Whether this is a stale read, which the node serves from its applied state without a read index."""
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
@@ -151,7 +151,7 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
     begin: list[tuple[bytes, bytes | None]]
     end: list[tuple[bytes, bytes | None]]
     wants_progress: bool = False
-    """Commit the newest revision soon, and send `Changed` for it."""
+    """Whether the node should commit its newest revision soon, and send `Changed` for it."""
 
 
 class Awaited(Struct, array_like=True, tag=8, frozen=True):

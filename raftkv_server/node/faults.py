@@ -27,7 +27,7 @@ from raftkv_core.registry import Registry
 __all__ = ["Blame", "Fatal"]
 
 _OUR_PACKAGES: Final = ("raftkv_core", "raftkv_server", "raftkv_testing")
-"""A plugin that is defined in one of these owns only its module, not the package."""
+"""RaftKV's own packages. A plugin that is defined in one is blamed only for errors in its own module."""
 _OUR_CODE: Final = (*_OUR_PACKAGES, "raftkv_storage_memory", "raftkv_consensus_solo")
 """Code of ours that plugins call or subclass. An error in there need not be their fault."""
 

@@ -24,7 +24,10 @@ __all__ = ["HistoryReach"]
 
 WANTED_S: Final = 3_600
 FULL_PART: Final = 0.9
-"""A history that is less full is short because it is young or was compacted, which no rate changes."""
+"""The fraction of its limit from which the history counts as full.
+
+A history that is less full is short because it is new or was compacted, and no rate limit would change that.
+"""
 SAMPLES: Final = 20
 """Number of revisions sampled. Each sample reads a record or two on the event loop."""
 KEEP_S: Final = 5.0

@@ -80,7 +80,7 @@ class RestartCheck:
         """Why the node would not start."""
         self._unreached: Mapping[str, str] = {}
         self._gap: Finding | None = None
-        """What could not be checked."""
+        """A finding about the part of the check that could not run, if any."""
         self._filled: list[Path] = []
         """The folders of the data directory in which the engines keep files."""
         self._engine_folders: list[Path] = []

@@ -116,7 +116,7 @@ class Services:
     user_changes: Callable[[], int]
     logger: Any
     buffered: BufferedReads | None = None
-    """Without it, every barrier waits for storage."""
+    """Serves reads from the write buffer. If it is None, every read barrier waits for a storage commit."""
 
 
 class NodeServer:

@@ -19,11 +19,11 @@ __all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "memb
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
 PROMPT_S: Final = 0.3
-"""If a health report takes longer, load can explain a missing status."""
+"""The latency up to which a health report counts as prompt. If it is slower, load can explain a missing status."""
 
 Status = dict[str, Any]
 AskHealth = Callable[[str, str], Awaitable[HealthReport | None]]
-"""Takes a member, and the member that relays the request or ""."""
+"""Requests a health report. Takes the member's id, and the id of a member that relays the request, or ""."""
 
 
 def member_ids(engine: Consensus) -> list[str]:

@@ -24,7 +24,10 @@ __all__ = ["Watchdog"]
 PROGRESS_BYTES: Final = 256 << 10
 """Minimum I/O that counts as progress: other threads of a hung process may still log or respond to pings."""
 FREED_BYTES: Final = 32 << 20
-"""Once a process has freed this much, its growth counts from there. An endless loop may free and refill less."""
+"""The drop in resident memory after which growth is measured from the new level.
+
+An endless loop may free and refill a smaller amount, which must not count as progress.
+"""
 FACTOR_MAX: Final = 16
 """The timeout doubles for the successor of a hung process, up to this factor."""
 HEALTHY_TIMEOUTS: Final = 10

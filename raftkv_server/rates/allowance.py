@@ -22,7 +22,7 @@ Their cost is known only afterwards, so all of them might pass on one credit.
 OVER_S: Final = 1.0
 """How long range reads run one at a time after a rejected read, so that new credit does not start a burst."""
 ALONE_S: Final = 0.25
-"""A read that takes longer lets the next one begin: it may be waiting for a revision, for up to a minute."""
+"""How long a serialized range read may block the next one. It could be waiting for a revision, for up to a minute."""
 QUICK_REFUSALS: Final = 50
 QUICK_REFUSALS_PER_S: Final = 10
 HOLD_S: Final = 0.9

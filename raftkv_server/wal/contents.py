@@ -151,7 +151,7 @@ class RecentEntries:
         self._entries: dict[int, Entry] = {}
         self.get = self._entries.get
         self._oldest = 0
-        """Stored separately, because finding a dictionary's first key gets slow after many removals."""
+        """The oldest cached index. Finding the dictionary's first key instead would get slow after many removals."""
 
     def append(self, entries: Iterable[Entry]) -> None:
         for entry in entries:

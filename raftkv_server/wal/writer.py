@@ -36,7 +36,7 @@ class Written(NamedTuple):
     reset_count: int
     """Number of resets. Reports from before a reset do not apply to the new log."""
     seen: int
-    """The newest ticket whose effect is in this group or an earlier one."""
+    """The sequence number (ticket) of the newest write request whose effect is in this group or an earlier one."""
     flushed: int
     """The newest ticket that is completely durable with this group; 0 if the group was split and completes none."""
     first: int

@@ -40,7 +40,7 @@ REAL_GRACE_S: Final = 5.0
 POLL_S: Final = 0.002
 
 SHORT_TIMEOUTS_S: Final = tuple(1e-5 * 1.5**step for step in range(21))
-"""From 10 µs to 33 ms, so that a deadline passes at each step of a request."""
+"""Request timeouts from 10 µs to 33 ms, so that a deadline passes at each step of a request."""
 
 OTHER_EPOCH: Final = "78" * 16
 

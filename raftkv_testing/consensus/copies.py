@@ -11,9 +11,9 @@ from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
 __all__ = ["CopiesContract"]
 
 THIN_RATE_BYTES: Final = 125_000
-"""1 Mbit/s."""
+"""The bandwidth of the slow link, in bytes per second: 1 Mbit/s."""
 SIMULATED_COPY_S: Final = 700.0
-"""Longer than the default timeout of a request to add a member."""
+"""The duration of the simulated snapshot transfer: longer than the default timeout for adding a member."""
 REAL_COPY_S: Final = 8.0
 
 

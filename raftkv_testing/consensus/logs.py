@@ -1,4 +1,4 @@
-"""The consensus contract, part seven: logs that do not match their store.
+"""The consensus contract, part eight: logs that do not match their store.
 
 The core checks its own log, and an engine's own log through `Consensus.surviving_log`; an engine may also refuse by
 itself.

@@ -61,7 +61,7 @@ __all__ = [
 CLUSTER_ID: Final = "c" * 32
 EPOCH: Final = "48" * 16
 SEGMENT_BYTES: Final = 16 << 10
-"""Small, so that trimming takes effect and simulated disks stay cheap."""
+"""The log's segment size. It is small, so that trimming takes effect and simulated disks stay cheap."""
 
 LATENCY_S: Final = (0.000_1, 0.000_4)
 PORT: Final = 7_000

@@ -32,7 +32,7 @@ TURNS_MAX: Final = 100_000
 """Maximum number of loop iterations without time passing; more indicate an endless loop."""
 
 WHEN, NUMBER, CALLBACK, ARGUMENTS, CONTEXT = range(5)
-"""Positions in a handle."""
+"""The indexes of the fields in a `_Handle`."""
 
 
 class _Handle(list[Any]):
@@ -66,7 +66,7 @@ class VirtualLoop(BaseEventLoop):
         self.create_future = partial(asyncio.Future, loop=self)  # type: ignore[method-assign]
 
     get_debug = staticmethod(bool)
-    """Always False. Every future asks for it, and this one is called without running Python code."""
+    """Returns False. Every future calls this, so it is a builtin that runs no Python code."""
 
     def time(self) -> float:
         return self._now
@@ -79,7 +79,7 @@ class VirtualLoop(BaseEventLoop):
         return handle
 
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
-    """There are no other threads; asyncio calls this to end generators."""
+    """The same as `call_soon`, since there are no other threads. asyncio calls it to finalize async generators."""
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., Any], *args: Any, context: Context | None = None

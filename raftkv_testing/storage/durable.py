@@ -1,4 +1,4 @@
-"""The storage contract, part six: the capability `durable`, tested with killed processes and a full disk.
+"""The storage contract, part five: the capability `durable`, tested with killed processes and a full disk.
 
 `kill -9` is not a power loss: the operating system still writes the data that it has accepted.
 """

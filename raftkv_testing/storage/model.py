@@ -1,4 +1,4 @@
-"""The storage contract, part seven: random sequences of calls, compared with a plain dictionary.
+"""The storage contract, part six: random sequences of calls, compared with a plain dictionary.
 
 Hypothesis chooses the calls: all kinds of writes, commits and abandoned transactions, old and new snapshots,
 restores, reopening and crashes. After each call, the engine must agree with the model. Hypothesis shrinks a failure

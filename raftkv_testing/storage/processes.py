@@ -1,4 +1,4 @@
-"""The storage contract, part five: the capability `shared_readers`, tested from other processes."""
+"""The storage contract, part four: the capability `shared_readers`, tested from other processes."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ _Inspect = Callable[[Spec, Path], dict[str, Any]]
 SMALL_BYTES: Final = 16 << 10
 """A full disk still accepts this much, but not the largest row of `changes`."""
 AT_RISK_MAX: Final = 1_000
-"""A larger `commits_at_risk` takes too long to test."""
+"""The `commits_at_risk` from which an engine's automatic syncs are not tested, as that would take too long."""
 
 
 def creation(spec: Spec) -> None:

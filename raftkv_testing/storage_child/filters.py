@@ -28,7 +28,7 @@ _OTHERS: Final = {"x86_64": (20, 296, 328, 285), "aarch64": (66, 70, 287, 47)}
 _SYNCS: Final = {"x86_64": (74, 75, 26, 162, 306, 328, 426), "aarch64": (82, 83, 227, 81, 267, 287, 426)}
 """fsync, fdatasync, msync, sync, syncfs; pwritev2 and io_uring_enter, which may sync too."""
 _OPENAT: Final = {"x86_64": 257, "aarch64": 56}
-"""Its third argument has the flags."""
+"""The system call number of `openat`, by architecture. Its third argument has the flags."""
 _SECCOMP: Final = {"x86_64": 317, "aarch64": 277}
 
 _PR_SET_SECCOMP: Final = 22

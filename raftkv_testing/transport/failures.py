@@ -25,9 +25,7 @@ RAISED: Final[list[RequestError]] = [
 
 
 CHANGED = (Status.OK, Status.TURN_PASSED)
-"""TURN_PASSED is returned for a late duplicate of a command that may have been applied, if clients can number
-their writes.
-"""
+"""The statuses after which a command may have been applied. TURN_PASSED is returned for a late duplicate."""
 
 
 class FailuresContract(TransportKit):

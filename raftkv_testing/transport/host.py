@@ -108,7 +108,7 @@ async def _turns() -> None:
 
 
 class Host(ABC):
-    """One transport and the store that it serves."""
+    """Base class that starts, stops and inspects the transport under test, and provides its in-memory store."""
 
     def __init__(self, plugin: TransportPlugin, settings: msgspec.Struct) -> None:
         self.plugin = plugin
@@ -182,7 +182,7 @@ class OnlyStore:
 
 
 class InProcessHost(Host):
-    """A transport on the node's loop."""
+    """Runs the `InProcessTransport` under test on an event loop in a thread of the test process, as a node would."""
 
     def __init__(self, factory: type[InProcessTransport], plugin: TransportPlugin, settings: msgspec.Struct) -> None:
         super().__init__(plugin, settings)
@@ -231,7 +231,7 @@ class InProcessHost(Host):
 
 
 class ProcessHost(Host):
-    """A transport in its own processes."""
+    """Runs the transport under test as a subprocess, connected to a fake node through a real node socket."""
 
     def __init__(self, plugin: TransportPlugin, settings: msgspec.Struct, folder: Path) -> None:
         super().__init__(plugin, settings)
@@ -253,7 +253,7 @@ class ProcessHost(Host):
         self._node = self.loop.call(lambda: StandInNode(self.store))
         self.loop.run(self._node.start(self._socket))
         self.environ = {PARENT_PID: str(os.getpid())}
-        """The process ends with the tests, even if they are killed."""
+        """Extra environment variables. `PARENT_PID` makes the transport exit with the tests, even after a kill."""
 
     def start(self) -> None:
         assert self.plugin.command is not None

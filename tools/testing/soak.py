@@ -1,7 +1,7 @@
 """Run tests that take long or depend on chance, as many as requested: `make soak`. The gate runs short versions.
 
     make soak ARGS="--minutes 60 --engine sidecar"   # three real nodes, random faults of all kinds, clients checked
-    make soak ARGS="--kills 100"                     # the same nodes; kills the leader 100 times, and all nodes 20 times
+    make soak ARGS="--kills 100"                     # the same nodes; 100 kills of the leader, and 20 of all nodes
     make soak ARGS="--damages 200"                   # corrupts a member's disk 200 times, and lists all failures
     make soak ARGS="--seeds 10000"                   # whole clusters in simulated time, one for each seed
     make soak ARGS="--rounds 20"                     # repeats each power loss, kill and full disk 20 times

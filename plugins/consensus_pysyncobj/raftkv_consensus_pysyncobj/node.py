@@ -24,7 +24,7 @@ __all__ = ["RaftNode"]
 
 SILENCE_MIN_S: Final = 2.0
 TIMER_SLACK_S: Final = 0.002
-"""A loop that counts in milliseconds may run a timer this much too early."""
+"""Margin added to a deadline's timer, because an event loop that counts in milliseconds may fire it early."""
 QUEUE_FACTOR_MAX: Final = 2
 """Messages other than entries may exceed `send_buffer_bytes`, up to this many times its size plus one frame."""
 

@@ -56,7 +56,7 @@ replay at the same time, as after a start with storage in memory.
 """
 SCAN_BYTES: Final = 1 << 20
 TIMER_S: Final = 0.001
-"""A timer may be this early. It would find nothing due, and need a second one."""
+"""Margin added to a sleep. A timer that fired early would find nothing due, and a second timer would be needed."""
 DISK_STALL_TIMEOUTS: Final = 3
 """Election timeouts for which a leader's disk may stall before it steps down. A busy disk stalls for one of them now
 and then, and the next leader may well share it."""

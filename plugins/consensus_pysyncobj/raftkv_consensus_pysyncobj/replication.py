@@ -94,7 +94,7 @@ class Replicator(Votes):
         self._led_by: tuple[Any, ...] = ()
         """The leader and term being followed, and the election's `state` after it learned of them."""
         self._agreed_term = self._agreed_index = 0
-        """In that term, this log matches the leader's up to that index."""
+        """This log is known to match that of the leader of `_agreed_term`, up to `_agreed_index`."""
         self._newest_ack = Ack(0, 0, True, 0)
         """The newest acknowledgement; it may still wait for the disk."""
         self.lagging: set[str] = set()

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import LogBudget, Position
 __all__ = ["SnapshotTransfer"]
 
 RETRY_INTERVAL_S: Final = 0.2
-"""Backoff between two snapshots to one member. It doubles with each that was not installed, up to the next limit."""
+"""The initial backoff between snapshots to one member. It doubles with each failure, up to `RETRY_INTERVAL_MAX_S`."""
 RETRY_INTERVAL_MAX_S: Final = 10.0
 FRAME_BYTES: Final = 256 << 10
 """Largest part of a snapshot in one frame, which must arrive within `SILENCE_S`."""

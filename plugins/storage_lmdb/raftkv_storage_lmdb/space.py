@@ -32,7 +32,7 @@ HEADROOM_BYTES: Final = 256 << 20
 """If the file system has less free space, long rows use free pages of the file instead of letting it grow: the file
 never shrinks, and the log needs space, too."""
 _PAGE_HEADER_BYTES: Final = 64
-"""An upper bound for all versions of LMDB."""
+"""An upper bound on the size of a page header, for all versions of LMDB."""
 _PAGE_NUMBER_BYTES: Final = 8
 
 

@@ -35,7 +35,7 @@ class _Layout(NamedTuple):
     key: int = 0
     value: int = 1
     is_padded: bool = False
-    """The header has spaces around its cells, so those of other rows are no data either."""
+    """Whether the header has spaces around its cells. If so, such spaces are stripped from all rows."""
 
 
 def read(text: str, delimiter: str) -> Contents:

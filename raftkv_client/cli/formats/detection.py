@@ -59,7 +59,7 @@ _ETCD_FIELDS: Final = ["key", "create_revision", "mod_revision", "version"]
 """The first fields of etcd's rows. Ours have the same names, but the value comes second."""
 _SAMPLE_LINES: Final = 20
 _CHANCE_BYTES_MAX: Final = 5
-"""A word may be the base64 of so short a text by chance."""
+"""The decoded length up to which a key does not suggest base64, as a short word can be valid base64 by chance."""
 
 
 def refuse_other_files(head: bytes) -> None:

@@ -45,7 +45,10 @@ UNREADABLE: Final = (struct.error, ValueError, LookupError, TypeError, OverflowE
 _EXPIRY: Final = slice(10, 18)
 """Offset of the expiry time in the rows of leases and idempotency keys."""
 _ORDER: Final = (*(table for table in TABLES if table not in COUNTED_TABLES), *COUNTED_TABLES)
-"""The counted tables come last, because commits cost more while the cursor is past their rows."""
+"""The order in which tables are scanned.
+
+The counted tables come last, because commits cost more while the cursor is past their rows.
+"""
 
 
 def find_damage(txn: ReadTransaction) -> str:
@@ -90,7 +93,7 @@ class Scrub:
         """The first key of the current table that was not read."""
         self._recount = Recount()
         self._history_end: bytes | None = None
-        """Newer changes are left to the next pass, or quick writers would keep this one from ending."""
+        """Where this pass stops reading the history. Otherwise fast writers could keep it from finishing."""
 
     def step(self, txn: ReadTransaction) -> None:
         """Verify the next few rows, and advance the scan."""

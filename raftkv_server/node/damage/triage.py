@@ -28,9 +28,12 @@ REPLACE: Final = (
 _RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
 _OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
-"""A node whose store only crashes these modules can still serve."""
+"""Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve."""
 FAILURES_MAX: Final = 2
-"""The first failure only restarts the node, which replays its log and so reads the same rows again."""
+"""The number of failures after which the store counts as unusable.
+
+The first failure only restarts the node, which replays its log and so reads the same rows again.
+"""
 
 
 def last_resort(damage: str) -> str:
@@ -62,7 +65,7 @@ class Triage:
         self.scans_crash = False
         """Whether a full scan of the store would crash this process."""
         self.has_old_entries = False
-        """An earlier process has logged more than the first entry, which a bootstrap writes."""
+        """Whether an earlier process has logged more than the first entry, which a bootstrap writes."""
         self._failures = 0
 
     def note(self, error: StorageDamaged) -> None:

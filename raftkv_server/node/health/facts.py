@@ -35,7 +35,7 @@ class Sample(NamedTuple):
     """Whether it receives or installs a snapshot."""
     hung_storage: str = ""
     is_leaderless: bool = False
-    """It has had no leader for seconds, not even between polls. Its silence then says nothing about its health."""
+    """Whether the member has had no leader for seconds. A lack of new entries then says nothing about its health."""
 
 
 class FactCollector:

@@ -16,7 +16,7 @@ SLOW_FSYNC_S: Final = 0.1
 SLOW_POLLS: Final = 3
 """A disk is slow if this many of the recent polls saw slow fsyncs."""
 STALL_S: Final = 5
-"""Longer than an election, or the replacement of a broken connection, takes."""
+"""How long a stall must last to count as an impairment: longer than an election or a reconnect takes."""
 
 _CHECK_MTU: Final = "Check the network between the members, including whether large packets pass (MTU)"
 _REMEDIES: Final = {

@@ -28,7 +28,7 @@ __all__ = [
 ]
 
 ONE_KEY_BYTES_MAX: Final = 2 << 20
-"""Enough to remove the largest record. No budget is lower: the storage's reserve covers this much."""
+"""The disk space needed to delete the largest record. No budget is lower, as the storage's reserve covers this."""
 AMPLE_BYTES: Final = 1 << 30
 """With this much free space, the removals of any entry fit."""
 _PAGE_BYTES: Final = 4_096

@@ -42,7 +42,7 @@ RATE_WINDOW_S: Final = 300.0
 SENDERS_MAX: Final = 8
 
 _ALLOCATING: Final = threading.Lock()
-"""So that two snapshots never count on the same free space."""
+"""Serializes the allocation of spool files, so that two snapshots never count on the same free space."""
 
 
 @dataclass(frozen=True)

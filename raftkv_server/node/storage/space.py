@@ -44,7 +44,7 @@ anyone."""
 KEPT_POLLS: Final = 2
 """Polls for which changes outlast the compactions of a full store, so that watches on every member can read them."""
 KEPT_SHARE: Final = 16
-"""If keeping them adds this fraction of the threshold between two polls, they are compacted at once."""
+"""The history may grow by 1/KEPT_SHARE of the low-space threshold between two polls. More is compacted at once."""
 EXTRA_LEASES_MAX: Final = 1_000
 """Leases that may be added after growth is first refused. Beyond that, locks can only be released. With their rows
 they take a few MiB, which the reserves can hold."""

@@ -155,7 +155,7 @@ class Proposal:
         self.bytes = size
         self.sequence = 0
         self.began = 0.0
-        """Loop time at which the engine got it."""
+        """Loop time at which the entry was submitted to the consensus engine."""
         self.totals: WaitTotals | None = None
         """The node's cumulative fsync and storage wait times when the entry was submitted."""
         self.position: Position | None = None
@@ -163,9 +163,9 @@ class Proposal:
         self.restored_index = 0
         """Index of the last installed snapshot when the engine got the proposal."""
         self.in_doubt = False
-        """It does not count towards the proposer's window, because it may never be applied."""
+        """Whether the entry may never be applied, and so does not count towards the limit on entries in flight."""
         self.again = True
-        """Its commands may be proposed again if they were not applied."""
+        """Whether the entry's commands may be proposed again if they were not applied."""
 
     def resolve(self, outcomes: list[Outcome]) -> None:
         """Deliver the applied entry's outcomes, one per command, to the callers that proposed them."""

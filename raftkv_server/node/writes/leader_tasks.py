@@ -31,8 +31,10 @@ INTERVAL_MIN_MS: Final = 100
 INTERVAL_PART: Final = 0.75
 """Share of `tick_ms` between two ticks; the rest is reserved for getting the tick into the log."""
 LOST_PART: Final = 0.1
-"""How much longer leases may live, as a share of a leader's term, because the next leader does not count its last
-stretch."""
+"""The longest interval between ticks, as a fraction of the time for which this node has led.
+
+The time since the last tick is lost when the leader changes, so this bounds how much later leases expire.
+"""
 NO_TERM: Final = 0
 
 

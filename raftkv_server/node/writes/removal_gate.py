@@ -34,8 +34,10 @@ SMALL_KEYS_MAX: Final = 256
 """A small removal has at most this many keys, and fits into the lowest budget."""
 WAITING_BYTES_MAX: Final = 64 << 20
 _EXHAUSTED_SHARE: Final = 3
-"""On an exhausted disk, a part of an expiry takes this fraction of the budget. A follower's report may predate
-earlier parts, and the newest compacted revision still holds its pages."""
+"""On an exhausted disk, each part of a lease expiry may use the budget divided by this number.
+
+A follower's report may predate earlier parts, and the newest compacted revision still holds its pages.
+"""
 _RECLAIM_POLL_S: Final = 0.01
 _TASK_BYTES: Final = 4 << 10
 """The memory of a waiting removal, besides its command."""

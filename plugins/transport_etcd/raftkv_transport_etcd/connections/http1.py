@@ -21,7 +21,7 @@ PIPELINED_BYTES_MAX: Final = 64 << 10
 UNUSED_BYTES_MAX: Final = 2 * BODY_BYTES_MAX
 """How much of a rejected body is read and discarded. Closing the socket mid-upload would lose the error response."""
 STEP_BYTES: Final = 4 << 10
-"""The parser gets this much at a time, because it has no limit on headers itself."""
+"""The bytes fed to the parser at a time, so that the header size can be checked. The parser has no limit itself."""
 
 
 class Request(Exchange):
