@@ -24,7 +24,7 @@ __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stoppe
 
 T = TypeVar("T")
 IDLE_S: Final = 10.0
-"""The idle time after which a connection is not reused, because the node may be about to close it."""
+"""The idle time after which a connection is not reused. The node closes idle connections after 15 s by default."""
 PART_BYTES: Final = 64 << 10
 """Bytes to receive at a time: larger buffers cost a system call each, which takes longer than a small response."""
 
