@@ -354,7 +354,7 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
         wait_for(lambda: node.status()["format"] == 10, "format 10")
         lease = node.request("POST", "/v1/leases?ttl_s=10").json()["lease"]
         assert node.request("PUT", f"/v1/kv/limit?lease={lease}", GOOD).status == 204
-        assert db.get("limit").value == GOOD
+        assert db.get("limit").value == db.get("limit", level="stale").value == GOOD  # so storage has it
         flip(node)
         assert node.request("POST", "/v1/scrub").status == 204
         renewal = "POST", f"/v1/leases/{lease}"

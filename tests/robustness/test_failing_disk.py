@@ -102,7 +102,7 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
         [pid] = node.pids("node")
         with Load(node) as load:
             load.wait_for(50)
-            assert node.served("GET", "/v1/kv/nothing").status == 404  # stale reads need a first storage commit
+            assert node.served("GET", "/v1/leases").status == 200  # causes the storage commit that stale reads need
             try:
                 wait_for(lambda: stop_before_a_storage_commit(node, pid), "a write that storage lacks")
                 answer = node.request("PUT", "/v1/kv/slow", b"1")

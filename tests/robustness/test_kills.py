@@ -91,7 +91,7 @@ def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
     assert node.process is not None
     with Load(node) as load:
         load.wait_for(100)
-        assert node.served("GET", "/v1/kv/x").status == 404  # stale reads need a first storage commit
+        assert node.served("GET", "/v1/leases").status == 200  # causes the storage commit that stale reads need
         node.process.send_signal(signal.SIGSTOP)  # keeps the node down while the test looks
         try:
             node.kill("node")

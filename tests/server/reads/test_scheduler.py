@@ -375,12 +375,11 @@ def test_a_worker_reads_shared_storage_itself(
             store._client.on_other_store()
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 3, "also when something was read just before"
-            rounds = node.parts.reads.barrier.metrics()["barrier_rounds"]
+            await store.get_many([])  # waits for a commit, after which a lone node needs no barrier
+            rounds = node.parts.reads.metrics()["barrier_rounds"]
             assert len((await store.range(b"", None)).rows) == 1
             assert (await store.get(b"a"))[1].revision == 21
-            assert (
-                node.parts.reads.barrier.metrics()["barrier_rounds"] == rounds
-            )  # a lone node, and storage has the earlier data
+            assert node.parts.reads.metrics()["barrier_rounds"] == rounds
             watch = store.watch(20)
             assert [change.revision for change in (await watch.__anext__()).changes] == [21]
             await watch.aclose()
@@ -646,7 +645,7 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
             wait_for_report=False, limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)
         ) as node:
             await node.store.propose(commands.put(b"old", b""))
-            await node.store.get(b"old")
+            await node.store.get_many([])  # waits for a commit
             await node.store.propose(commands.put(b"new", b""))
             folder = tmp_path / "data"
             shared = SharedStore(
@@ -676,7 +675,7 @@ def test_a_member_that_has_caught_up_once_answers_without_a_leader(run: Run, sta
     async def work() -> None:
         async with start_node() as node:
             await node.store.propose(commands.put(b"a", b""))
-            await node.store.get(b"a")
+            await node.store.get_many([])  # waits for a commit
             node.parts.reads.lag_monitor._in_step = False
             assert (node.ready, bool((await node.store.get(b"a", level="stale"))[0])) == (False, True)
 

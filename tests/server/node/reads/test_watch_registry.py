@@ -120,7 +120,7 @@ def test_a_change_is_read_once_and_wakes_only_its_watches(run: Run, connected: A
             store._client.feed.changes = counted
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
-            await node.store.get(b"elsewhere")
+            await node.store.get_many([])  # waits for a commit
             assert read == []
             await node.store.propose(commands.put(b"7/a", bytes(early.BYTES_MAX)))
             done, waiting = await asyncio.wait(pages, return_when=asyncio.FIRST_COMPLETED)
@@ -145,7 +145,7 @@ def test_storage_commits_soon_only_what_is_watched(run: Run, start_node: Any) ->
             watch = node.store.watch(0, start=b"a", end=b"b", heartbeat_s=0.05)
             await anext(watch)
             committer._delay_s = 3_600.0
-            await node.store.get(b"a")  # commits the pending entries
+            await node.store.get_many([])  # commits the pending entries
             before = committer.metrics()["commits"]
             for number in range(20):
                 await node.store.propose(commands.put(b"elsewhere", b"%d" % number))
@@ -169,7 +169,7 @@ def test_a_watch_needs_no_commit(run: Run, connected: Any) -> None:
             first = asyncio.ensure_future(anext(watch))
             await until(lambda: [each for each in store._client.feed._all() if each.since is not None])
             committer._delay_s = 3_600.0
-            await node.store.get(b"a")  # commits the pending entries
+            await node.store.get_many([])  # commits the pending entries
             keys = b"elsewhere", b"a", b"a2"
             await node.store.propose(commands.txn([], [commands.op_put(key, b"1") for key in keys]))
             await node.store.propose(commands.put(b"a", b"2"))
@@ -199,7 +199,7 @@ def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connec
             [connection] = node.parts.server.connections
             connection.writable = False
             await node.store.propose(commands.put(b"a", b"1"))
-            await node.store.get(b"a")
+            await node.store.get_many([])  # waits for a commit
             second = store.watch(0, start=b"b", end=b"c", heartbeat_s=0.01)
             await anext(second)
             while not (page := await anext(first)).revision:

@@ -63,7 +63,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
 async def fill_up(start_node: Any, disk: Disk) -> None:
     """Run a node whose disk fills up after an acknowledged put."""
     async with start_node(limits=LimitSettings(space_low_bytes=0)) as node:
-        await node.store.get(b"a")
+        await node.store.get_many([])  # waits for a commit
         disk.free = 0
         await node.store.propose(commands.put(b"a", b"1"))
         await node._failed.wait()
