@@ -96,6 +96,7 @@ class StateMachine(Applier):
         self.trims_first = False
         """Space is so short that entries must wait until compacted history is trimmed."""
         self._is_aborted = False
+        self._before_completion: Callable[[], Steps[None]] | None = None
         """Whether an error left an entry partly applied."""
         self.on_executed: Callable[[int, DecodedEntry, Sequence[Outcome], int], Steps[None]] | None = None
         """Called after the commands of an entry, with its index, their outcomes and the revision before them. Its
@@ -224,14 +225,16 @@ class StateMachine(Applier):
         With `limit`, only that many of the newest changes are returned. Call this before a storage commit begins,
         because the commit takes the changes out of the active write buffer.
         """
-        changes = []
-        for at, row in islice(self.buffer.newest("changes"), limit):
+        return [*islice(self.newest_changes(revision), limit)][::-1]
+
+    def newest_changes(self, revision: int) -> Iterator[tuple[int, bytes]]:
+        """Iterate over the changes that `changed_since` returns, newest first. Do not apply commands meanwhile."""
+        for at, row in self.buffer.newest("changes"):
             changed_at, _sub = CHANGE_KEY.unpack(at)
             if changed_at <= revision:
-                break
+                return
             assert row is not None
-            changes.append((changed_at, changed_key(row)))
-        return changes[::-1]
+            yield changed_at, changed_key(row)
 
     def changes_at(self, revision: int) -> Iterator[tuple[bytes, bool]]:
         """Iterate over the keys that a revision of the current entry changed, with True for a put."""
@@ -333,12 +336,14 @@ class StateMachine(Applier):
             done = at.index
         return results
 
-    def resume(self) -> AppliedEntry | None:
+    def resume(self, before_completion: Callable[[], Steps[None]] | None = None) -> AppliedEntry | None:
         """Continue applying a long-running entry for a few milliseconds.
 
-        Returns its outcomes once it is complete. Raises like `apply`.
+        Returns its outcomes once it is complete. Raises like `apply`. The steps of `before_completion` run after the
+        entry's last command, while its changes are final but can be neither read nor committed yet.
         """
         assert self.steps is not None
+        self._before_completion = before_completion
         try:
             next(self.steps)
         except StopIteration as ended:
@@ -363,6 +368,8 @@ class StateMachine(Applier):
                 yield from self.on_executed(at.index, entry, outcomes, self._completed_state.revision)
         except Exception as error:  # noqa: BLE001 - raised again
             self._abort_entry(at, error)
+        if self._before_completion is not None:
+            yield from self._before_completion()
         if self.buffer.pending_bytes > self.buffer_bytes_max or (self.trims_first and self.is_trimming):
             yield
         self._completed_state = self.state

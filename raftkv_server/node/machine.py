@@ -17,11 +17,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from raftkv_core.errors import IdentityMismatch, RaftkvError
 from raftkv_core.interfaces.consensus import Entry, Position, Role, Snapshot
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Storage
+from raftkv_server.fsm.keys.wide import Steps
 from raftkv_server.fsm.sizes import StorageTooSmall
 from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
 from raftkv_server.fsm.state import StateMachine
@@ -33,6 +34,9 @@ from raftkv_server.node.storage.incoming_copy import IncomingCopy
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["BeginSnapshot", "NodeMachine"]
+
+LISTED_PER_STEP: Final = 2_000
+"""How many changes of a long entry are listed for the watches in one event loop iteration."""
 
 BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
 """Pins the read transaction that the given function opens. Raises StorageError."""
@@ -97,6 +101,8 @@ class NodeMachine:
         self._others = self._digest_index = 0
         self.role: tuple[Role, int, str | None] = ("starting", 0, None)
         self.leader_changes = 0
+        self._listed_changes: list[tuple[int, bytes]] = []
+        """The changes above `_paused_at_revision`, once `_list_changes` has finished."""
         self.is_alone = False
         self.on_acknowledged: Callable[[int], None] = lambda _index: None
         """Called with the applied index before results are sent, while this node commits without peers; then once
@@ -210,7 +216,7 @@ class NodeMachine:
     # ---------------------------------------------------------------- entries that take long
 
     def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
-        self._paused_at_revision = revision
+        self._paused_at_revision, self._listed_changes = revision, []
         self._backlog.appendleft(partial(self._apply, prev_index, entries))
         self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
         if self._working is None:
@@ -234,16 +240,30 @@ class NodeMachine:
 
     def _resume(self) -> None:
         machine = self._machine
-        if (applied := machine.resume()) is None:
+        if (applied := machine.resume(self._list_changes)) is None:
             return
+        listed, self._listed_changes = self._listed_changes, []
         if self.is_alone:
             self.on_acknowledged(machine.applied.index)
         self._proposer.applied((applied,), machine.applied)
         if self._watched.ranges:
             if machine.revision != self._paused_at_revision:
-                self._watched.changed(self._paused_at_revision, machine.changed_since, machine.change)
+                self._watched.changed(
+                    self._paused_at_revision, lambda after: listed or machine.changed_since(after), machine.change
+                )
             self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
         self._committer.applied(0)
+
+    def _list_changes(self) -> Steps[None]:
+        """List a paused entry's changes for the watches. In one step, a large delete would delay heartbeats."""
+        if not self._watched.ranges:
+            return
+        changes = []
+        for change in self._machine.newest_changes(self._paused_at_revision):
+            changes.append(change)
+            if len(changes) % LISTED_PER_STEP == 0:
+                yield
+        self._listed_changes = changes[::-1]
 
     async def _backlog_done(self) -> None:
         while self._working is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -77,7 +78,7 @@ def test_a_stream_may_arrive_in_a_pause(
         check = bench.machine._check_snapshot
         monkeypatch.setattr(bench.machine, "_check_snapshot", lambda meta: check(meta) or has_arrived.set())
         with monkeypatch.context() as slow:
-            slow.setattr(bench.state, "resume", lambda: None)
+            slow.setattr(bench.state, "resume", lambda *_hook: None)
             bench.apply(*entries[:4])
             restoring = asyncio.ensure_future(bench.machine.restore(feed(chunks)))
             await (restoring if streamed == 5 else has_arrived.wait())  # an older stream waits for the backlog
@@ -139,6 +140,37 @@ def test_clients_see_one_change(run: Run, connected: Any) -> None:
     run(work())
 
 
+def test_changes_are_listed_for_watches_in_steps(run, connected, monkeypatch):
+    """Listing 50,000 at once blocks the event loop, which also sends the heartbeats of `pysyncobj`."""
+    monkeypatch.setattr("raftkv_server.node.machine.LISTED_PER_STEP", 100)
+
+    async def work():
+        async with connected() as (node, store):
+            await store.propose(LOAD)
+            pages = store.watch(1, start=KEYS[0], end=KEYS[1], heartbeat_s=3_600.0)
+            first = asyncio.ensure_future(anext(pages))
+            await until(lambda: node.parts.state.watched.ranges)
+            machine, listed_by_step, steps = node.parts.machine, Counter(), []
+            resume, newest_changes = machine.resume, machine.newest_changes
+
+            def count_changes(revision):
+                for change in newest_changes(revision):
+                    listed_by_step[len(steps)] += 1
+                    yield change
+
+            monkeypatch.setattr(machine, "resume", lambda *hook: steps.append(None) or resume(*hook))
+            monkeypatch.setattr(machine, "newest_changes", count_changes)
+            await store.propose(DELETE)
+            assert [*listed_by_step.values()] == [100] * 10
+            page = await first
+            while not page.changes:
+                page = await anext(pages)
+            assert [(each.revision, each.key) for each in page.changes] == [(2, KEYS[0])]
+            await pages.aclose()
+
+    run(work())
+
+
 @pytest.mark.parametrize("crash", [False, True])
 def test_it_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> None:
     """After a kill it is replayed from the log."""
@@ -179,7 +211,7 @@ def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any) -> None:
             await node.store.propose(LOAD)
             trusted_until = (await node.store.names()).trusted_until
             with pytest.MonkeyPatch.context() as slow:
-                slow.setattr(node.parts.machine, "resume", lambda: None)
+                slow.setattr(node.parts.machine, "resume", lambda *_hook: None)
                 deleted = asyncio.ensure_future(node.store.propose(DELETE))
                 await until(lambda: node.parts.machine.steps)
                 assert (await node.store.names()).trusted_until >= trusted_until > 0
