@@ -78,7 +78,7 @@ func Read(line []byte) (*Config, error) {
 		return nil, fmt.Errorf("the configuration has more than %d bytes", lineBytesMax)
 	}
 	c := defaults()
-	// The protocol comes first: another release may have other names.
+	// Check the protocol version first: another release may use other field names.
 	var version struct {
 		Protocol int `json:"protocol"`
 	}

@@ -216,7 +216,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		// Raft writes its first term before the first entry. After a crash between the two, it would refuse to
 		// bootstrap.
 		if term, err := e.store.GetUint64(currentTerm); err == nil && term == 1 {
-			_ = e.store.SetUint64(currentTerm, 0) // a failed write ends the process
+			_ = e.store.SetUint64(currentTerm, 0) // the process exits if the write fails
 		}
 		err := raft.BootstrapCluster(e.settings(), e.store, e.store, raft.NewDiscardSnapshotStore(), nil,
 			raft.Configuration{Servers: servers})
@@ -225,7 +225,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		}
 		return nil
 	}
-	// The term comes first, as the base marks the log as bootstrapped.
+	// Write the term first, because the base marks the log as bootstrapped.
 	return errors.Join(
 		e.store.SetUint64(currentTerm, base.GetTerm()),
 		e.remembered.Change(func(r *state.Remembered) {

@@ -60,7 +60,7 @@ func (e *Engine) Change(ctx context.Context, request *pb.ChangeRequest) *pb.Chan
 				return maybeChanged(err.Error())
 			}
 			return notChanged(err, "")
-		case <-time.After(changeAgain): // the news of the new leader may not have arrived yet
+		case <-time.After(changeAgain): // this member may not know the new leader yet
 		}
 	}
 }
@@ -287,7 +287,7 @@ func (e *Engine) add(ctx context.Context, running *running, member *pb.Member) *
 		e.changing.Lock()
 		fed = 0 // other changes may have come since
 		now, _ := find(e.servers(), address.NodeID)
-		isRepeat := err == nil && now.Address == address.EncodeObserver() // a request like this one came first
+		isRepeat := err == nil && now.Address == address.EncodeObserver() // an identical request came first
 		if now.Suffrage == raft.Voter || now.Address != address.Encode() && !isRepeat {
 			return notChanged(unavailable("another request has added or removed %s meanwhile", address.NodeID), "")
 		}
@@ -430,7 +430,7 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	defer cancel()
 	e.bestFirst(asked)
 	reason, isTold := errors.New("there was no time"), false
-	for try := 0; ctx.Err() == nil; try++ { // the first one may be suspended, or must not lead
+	for try := 0; ctx.Err() == nil; try++ { // the first candidate may be suspended, or must not lead
 		told, err := e.handTo(ctx, raftNode, asked[try%len(asked)])
 		switch {
 		case raftNode.State() != raft.Leader:
@@ -507,7 +507,7 @@ func (e *Engine) keepsUp(ctx context.Context, raftNode *raft.Raft, server raft.S
 			return nil
 		case err == nil:
 			reason = fmt.Errorf("%s has entries up to %d of %d", server.ID, e.match(said), last)
-		case ctx.Err() == nil: // otherwise there was no time to ask
+		case ctx.Err() == nil: // otherwise there was no time to query the member
 			reason = fmt.Errorf("%s does not answer: %s", server.ID, status.Convert(err).Message())
 		}
 		select {

@@ -51,7 +51,7 @@ func (e *Engine) serversAt(index uint64) []raft.Server {
 func (e *Engine) settled(running *running) []raft.Server {
 	committed := running.machine.Members()
 	found := committed.Servers
-	if base := e.remembered.Get().Base; base.Index > committed.Index { // a snapshot brought newer ones
+	if base := e.remembered.Get().Base; base.Index > committed.Index { // a snapshot has a newer membership
 		found = base.Servers
 	}
 	newest := e.servers()

@@ -149,7 +149,7 @@ func (e *Engine) openPort(wire *frames.Wire) error {
 	for kind, server := range map[peerpb.Kind]*grpc.Server{
 		peerpb.Kind_KIND_ASK: e.asked, peerpb.Kind_KIND_CALLS: e.called,
 	} {
-		go func() { _ = server.Serve(e.port.Line(kind)) }() // ends when the port closes
+		go func() { _ = server.Serve(e.port.Line(kind)) }() // returns when the port closes
 	}
 	return nil
 }

@@ -102,7 +102,7 @@ func (e *Engine) askIndex(ctx context.Context, running *running, found leadershi
 	return answer.GetIndex(), nil
 }
 
-// confirmedByAsker returns the index without a round, if this leader and the member that asks are a majority. Both
+// confirmedByAsker returns the index without a round, if this leader and the requesting member are a majority. Both
 // were still in this term after the read had begun, so no later leader had been elected by then.
 func (r *reads) confirmedByAsker(request *pb.ReadIndexRequest) (uint64, bool) {
 	e, term := r.engine, request.GetAskerTerm()
@@ -146,7 +146,7 @@ func (r *reads) lead(ctx context.Context) (uint64, error) {
 // overlapTrip is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
 const overlapTrip = time.Millisecond
 
-// run decides rounds until the context ends. With distant members, a round begins while others wait for responses.
+// run decides rounds until the context is done. With distant members, a round starts while others await responses.
 func (r *reads) run(ctx context.Context, running *running) {
 	newLane := func() *lane { return &lane{engine: r.engine, asked: map[raft.ServerID]*question{}} }
 	own, spare := newLane(), make(chan *lane, peers.QuestionsMax)

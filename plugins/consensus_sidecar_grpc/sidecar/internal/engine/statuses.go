@@ -43,7 +43,7 @@ func (p *probes) hear(found map[raft.ServerID]probe) {
 	defer p.mu.Unlock()
 	for id, now := range found {
 		now.running, now.heard = now.said, time.Now()
-		if now.said.GetLast().GetIndex() == 0 { // it is unreachable, or has not started
+		if now.said.GetLast().GetIndex() == 0 { // the member is unreachable, or has not started
 			now.running, now.heard = p.all[id].running, p.all[id].heard
 		}
 		found[id] = now
@@ -91,7 +91,7 @@ func (e *Engine) position(index uint64) *pb.Position {
 	return &pb.Position{Index: index, Term: e.termAt(index)}
 }
 
-// isBehind reports whether a log with this end is newer than this one.
+// isBehind reports whether a log with the given last entry is newer than this member's log.
 func (e *Engine) isBehind(index, term uint64) bool {
 	last, err := e.marks.LastIndex()
 	return err == nil && cmp.Or(cmp.Compare(term, e.termAt(last)), cmp.Compare(index, last)) > 0
@@ -182,7 +182,7 @@ func (e *Engine) bestFirst(servers []raft.Server) {
 	slices.SortStableFunc(servers, func(a, b raft.Server) int { return cmp.Compare(has(b), has(a)) })
 }
 
-// Members returns the members as this one sees them: voters, then the others, each by node id.
+// Members returns the members as this one sees them: voters, then non-voters, each by node id.
 func (e *Engine) Members() []*pb.MemberStatus {
 	running, err := e.now()
 	if err != nil {
@@ -293,7 +293,7 @@ func (e *Engine) Standing() *pb.Status {
 		_, leader := running.raft.LeaderWithID()
 		status.Leader = string(leader)
 		status.Role = role(running.raft.State(), status.GetMembership(), e.config.NodeID)
-		if running.raft.CurrentTerm() == status.GetTerm() { // else this member could seem to lead another one's term
+		if running.raft.CurrentTerm() == status.GetTerm() { // else this member could seem to lead in the wrong term
 			return status
 		}
 	}

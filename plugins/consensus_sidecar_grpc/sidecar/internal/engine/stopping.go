@@ -15,7 +15,7 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	if transfer {
 		e.endLead(within / 2)
 	}
-	e.marks.Marks() // for their last save, while Raft still runs
+	e.marks.Marks() // refresh the marks for the final save, while Raft still runs
 	e.mu.Lock()
 	running := e.running
 	if running != nil {

@@ -109,7 +109,7 @@ func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerp
 	own.HasLostLeader = isGone && e.missesLeader(running, asker.GetTerm())
 	switch {
 	case !own.GetHasLostLeader():
-	case isBetter(own, asker): // it may have asked before the other one had noticed
+	case isBetter(own, asker): // this member's own request may have come before the requester noticed the loss
 		poke(e.preferred)
 	case asker.GetNodeId() != own.GetNodeId():
 		own.HasLostLeader = e.takeSide(asker.GetTerm(), false)

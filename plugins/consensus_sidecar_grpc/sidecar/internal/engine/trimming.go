@@ -17,7 +17,7 @@ const (
 	trimPause = time.Second
 	// fedSilence is the time after which a silent member that was sent a snapshot counts as gone.
 	fedSilence = 10 * time.Second
-	// firstCopyBytes is the budget for members that are sent a snapshot, until the node names one.
+	// firstCopyBytes is the budget for members that are sent a snapshot, until the node sets a budget.
 	firstCopyBytes = 1 << 30
 )
 
@@ -42,7 +42,7 @@ func (e *Engine) Trim(ctx context.Context, index uint64) (uint64, error) {
 }
 
 // trimTo removes entries at or below an index. For that, Raft makes a snapshot, which here is the node's promise that
-// its store is durable up to the applied index. The removal may happen after ctx has ended.
+// its store is durable up to the applied index. The removal may happen after ctx is done.
 func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) error {
 	first, err := e.store.FirstIndex()
 	if err != nil || first == 0 || first > index {
@@ -51,7 +51,7 @@ func (e *Engine) trimTo(ctx context.Context, running *running, index uint64) err
 	if !running.snapshots.Serving() {
 		index = e.unneeded(ctx, running, index)
 	}
-	if running.snapshots.Serving() { // one may have begun while members were probed
+	if running.snapshots.Serving() { // a snapshot transfer may have started while members were probed
 		index = min(index, e.beyondCopyBudget())
 	}
 	if index < first {
@@ -133,7 +133,7 @@ func (e *Engine) unmissed(index uint64) uint64 {
 	for _, server := range servers {
 		if said := e.probes.all[server.ID].running; said != nil {
 			lowest = min(lowest, e.unneededAfter(e.match(said), first, index))
-		} else if server.ID != e.me { // it may need any entry
+		} else if server.ID != e.me { // a member that has never responded may need any entry
 			lowest = min(lowest, first-1)
 		}
 	}

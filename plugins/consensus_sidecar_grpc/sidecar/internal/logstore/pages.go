@@ -25,7 +25,7 @@ func hasBothHeaders(data []byte) bool {
 }
 
 // pages checks that all offsets and lengths in a bbolt file stay in bounds. bbolt turns them into pointers unchecked, and
-// Go's garbage collector ends the process if it meets a wild one.
+// Go's garbage collector crashes the process if it finds an invalid pointer.
 type pages struct {
 	file    []byte
 	size    uint64

@@ -7,7 +7,7 @@ import "github.com/hashicorp/raft"
 // lost.
 type Proposal struct {
 	Data []byte
-	// Term is the only one in which the entry may be appended.
+	// Term is the only term in which the entry may be appended.
 	Term uint64
 
 	done     chan struct{}
@@ -28,7 +28,7 @@ func (s *Store) Expect(data []byte, term uint64) *Proposal {
 	return p
 }
 
-// Fail ends a proposal with Raft's error, unless its entry was stored. A leader may lose its lease while the disk
+// Fail completes a proposal with Raft's error, unless its entry was stored. A leader may lose its lease while the disk
 // still writes entries that were sent already; then the log decides.
 func (s *Store) Fail(p *Proposal, err error) {
 	s.mu.Lock()

@@ -45,7 +45,7 @@ type Store struct {
 	expected   map[*byte]*Proposal
 	noop       uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
 	figures    Figures
-	writeBegan time.Time // of the write that is running, while `writing` is set
+	writeBegan time.Time // start of the write that is running, while `writing` is set
 
 	// Base returns the index up to which entries are committed and durable in the node's store. If Raft removes
 	// entries from above it, they were never committed.
@@ -216,8 +216,8 @@ func (s *Store) guarded(what string, counted bool, work func() error) {
 	if !counted { // not an append but a change of the metadata, which takes two syncs
 		timeout *= 2
 	}
-	// The last part of the time begins only when this process runs: one that was suspended has not seen the response
-	// yet.
+	// The last part of the timeout starts only once this process runs again: a suspended process may not have seen yet
+	// that the disk operation has finished.
 	recheck := min(time.Second, timeout/2)
 	var answered atomic.Bool
 	watch := time.AfterFunc(timeout-recheck, func() {

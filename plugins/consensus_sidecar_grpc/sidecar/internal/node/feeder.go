@@ -121,19 +121,19 @@ func (f *Feeder) Committed(index uint64) {
 	f.OnCommitted(index)
 }
 
-// Run delivers entries until the context ends.
+// Run delivers entries until the context is done.
 func (f *Feeder) Run(ctx context.Context) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-f.wake:
-			_ = f.Feed(ctx, f.committed.Load()) // fails only when the context ends
+			_ = f.Feed(ctx, f.committed.Load()) // fails only when the context is done
 		}
 	}
 }
 
-// Feed delivers entries until the node has applied `index`, which is committed. It fails only when the context ends.
+// Feed delivers entries until the node has applied `index`, which is committed. It fails only when the context is done.
 func (f *Feeder) Feed(ctx context.Context, index uint64) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()

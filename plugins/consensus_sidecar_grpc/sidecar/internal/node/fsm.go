@@ -11,7 +11,7 @@ import (
 // Machine is the node as Raft sees it, a raft.BatchingFSM.
 type Machine struct {
 	feeder *Feeder
-	ctx    context.Context // ends with the sidecar
+	ctx    context.Context // cancelled when the sidecar stops
 
 	members atomic.Pointer[Members]
 }
@@ -22,7 +22,8 @@ type Members struct {
 	Servers []raft.Server
 }
 
-// NewMachine returns a machine with these members until Raft reports a change. It works until the context ends.
+// NewMachine returns a state machine that has these members until Raft reports a change. It works until the context
+// is done.
 func NewMachine(ctx context.Context, feeder *Feeder, members Members) *Machine {
 	m := &Machine{feeder: feeder, ctx: ctx}
 	m.members.Store(&members)

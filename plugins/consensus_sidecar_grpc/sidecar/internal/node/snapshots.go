@@ -26,7 +26,7 @@ const (
 const (
 	// chunkBytes of a snapshot go to the node in one message, as each message costs it a millisecond.
 	chunkBytes = 1 << 20
-	// chunkWait limits the time for gathering them, so that the node sees the progress on a slow link too.
+	// chunkWait limits the time to fill a chunk, so that the node sees the progress on a slow link too.
 	chunkWait = 250 * time.Millisecond
 )
 
@@ -273,7 +273,7 @@ func (k *sink) flush() error {
 func (k *sink) begin() error {
 	s := k.store
 	// The entries were still being stored when the snapshot arrived. Installing it would remove them again, though
-	// they were acknowledged. After this error the leader asks again, and learns that they are here.
+	// they were acknowledged. After this error the leader retries, and learns that they are here.
 	if s.holds(k.base.Index, k.base.Term) {
 		return fmt.Errorf("the log holds what the stream up to %d would bring", k.base.Index)
 	}
@@ -300,7 +300,7 @@ func (k *sink) why(err error) error {
 	return fmt.Errorf("the node did not take the stream: %w", err)
 }
 
-// Close ends a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
+// Close finishes a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
 func (k *sink) Close() error {
 	if k.stream == nil {
 		return nil

@@ -34,14 +34,14 @@ type Process struct {
 // resident is the process that is accepted as a member.
 type resident struct {
 	Process
-	isAway bool // it responded only at another address than the member's: it has moved, or is a copy
+	isAway bool // it responded only at another address than the member's: it has moved, or is a clone
 }
 
 type cloneRefusal struct {
 	nodeID, hostPort string // of the member
 	at               time.Time
 	// repeated: the process was met again after the member was found. A single call may come from the member's previous
-	// process, just before it ended.
+	// process, just before it exited.
 	repeated bool
 }
 

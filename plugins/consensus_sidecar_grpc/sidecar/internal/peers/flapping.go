@@ -12,7 +12,7 @@ import (
 const (
 	// silentAfter is the least time until a blocked connection is replaced.
 	silentAfter = 3 * time.Second
-	// stableAfter is the age from which the end of a connection is no longer a repeated failure.
+	// stableAfter is the age from which a closed connection no longer counts as a repeated failure.
 	stableAfter = 10 * time.Second
 )
 

@@ -232,7 +232,7 @@ func (g *Greeter) Receive(connection net.Conn, deadline time.Time) (*peerpb.Gree
 		}
 	}
 	err = cmp.Or(proved, g).send(connection, "welcome", welcome, challenge, greeting.GetNonce())
-	if err != nil && welcome.GetRefused() == "" { // a refusal says more: calling back may have used up the time
+	if err != nil && welcome.GetRefused() == "" { // prefer the refusal: calling back may have used up the timeout
 		return nil, err
 	}
 	if welcome.GetIntroduction() != nil && g.checks(greeting.GetKind(), greeting.GetIntroduction()) {

@@ -13,11 +13,11 @@ import (
 type Witness interface {
 	// Marks returns the current marks by node id.
 	Marks() map[string]*peerpb.Mark
-	// LastIndex returns the end of this member's log.
+	// LastIndex returns the last index of this member's log.
 	LastIndex() (uint64, error)
 	// CheckPeer returns the reason to refuse a peer whose log ends before its mark, which may be nil.
 	CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *peerpb.Mark) error
-	// CheckOwn returns an error if this member lacks the mark that a process shows it, which may be nil. It then ends
+	// CheckOwn returns an error if this member lacks the mark that a process shows it, which may be nil. It then stops
 	// the sidecar, unless Port.DismissCopy refuses that process.
 	CheckOwn(from Process, mark *peerpb.Mark) error
 	// AddressOf returns a node's address in the membership; false if it is no member.

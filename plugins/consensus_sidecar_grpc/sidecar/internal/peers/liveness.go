@@ -22,7 +22,7 @@ const stuckRetransmits = 3
 // otherEnd is what the handshake of a connection has shown.
 type otherEnd struct {
 	nodeID, process string
-	sendsRaft       bool // it has opened the connection, for messages of Raft
+	sendsRaft       bool // the peer opened the connection to send Raft messages
 	onlyAsks        bool // the connection is of KIND_ASK
 }
 
@@ -60,7 +60,7 @@ func (p *Port) IsCalledBy(nodeID string) bool {
 	return slices.ContainsFunc(its, (*trackedConnection).isOpen)
 }
 
-// IsClosed reports whether a new connection to a member is refused, or ends without a response.
+// IsClosed reports whether a new connection to a member is refused, or is closed without a response.
 func (p *Port) IsClosed(ctx context.Context, address Address) bool {
 	connection, err := p.Dial(ctx, address, peerpb.Kind_KIND_ASK)
 	if err == nil {

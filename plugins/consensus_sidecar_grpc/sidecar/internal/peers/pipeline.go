@@ -95,7 +95,7 @@ func (p *pipeline) Close() error {
 func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.AppendEntriesResponse,
 ) (raft.AppendFuture, error) {
 	count := len(request.Entries)
-	// In a pipeline, Raft would not send the rest of a backlog at once. It gives a request room for its largest batch.
+	// In a pipeline, Raft would not send the rest of a backlog at once. The slice's capacity is Raft's batch limit.
 	isBehind := count > 0 && count == cap(request.Entries) || len(fitting(request.Entries)) < count
 	switch {
 	case isBehind || p.transport.trip(p.id) < distantTrip/2:
@@ -113,9 +113,9 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 		if !p.transport.standing.Load().Votes(p.id) {
 			p.awaitBelow(0, time.After(min(observerPause, p.transport.trip(p.id)/5)))
 		}
-	case p.inFlight.Load() > 0: // a repetition; during a transfer of leadership, Raft makes them without a pause
+	case p.inFlight.Load() > 0: // a repeated message; during a leadership transfer, Raft resends without backoff
 		p.awaitBelow(1, time.After(time.Millisecond))
-	case p.transport.isKnown(p.id, request): // the transport answers it itself
+	case p.transport.isKnown(p.id, request): // the transport responds without contacting the member
 		p.sendAlone(request)
 	default: // new entries must not wait for its response
 		p.sending.Lock()
@@ -163,7 +163,7 @@ func (p *pipeline) send(request *raft.AppendEntriesRequest) {
 	}
 }
 
-// sendAlone sends a message as without a pipeline, after all earlier ones are answered.
+// sendAlone sends a message as without a pipeline, after the responses to all earlier messages have arrived.
 func (p *pipeline) sendAlone(request *raft.AppendEntriesRequest) {
 	p.sending.Lock()
 	defer p.sending.Unlock()

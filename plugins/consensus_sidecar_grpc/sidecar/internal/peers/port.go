@@ -153,7 +153,7 @@ func (p *Port) accept() {
 		if errors.Is(err, net.ErrClosed) {
 			return
 		}
-		if err != nil { // for example too many open files, which may pass
+		if err != nil { // for example too many open files, which may be temporary
 			p.logger.Error("a peer's connection could not be accepted", "reason", err.Error(), "check", "open_files")
 			time.Sleep(100 * time.Millisecond)
 			continue
@@ -388,7 +388,7 @@ func (p *Port) dial(ctx context.Context, address Address, kind peerpb.Kind, encr
 	return &greeted{connection, welcome, tracked}, nil
 }
 
-// tune makes unacknowledged data end a connection sooner; by default that takes a quarter of an hour.
+// tune makes unacknowledged data close a connection sooner; by default that takes a quarter of an hour.
 func tune(connection net.Conn) {
 	tcp, ok := connection.(*net.TCPConn)
 	if !ok {
@@ -515,7 +515,7 @@ func (c *raftConnection) Read(into []byte) (int, error) {
 }
 
 func (c *raftConnection) Write(data []byte) (int, error) {
-	c.within = false // answering ends the message
+	c.within = false // writing a response marks the end of the incoming message
 	return c.Conn.Write(data)
 }
 

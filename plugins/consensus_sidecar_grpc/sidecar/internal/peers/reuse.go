@@ -25,7 +25,7 @@ func (p *Port) noteWelcome(nodeID string, err error) {
 
 func (p *Port) reuseFindings() (found []*pb.Finding) {
 	me := p.config.NodeID
-	if p.greeter.known.DirectoryOf(me) != p.config.DirectoryID { // it has lost its disk, and was not added again
+	if p.greeter.known.DirectoryOf(me) != p.config.DirectoryID { // this node lost its disk, and was not re-added
 		return nil
 	}
 	for _, nodeID := range p.clones.recentNodes(p.clones.refusedBy) {

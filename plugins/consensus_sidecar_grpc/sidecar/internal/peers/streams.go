@@ -17,7 +17,7 @@ const (
 )
 
 // patientConnection is an outgoing connection whose deadline grows with what is written. Raft gives every message the
-// same timeout, so on a slow link a long one would be sent again forever. The system still ends the connection to a
+// same timeout, so on a slow link a long one would be sent again forever. The system still drops the connection to a
 // dead machine; see unacknowledgedMS.
 type patientConnection struct {
 	net.Conn
@@ -29,7 +29,7 @@ func (c *patientConnection) SetDeadline(deadline time.Time) error {
 	return c.Conn.SetDeadline(deadline)
 }
 
-// SetWriteDeadline is called by a pipeline, whose messages are short. It ends an earlier call's deadline.
+// SetWriteDeadline is called by a pipeline, whose messages are short. It clears an earlier call's deadline.
 func (c *patientConnection) SetWriteDeadline(deadline time.Time) error {
 	c.deadline = time.Time{}
 	return c.Conn.SetWriteDeadline(deadline)

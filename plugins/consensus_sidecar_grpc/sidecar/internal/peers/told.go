@@ -11,13 +11,13 @@ type told struct {
 	target  raft.ServerAddress
 	said    raft.AppendEntriesRequest // without entries: how far its log matches the leader's, and the commit index within that
 	at      time.Time
-	beatAt  time.Time // when it last accepted a heartbeat
+	beatAt  time.Time // when the member last accepted a heartbeat
 	telling bool
-	isAway  bool // the process that accepted it may be a copy, whose log says nothing about the member's
+	isAway  bool // the process that accepted it may be a clone, whose log says nothing about the member's
 
-	trip     time.Duration // of the quickest recent heartbeat
-	pipeline *pipeline     // nil if it has none
-	pipedAt  time.Time     // when its last one was closed
+	trip     time.Duration // round-trip time of the quickest recent heartbeat
+	pipeline *pipeline     // nil if the member has no pipeline
+	pipedAt  time.Time     // when the member's last pipeline was closed
 }
 
 // summary returns a message without entries that says as much about the two logs as this one.

@@ -29,7 +29,7 @@ var ErrMustNotLead = errors.New("its data is faulty, so it must not lead")
 type Transport struct {
 	*raft.NetworkTransport
 	port    *Port
-	ctx     context.Context // ends before Raft does
+	ctx     context.Context // cancelled before Raft shuts down
 	checked chan raft.RPC
 	ended   chan struct{}
 
@@ -49,7 +49,7 @@ type Transport struct {
 	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
 	// CheckVote returns an error while this member must not vote.
 	CheckVote func() error
-	// IsBehind reports whether a log with this end is newer than this member's.
+	// IsBehind reports whether a log with the given last entry is newer than this member's.
 	IsBehind func(index, term uint64) bool
 	// Rebase adapts an append to a trimmed log.
 	Rebase func(*raft.AppendEntriesRequest)
@@ -59,7 +59,7 @@ type Transport struct {
 	Taken func(index uint64, limit time.Duration)
 	// TakeOver is the timeout for a member's response to TimeoutNow.
 	TakeOver time.Duration
-	// Patience is the time for Raft's thread to handle a heartbeat before the transport answers it; well below the
+	// Patience is the time for Raft's thread to handle a heartbeat before the transport responds; well below the
 	// leader's lease.
 	Patience time.Duration
 

@@ -21,7 +21,7 @@ func (t *Transport) adaptVote(request *raft.RequestVoteRequest) {
 	if _, isOutsider := t.votersWithout(request.ID); !isOutsider {
 		return
 	}
-	request.LeadershipTransfer = false // with it, a removed node would depose a living leader
+	request.LeadershipTransfer = false // with this flag, a removed node would depose a healthy leader
 	if t.mayBeNewVoter(request.ID, request.LastLogIndex, request.LastLogTerm) {
 		request.ID = nil // the library stores a vote by the candidate's address
 	}

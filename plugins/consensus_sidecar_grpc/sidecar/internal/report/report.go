@@ -1,5 +1,5 @@
 // Package report writes the sidecar's log, one JSON object a line, to standard error, where the node merges it into
-// its own. It also defines how the process ends.
+// its own. It also defines how the process exits.
 package report
 
 import (
@@ -58,7 +58,7 @@ func (s *sink) Accept(_ string, level hclog.Level, message string, arguments ...
 	case hclog.Warn:
 		translated = slog.LevelWarn
 	case hclog.Info:
-		if !strings.Contains(message, "pipelin") { // a pipeline ends with each backlog, and begins again
+		if !strings.Contains(message, "pipelin") { // every backlog closes and reopens a pipeline
 			translated = slog.LevelInfo
 		}
 	}

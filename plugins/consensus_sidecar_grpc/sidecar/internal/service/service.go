@@ -37,7 +37,7 @@ type Service struct {
 	pb.UnimplementedRaftNodeServer
 	engine *engine.Engine
 	about  About
-	stop   func() // called after Stop was answered
+	stop   func() // called after the response to Stop
 }
 
 // About describes the program in the response to Hello.
@@ -187,7 +187,7 @@ func (s *Service) Start(_ context.Context, request *pb.StartRequest) (*pb.StartR
 	return &pb.StartResponse{}, translate(s.engine.Start(request.GetState()))
 }
 
-// Stop exits the process after answering the call.
+// Stop exits the process after responding to the call.
 func (s *Service) Stop(_ context.Context, request *pb.StopRequest) (*pb.StopResponse, error) {
 	s.engine.Stop(request.GetTransfer(), time.Duration(request.GetTimeoutMs())*time.Millisecond)
 	s.stop()
@@ -209,7 +209,7 @@ func (s *Service) Watch(_ *pb.WatchRequest, stream pb.RaftNode_WatchServer) erro
 		select {
 		case <-stream.Context().Done():
 			return translate(stream.Context().Err())
-		case <-s.engine.Ended(): // otherwise the process would wait for this call to end
+		case <-s.engine.Ended(): // otherwise the process would wait for this call to return
 			return stream.Send(s.engine.Status())
 		case <-changed:
 		case <-time.After(time.Until(sentAt.Add(statusEvery))):
@@ -238,7 +238,7 @@ func (s *Service) Change(ctx context.Context, request *pb.ChangeRequest) (*pb.Ch
 	return s.engine.Change(ctx, request), nil
 }
 
-// RefuseToLead keeps this member from leading until the process ends.
+// RefuseToLead keeps this member from leading until the process exits.
 func (s *Service) RefuseToLead(_ context.Context, request *pb.RefuseToLeadRequest) (*pb.RefuseToLeadResponse, error) {
 	s.engine.RefuseToLead(request.GetReason())
 	return &pb.RefuseToLeadResponse{}, nil

@@ -35,7 +35,8 @@ type Remembered struct {
 	HistoryID string `json:"history_id"` // hex; "": unknown
 	ClusterID string `json:"cluster_id"`
 	Base      Base   `json:"base,omitzero"` // index 0: none, so the log is complete
-	// Installing: a snapshot is being installed, or was when the sidecar ended. So the store may be ahead of the log.
+	// Installing: a snapshot is being installed, or was when the sidecar exited, so the store may be ahead of the
+	// log.
 	Installing bool `json:"installing"`
 	// Ahead is the store's index after the last snapshot, whose data may be newer than its label. 0: there was none.
 	Ahead uint64 `json:"ahead"`

@@ -23,7 +23,7 @@ var drawn struct {
 	reservations *os.File // never closed, as that would release all locks
 }
 
-// FreeAddress returns an unused loopback address and reserves it until this process ends. Locks on one file
+// FreeAddress returns an unused loopback address and reserves it until this process exits. Locks on one file
 // coordinate this with raftkv_testing/ports.py.
 func FreeAddress(t testing.TB) string {
 	t.Helper()
@@ -49,7 +49,7 @@ func FreeAddress(t testing.TB) string {
 	return ""
 }
 
-// reserved tries to lock the byte that stands for the port. The system unlocks it when this process ends.
+// reserved tries to lock the byte that stands for the port. The system unlocks it when this process exits.
 func reserved(port int) bool {
 	lock := unix.Flock_t{Type: unix.F_WRLCK, Whence: io.SeekStart, Start: int64(port), Len: 1}
 	return unix.FcntlFlock(drawn.reservations.Fd(), unix.F_SETLK, &lock) == nil

@@ -139,7 +139,7 @@ func (n *Node) Socket(line []byte) *os.File {
 	return os.NewFile(uintptr(ends[1]), "sidecar")
 }
 
-// Wire returns a wire for a sidecar in this process. The sidecar answers no frames on it, as tests call it directly.
+// Wire returns a wire for a sidecar in this process. The sidecar serves no frames on it, as tests call it directly.
 func (n *Node) Wire() *frames.Wire {
 	n.t.Helper()
 	file := n.Socket(nil)
@@ -387,7 +387,7 @@ func (n *Node) take(request *pb.ApplyEntriesRequest) error {
 	return nil
 }
 
-// MakeDurable answers at once.
+// MakeDurable responds at once.
 func (n *Node) MakeDurable(ctx context.Context, request *pb.MakeDurableRequest) (*pb.NodeState, error) {
 	if err := n.wait(ctx); err != nil {
 		return nil, err
