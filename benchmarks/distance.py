@@ -93,7 +93,7 @@ def start_floor(folder: Path, round_trip_ms: float, stack: ExitStack) -> Callabl
         for process in processes:
             assert process.stdout is not None
             if process.poll() is not None:
-                sys.exit(f"a member of the floor ended with status {process.returncode}")
+                sys.exit(f"a member of the floor exited with status {process.returncode}")
             print(callers, seconds, file=process.stdin, flush=True)
             if found := json.loads(process.stdout.readline()):
                 return [Measured(**found, errors=0)]

@@ -46,7 +46,7 @@ def load(url: str, keys: int, keys_a_transaction: int = KEYS_A_TRANSACTION, valu
         answer = connection.getresponse()
         answer.read()
         if answer.status != 200:
-            raise SystemExit(f"the node answered {answer.status} to a transaction")
+            raise SystemExit(f"the node returned {answer.status} for a transaction")
     connection.close()
 
 
@@ -166,7 +166,7 @@ def main() -> None:
     for name, what in (("node", "raftkv_server.node"), ("HTTP worker", "raftkv_transport_http_falcon")):
         rows.append((f"private memory of the {name}, MiB", ".0f", memory[few, what], memory[many, what]))
     show(sizes, rows if arguments.no_copies else rows + copies(sizes, arguments.rounds))
-    print(f"from `raftkv up` to the first answered write: {statistics.median(first_write):.2f} s")
+    print(f"from `raftkv up` to the first acknowledged write: {statistics.median(first_write):.2f} s")
 
 
 if __name__ == "__main__":

@@ -88,7 +88,7 @@ def main() -> None:
     works = f"idle for {arguments.idle_seconds:g} s", f"{arguments.configmaps:,} ConfigMaps"
     for column, work in enumerate(works):
         for name, measured in rounds.items():
-            print(f"{work:20} {name:10} {format_spread([each[column] for each in measured])} processor seconds")
+            print(f"{work:20} {name:10} {format_spread([each[column] for each in measured])} CPU seconds")
 
 
 if __name__ == "__main__":

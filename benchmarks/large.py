@@ -135,7 +135,7 @@ class Run:
         leader = self._leader()
         with measuring(self._members, self._data, leader) as meter:
             self._start([three])
-        retry_request(lambda: three.copies() > copies, "a copy to the member that was away")
+        retry_request(lambda: three.copies() > copies, "a snapshot for the member that was down")
         self._report("catch-up", meter.step, leader.name, three.name)
         self.figures["catch-up, disk in GB"] = meter.step.disk_bytes[three.name] / 1e9
 
@@ -183,14 +183,14 @@ def print_table(results: dict[tuple[str, float], dict[str, float]]) -> None:
             ratio = f" ({figures[name] / first[name]:.2f})" if first is not figures and first.get(name) else ""
             cells.append(f"{figures[name]:,.2f}{ratio}" if name in figures else "-")
         print(f"{name:22}" + "".join(f"{cell:>20}" for cell in cells))
-    print("s: processor time of the members marked *, together. MiB: the highest private memory of one of them.")
+    print("s: CPU time of the members marked *, together. MiB: the highest private memory of one of them.")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--gigabytes", default=[1.0], type=lambda text: [*map(float, text.split(","))])
     parser.add_argument("--stores", default=STORES, type=lambda text: text.split(","), help=",".join(STORES))
-    parser.add_argument("--directory", default=tempfile.gettempdir(), help="a folder on a disk, for the data")
+    parser.add_argument("--directory", default=tempfile.gettempdir(), help="a directory on a disk, for the data")
     arguments = parser.parse_args()
     if not set(arguments.stores) <= set(STORES):
         parser.error(f"--stores takes {', '.join(STORES)}")

@@ -76,7 +76,7 @@ def run_programs(opening: str, address: str, count: int) -> dict[str, float]:
                 orders.flush()
             rates, used, memory = zip(*[json.loads(answers.readline()) for _orders, answers in pipes], strict=True)
             found[f"{call}s/s"] = sum(rates)
-    return {**found, "program's processor time for a get, µs": median(used), "program's memory, MiB": max(memory)}
+    return {**found, "program's CPU time for a get, µs": median(used), "program's memory, MiB": max(memory)}
 
 
 def measure(opening: str, address: str, folder: str) -> dict[str, float]:

@@ -109,7 +109,7 @@ def preload(row: Row) -> None:
             answer = connection.getresponse()
             answer.read()
             if answer.status >= 300:
-                raise SystemExit(f"{row.peer} answered {answer.status} to a put")
+                raise SystemExit(f"{row.peer} returned {answer.status} for a put")
         connection.close()
 
     with ThreadPoolExecutor(CONNECTIONS_TO_PRELOAD) as pool:

@@ -85,7 +85,7 @@ def main() -> None:
         kept = sum(rates) / len(rates) / before
         print(
             f"caught up with {arguments.writes:,} writes in {seconds:.0f} s, the leader at {kept:.2f} of its rate; "
-            f"processor time of the leader {used_s[leader]:.1f} s, of the follower {used_s[follower]:.1f} s, of the "
+            f"CPU time of the leader {used_s[leader]:.1f} s, of the follower {used_s[follower]:.1f} s, of the "
             f"third {used_s[other]:.1f} s"
         )
 

@@ -140,7 +140,7 @@ def main() -> None:
     for operation in [arguments.only] if arguments.only else REQUESTS:
         seconds = uvloop.run(run(operation, arguments.rounds, arguments.requests, profiler))
         best, median = min(seconds) * 1e6, statistics.median(seconds) * 1e6
-        print(f"{operation}: {best:.1f} µs of processor time a request (median {median:.1f})")
+        print(f"{operation}: {best:.1f} µs of CPU time a request (median {median:.1f})")
     if profiler is not None:
         profiler.dump_stats(arguments.profile)
 

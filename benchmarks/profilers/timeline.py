@@ -71,7 +71,7 @@ class Marks:
 
 
 def show_hops(title: str, times: list[tuple[int, int]], marks: dict[str, Marks]) -> None:
-    rows = [(statistics.median(end - began for began, end in times), "client", "answer read")]
+    rows = [(statistics.median(end - began for began, end in times), "client", "response read")]
     for process, found in marks.items():
         rows += [(statistics.median(after), process, name) for name, after in found.during(times).items()]
     table = Table("µs", "since the last", "process", "", title=title, caption=str(this_python()))

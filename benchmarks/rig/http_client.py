@@ -24,5 +24,5 @@ class Client:
         reply = self._connection.getresponse()
         said = reply.read()
         if reply.status >= 300:
-            raise SystemExit(f"{method} {path} was answered {reply.status}: {said.decode()}")
+            raise SystemExit(f"{method} {path} returned {reply.status}: {said.decode()}")
         return json.loads(said) if said else None

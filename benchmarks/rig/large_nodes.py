@@ -108,7 +108,7 @@ class Member(ABC):
 
     def call(self, method: str, request: Any, response: Any, timeout_s: float = 10.0) -> Any:
         if self.process is not None and self.process.poll() is not None:
-            sys.exit(f"{self.name} has ended:\n{self.log.read_text(errors='replace')[-2_000:]}")
+            sys.exit(f"{self.name} has exited:\n{self.log.read_text(errors='replace')[-2_000:]}")
         send = self._channel.unary_unary(
             f"/etcdserverpb.{method}", type(request).SerializeToString, response.FromString
         )

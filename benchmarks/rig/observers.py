@@ -88,7 +88,7 @@ def time_ms(action: Callable[[], object], before: Callable[[], object] = lambda:
 def measure_observers(rounds: int, seconds: float) -> None:
     with tempfile.TemporaryDirectory(prefix="raftkv-bench-") as path, ExitStack() as stack:
         clusters = {count: start(Path(path, str(count)), count, stack) for count in COUNTS}
-        print("| callers | observers | a put's time | the leader's processor time |\n|---|---|---|---|")
+        print("| callers | observers | put latency | the leader's CPU time |\n|---|---|---|---|")
         for callers in (1, 64):
             found = [{count: put(clusters[count][0], callers, seconds) for count in COUNTS} for _ in range(rounds)]
             put_ms, cost_us = zip(*(each[0] for each in found), strict=True)
@@ -104,5 +104,5 @@ def measure_observers(rounds: int, seconds: float) -> None:
         print("| default read |", time_ms(lambda: far.get("key")), "|")
         print("| put |", time_ms(lambda: far.put("other", b"")), "|")
         print(
-            "| event, after the leader's answer |", time_ms(lambda: next(changes), lambda: near.put("key", b"")), "|"
+            "| event, after the leader's response |", time_ms(lambda: next(changes), lambda: near.put("key", b"")), "|"
         )

@@ -110,15 +110,15 @@ class HttpList:
                 reply = connection.getresponse()
                 content = reply.read()
                 if reply.status != 200:
-                    sys.exit(f"{server.name} answered {reply.status} to '{self.title}': {content[:200]!r}")
+                    sys.exit(f"{server.name} returned {reply.status} for '{self.title}': {content[:200]!r}")
                 return content
 
             if (found := _rows_and_count(first := fetch())) != (self.rows, self.count):
-                sys.exit(f"{server.name} answered '{self.title}' with {found[0]} rows of {found[1]}")
+                sys.exit(f"{server.name} responded to '{self.title}' with {found[0]} rows of {found[1]}")
             began, done = time.monotonic(), 0
             while (elapsed_s := time.monotonic() - began) < seconds:
                 if len(content := fetch()) != len(first):
-                    sys.exit(f"{server.name} changed its answer to '{self.title}': {content[-200:]!r}")
+                    sys.exit(f"{server.name} changed its response to '{self.title}': {content[-200:]!r}")
                 done += 1
         return Measured(done / elapsed_s, p50_ms=0, p99_ms=0, errors=0, operations=1 + done)
 
