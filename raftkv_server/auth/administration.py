@@ -244,7 +244,7 @@ async def await_reachable(store: Store, number: int, timeout_s: float) -> list[s
 
 def _permissions_of(role: str, read: Sequence[str], write: Sequence[str]) -> list[Permission]:
     if role == ROOT_ROLE and (read or write):
-        raise InvalidRequest("the role root allows everything, and takes no rules; use another role", code="bad_rule")
+        raise InvalidRequest("the role root allows everything; grant permissions to another role", code="bad_rule")
     permissions = [Permission.of_rule(rule, writes=False) for rule in read]
     return permissions + [Permission.of_rule(rule, writes=True) for rule in write]
 

@@ -78,7 +78,7 @@ class HistoryReach:
         [(name, most)] = used.most_common(1)
         reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
         summary = (
-            f"the history reaches back only {reach}: {name or 'callers without a name'} wrote about "
+            f"the history reaches back only {reach}: {name or 'callers without a user'} wrote about "
             f"{round(100 * most / used.total())} % of its {'bytes' if bytes_part > revisions_part else 'revisions'}"
         )
         remedy = (

@@ -170,7 +170,7 @@ class TlsMonitor:
         if not self._config.cluster.secret_file:
             found += [
                 f"TLS: members trust the authority in {table}.{LISTENER_KEYS.authority}, so a client's certificate "
-                "may pass as a member's and bypass all access rules; use separate authorities, or set "
+                "may pass as a member's and bypass all permissions; use separate authorities, or set "
                 "cluster.secret_file"
                 for table in self._shares_authority
             ]

@@ -66,7 +66,7 @@ def set_quota(
         raise InvalidRequest("give a limit, such as --bytes 1GiB or --keys 100000")
     keys, most_bytes = _limit(keys_max, _parse_keys), _limit(bytes_max, parse_size)
     if prefix and prefix.endswith("*"):
-        warning = f"a prefix is no rule: only keys that begin with {prefix!r} count, with the star"
+        warning = f"a prefix is not a pattern: only keys that begin with {prefix!r} count, with the star"
         typer.echo(f"warning: {printable(warning)}", err=True)
     with connect() as db:
         for each in prefixes:

@@ -35,7 +35,7 @@ def warning_for(rule: str) -> str:
     """Return a warning if a permission pattern matches fewer keys than it seems to; otherwise return ""."""
     kind, _, rest = rule.partition("/")
     if rule != rule.strip(" '\""):
-        return f"the spaces or quotes around {rule!r} are part of the rule, so only keys that have them match"
+        return f"the spaces or quotes around {rule!r} are part of the permission, so only keys that have them match"
     if rule.endswith("/.*"):
         return f"{rule!r} is no regular expression: it needs the dot. For all keys there, use {rule[:-2] + '*'!r}"
     if kind in _KINDS and rest and not rest.startswith("/"):

@@ -239,7 +239,7 @@ def can(
     asked = {"name": name, "right": right, **({"key": key} if key else {})}
     request = Request("GET", "/v1/can", asked)
     found = ask_node(connect, context, config, request, lambda users: users.can(name, right, os.fsencode(key)))
-    rule = f", by the rule {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
+    rule = f", by the permission {printable(shlex.quote(found['rule']))}" if found["rule"] else ""
     role = f" of the role {printable(shlex.quote(found['role']))}" if "role" in found else ""
     print_result(found, f"yes{rule}{role}" if found["allowed"] else "no", as_json=as_json)
     if not found["allowed"]:

@@ -16,7 +16,8 @@ def test_a_role_is_added_granted_and_removed(cluster):
     assert cluster.run("role", "grant", role, "deploy") == (0, "deploy has the role team/a b\n", "")
     assert cluster.run("put", "app/a", "1", caller="deploy")[0] == 0
     assert (
-        cluster.run("token", "can", "deploy", "read", "motd")[1] == "yes, by the rule motd of the role 'team/a b'\n"
+        cluster.run("token", "can", "deploy", "read", "motd")[1]
+        == "yes, by the permission motd of the role 'team/a b'\n"
     )
     assert re.search(r"team/a b +write 'app/\*', read 'app/\*', read motd +deploy", cluster.run("role", "list")[1])
     assert "role 'team/a b'" in cluster.run("token", "list")[1]

@@ -47,7 +47,7 @@ def test_a_token_is_added_rotated_and_removed(cluster: Cluster) -> None:
 def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
     """`token can` exits with 0 or 1, and names the rule that allows the access."""
     cluster.add("deploy", "--write", "app/*", "--metrics")
-    assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the rule 'app/*'\n", "")
+    assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the permission 'app/*'\n", "")
     assert cluster.run("token", "can", "deploy", "read", "other") == (1, "no\n", "")
     assert cluster.run("token", "can", "deploy", "metrics")[:2] == (0, "yes\n")
     assert cluster.run("token", "can", "deploy", "fly")[0] == ExitCode.CONFIGURATION

@@ -60,5 +60,5 @@ def test_callers_that_cannot_be_limited_are_only_a_note(node):
     node.do(c.settings({"history_revisions": 360}))
     write(node, *[c.put(b"a", b"")] * 400)
     [finding] = reach(node, 5).findings()
-    assert finding.summary.endswith("only 5 s: callers without a name wrote about 100 % of its revisions")
+    assert finding.summary.endswith("only 5 s: callers without a user wrote about 100 % of its revisions")
     assert (finding.severity, "0.1 writes and 2,000 bytes a second" in finding.remedy) == ("note", True)

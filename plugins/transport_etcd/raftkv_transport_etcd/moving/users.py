@@ -87,7 +87,7 @@ def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
 def _find_obstacle(user: MovedName, roles: list[MovedRole]) -> str:
     """Return why a user cannot be migrated; "" if it can."""
     if len(user.read) + len(user.write) + sum(len(role.permissions) for role in roles) > RULES_MAX:
-        return f"it would have more than {RULES_MAX} rules"
+        return f"it would have more than {RULES_MAX} permissions"
     try:
         commands.move_names("check", [user], 0)
     except InvalidRequest as error:
