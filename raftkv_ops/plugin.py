@@ -13,7 +13,7 @@ COMMANDS: Final = tuple(
     for name, attribute, summary in (
         ("up", "app", "Run a cluster on this machine, to try things out."),
         ("init", "init", "Write the files of a secure cluster, for its hosts."),
-        ("deploy", "deploy", "Make a cluster follow its folder, without an outage."),
+        ("deploy", "deploy", "Roll out a cluster's directory, without an outage."),
         ("begin", "begin", "Bootstrap a cluster of nodes that join by themselves."),
     )
 )

@@ -36,15 +36,15 @@ _BY_GROUP: Final = {
     ),
     "Cluster": (
         ("status", "cluster.status:status", "Show the cluster: members, lag, releases, alarms."),
-        ("doctor", "cluster.doctor:doctor", "Check every member, and say what to do."),
+        ("doctor", "cluster.doctor:doctor", "Check every member, and suggest remedies."),
         ("top", "cluster.top:top", "Show live what each caller uses."),
         ("token", "cluster.tokens:app", "Manage users, their permissions and tokens."),
-        ("role", "cluster.roles:app", "Give the same rules to several users."),
+        ("role", "cluster.roles:app", "Give the same permissions to several users."),
         ("quota", "cluster.quotas:app", "Limit the keys and bytes below a prefix."),
         ("members", "cluster.members:app", "Show the members of a cluster, and change them."),
         ("settings", "cluster.settings:settings", "Show the replicated settings, or change them."),
         ("compact", "cluster.compact:compact", "Drop old and deleted values from the history."),
-        ("finish-upgrade", "cluster.upgrade:finish_upgrade", "Turn on what needs the newest disk format."),
+        ("finish-upgrade", "cluster.upgrade:finish_upgrade", "Enable features of the newest disk format."),
     ),
 }
 

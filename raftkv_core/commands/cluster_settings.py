@@ -31,7 +31,7 @@ SETTINGS: Final[Mapping[str, Setting]] = MappingProxyType(
             100_000, 0, 100_000_000, "idempotency keys remembered at once; new ones beyond it are refused (429)"
         ),
         "dedupe_bytes": Setting(
-            64 << 20, 0, 1 << 40, "bytes of them remembered, answers included, at which new ones are refused (429)"
+            64 << 20, 0, 1 << 40, "bytes of idempotency keys and their responses at which new keys are refused (429)"
         ),
         "dedupe_outcome_bytes": Setting(4_096, 0, 65_536, "a larger outcome is remembered as done, without payload"),
         "tick_ms": Setting(1_000, 100, 60_000, "how far one tick moves the cluster's clock"),

@@ -109,20 +109,20 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         ),
     ] = "node1"
     data_dir: Annotated[
-        str, Meta(description="Folder for all of the node's data. Only one node may use it.", min_length=1)
+        str, Meta(description="Directory for all of the node's data. Only one node may use it.", min_length=1)
     ] = "data"
     bootstrap: Annotated[
         bool,
         Meta(
             description="Start a new cluster. Takes effect only while the data directory is empty, and only after "
-            "all cluster.members have answered that they belong to no cluster."
+            "all cluster.members have confirmed that they belong to no cluster."
         ),
     ] = False
     join_addr: Annotated[
         str,
         Meta(
             description="Management address (host:port) of a member whose cluster this node joins; several, with "
-            "commas, are asked in turn. Takes effect when the node starts with an empty data directory, until it is "
+            "commas, are tried in order. Takes effect when the node starts with an empty data directory, until it is "
             "a member. Empty: do not join."
         ),
     ] = ""
@@ -133,8 +133,8 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
     auto_join: Annotated[
         bool,
         Meta(
-            description="The node's id is made in its data directory. With an empty one it joins at join_addr, in "
-            "place of any member at its own address. Only `raftkv begin` bootstraps a cluster."
+            description="The node's id is generated in its data directory. If that is empty, the node joins at "
+            "join_addr, and replaces any member at its own address. Only `raftkv begin` bootstraps a cluster."
         ),
     ] = False
     join_token_file: Annotated[
@@ -164,7 +164,7 @@ class NodeSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         bool, Meta(description="Allow raft_bind beyond loopback without cluster.secret_file: any host may join.")
     ] = False
     self_repair: Annotated[
-        bool, Meta(description="Refill a damaged store from another member. false: the scrub only reports damage.")
+        bool, Meta(description="Repair a corrupt store from another member. false: only report the corruption.")
     ] = True
     leader_priority: Annotated[
         int, Meta(description="Leadership moves to the healthy member with the highest number.", ge=0, le=1_000)
@@ -220,7 +220,7 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         int,
         Meta(
             description="Entries to keep after they are stored, so that a slow follower needs no snapshot. -1: "
-            "10,000, and more with the store's size while a member is away.",
+            "10,000, and more with the store's size while a member is down.",
             ge=-1,
         ),
     ] = -1
@@ -228,7 +228,7 @@ class LogSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         int,
         Meta(
             description="Limits the bytes of log that keep_entries retains, rounded up to whole segments, so that "
-            "large entries do not fill the disk. -1: 256 MiB, and up to half of the store while a member is away.",
+            "large entries do not fill the disk. -1: 256 MiB, and up to half of the store while a member is down.",
             ge=-1,
         ),
     ] = -1
@@ -286,7 +286,7 @@ class LimitSettings(Struct, forbid_unknown_fields=True, kw_only=True):
         float,
         Meta(
             description="Seconds after which the rest of a backup, or of a snapshot for a follower, is spooled to a "
-            "file, if there is room.",
+            "file, if there is enough free space.",
             gt=0,
         ),
     ] = 300.0
@@ -312,7 +312,7 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
     ] = ""
     audit_bytes_max: Annotated[
         int,
-        Meta(description="At this size, audit_file gets the ending .1, in place of an older one. 0: never.", ge=0),
+        Meta(description="At this size, audit_file is rotated to .1, replacing an older file. 0: never.", ge=0),
     ] = 0
     audit_prefixes: Annotated[
         list[str], Meta(description="Changes of keys with these prefixes also go to audit_file; values never do.")
@@ -320,11 +320,11 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
     audit_admin_name: Annotated[
         str,
         Meta(
-            description="Name in the audit log for the admins of token files. Empty: none.", pattern=r"^[!-~]{0,64}$"
+            description="User in the audit log for the admins of token files. Empty: none.", pattern=r"^[!-~]{0,64}$"
         ),
     ] = ""
     certificate_notice_s: Annotated[
-        float, Meta(description="Seconds before the end of this node's certificates at which the alarm begins.", ge=0)
+        float, Meta(description="Seconds before this node's certificates expire at which the alarm is raised.", ge=0)
     ] = 14 * 86_400.0
 
     def __post_init__(self) -> None:

@@ -18,11 +18,11 @@ __all__ = ["deploy"]
 
 
 def deploy(
-    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The folder that `raftkv init` wrote.")],
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="The directory that `raftkv init` wrote.")],
     *,
     wheel: Annotated[
         Path | None,
-        typer.Option(help="RaftKV's wheel, or a folder with one for each processor. Default: keep the release."),
+        typer.Option(help="RaftKV's wheel, or a directory with one per CPU architecture. Default: keep the release."),
     ] = None,
     user: Annotated[
         str | None,
@@ -46,7 +46,7 @@ def deploy(
         ),
     ] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show the plan, and check the options.")] = False,
-    yes: Annotated[bool, typer.Option("--yes", help="Do not ask, not even before an outage.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation, even before an outage.")] = False,
 ) -> None:
     """Make a cluster follow its folder: options, plugins, certificates, members and release.
 

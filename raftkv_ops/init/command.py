@@ -50,7 +50,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where to write; its name is the cluster's.")],
     *,
     hosts: Annotated[
-        str, typer.Option(metavar="HOST,…", help="Bootstrap a cluster on these names or IP addresses.")
+        str, typer.Option(metavar="HOST,…", help="Bootstrap a cluster on these host names or IP addresses.")
     ] = "",
     add: Annotated[
         str, typer.Option(metavar="HOST", help="Write a new node, also to replace one. On Kubernetes, name the pod.")
@@ -69,7 +69,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
         str | None,
         typer.Option(
             metavar="ADDRESS",
-            help="Back up to s3://BUCKET/PATH, gs://…, az://… or a shared folder. Also for an existing cluster.",
+            help="Back up to s3://BUCKET/PATH, gs://…, az://… or a shared directory. Also for an existing cluster.",
         ),
     ] = None,
     rotate_backup_key: Annotated[
@@ -79,7 +79,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
         str | None,
         typer.Option(
             metavar="ADDRESS|FILE",
-            help="Bootstrap from a backup. An existing FOLDER keeps its authority, tokens and options, and "
+            help="Bootstrap from a backup. An existing FOLDER keeps its CA, tokens and options, and "
             "forgets its hosts.",
         ),
     ] = None,
@@ -104,14 +104,14 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     ] = HTTP_PORT,
     ca: Annotated[
         Path | None,
-        typer.Option(help="Sign with your own authority: its certificate, then any others up to the root."),
+        typer.Option(help="Sign with your own CA: its certificate, then any others up to the root."),
     ] = None,
-    ca_key: Annotated[Path | None, typer.Option(help="The authority's key. Default: in the file of --ca.")] = None,
+    ca_key: Annotated[Path | None, typer.Option(help="The CA's private key. Default: in the file of --ca.")] = None,
     extra_hosts: Annotated[
         str,
         typer.Option(
             metavar="HOST,…",
-            help="Add these names or IP addresses, such as a proxy's, to all nodes' certificates. Also with --renew.",
+            help="Add host names or IP addresses, such as a proxy's, to all nodes' certificates. Also with --renew.",
         ),
     ] = "",
     kubernetes: Annotated[

@@ -91,7 +91,7 @@ def up(
             autocompletion=names_of("consensus"),
         ),
     ] = None,
-    data_dir: Annotated[Path, typer.Option(help="Folder for the nodes' data and configuration.")] = Path("data"),
+    data_dir: Annotated[Path, typer.Option(help="Directory for the nodes' data and configuration.")] = Path("data"),
     http_port: Annotated[
         int | None,
         typer.Option(

@@ -36,7 +36,7 @@ def migrate(
         bool,
         typer.Option(
             "--erase",
-            help="Also rewrite the store, so that no file holds what `raftkv compact` dropped. Needs disk room.",
+            help="Also rewrite the store, so that no file holds what `raftkv compact` dropped. Needs disk space.",
         ),
     ] = False,
     digest: Annotated[

@@ -12,14 +12,14 @@ _BY_GROUP: Final = {
     "Nodes": (
         ("serve", "serve:app", "Run one node from its configuration file."),
         ("config", "config:app", "Write, check and show configuration files."),
-        ("plugins", "plugins:app", "List the installed plugins, or begin one of your own."),
+        ("plugins", "plugins:app", "List the installed plugins, or create your own."),
         ("help", "help:show_help", "Show the options of a command."),
         ("version", "version:version", "Show the version."),
     ),
     "Backup and repair": (
         ("backup", "backup:backup", "Save a running node's data to a file."),
         ("restore", "backup:restore", "Create a data directory from a backup."),
-        ("salvage", "salvage:salvage", "Export what is readable from a damaged store."),
+        ("salvage", "salvage:salvage", "Export what is readable from a corrupt store."),
         ("shrink", "shrink:shrink", "Give a stopped node's unused disk space back."),
         ("recover", "recover:recover", "Start a new cluster from one node after losing the majority."),
         ("forget-witness", "forget_witness:forget_witness", "Undo a refusal that a copy of a member caused."),

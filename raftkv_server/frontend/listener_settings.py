@@ -62,7 +62,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         str, Meta(description="file with accepted tokens, one per line; empty: clients need no token")
     ] = ""
     tls_cert_file: Annotated[str, Meta(description="certificate chain (PEM) of all listeners; empty: no TLS")] = ""
-    tls_key_file: Annotated[str, Meta(description="its private key (PEM)")] = ""
+    tls_key_file: Annotated[str, Meta(description="the certificate's private key (PEM)")] = ""
     tls_client_ca_file: Annotated[
         str, Meta(description="CA (PEM) whose certificates clients must present; empty: none required")
     ] = ""
@@ -78,7 +78,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
             le=100_000,
         ),
     ] = 0
-    write_timeout_s: Annotated[Seconds, Meta(description="seconds that a client may leave an answer unread")] = 30.0
+    write_timeout_s: Annotated[Seconds, Meta(description="seconds that a client may leave a response unread")] = 30.0
     keepalive_s: Annotated[Seconds, Meta(description="seconds before an idle connection is closed")] = 300.0
     graceful_timeout_s: Annotated[
         Seconds, Meta(description="seconds that running requests may take when the node stops")

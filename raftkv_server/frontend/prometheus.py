@@ -38,7 +38,7 @@ def node_metrics(status: Mapping[str, Any] | None) -> Iterator[Any]:
         InfoMetricFamily,
     )
 
-    yield GaugeMetricFamily("raftkv_node_up", "Whether the node process answers", float(status is not None))
+    yield GaugeMetricFamily("raftkv_node_up", "Whether the node process responds", float(status is not None))
     if status is None:
         return
     texts = {
@@ -74,7 +74,7 @@ async def quota_metrics(store: DataStore) -> list[Any]:
     except RequestError:  # the other metrics say why
         return []
     used = GaugeMetricFamily("raftkv_quota_used", "Keys or bytes below a quota's prefix", labels=["prefix", "unit"])
-    limits = GaugeMetricFamily("raftkv_quota_limit", "How many of them it allows", labels=["prefix", "unit"])
+    limits = GaugeMetricFamily("raftkv_quota_limit", "Keys or bytes that a quota allows", labels=["prefix", "unit"])
     for each in quotas:
         prefix = each.prefix.replace(b"\\", b"\\\\").decode(errors="backslashreplace")  # no two labels may be equal
         for unit, number, most in (("keys", each.keys, each.keys_max), ("bytes", each.used_bytes, each.bytes_max)):

@@ -27,25 +27,25 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """How to verify one issuer's tokens and map them to users."""
 
     issuer: Annotated[str, Meta(description="the exact `iss` of the tokens")] = ""
-    audience: Annotated[str, Meta(description="a value that their `aud` must have")] = ""
+    audience: Annotated[str, Meta(description="a value that a token's `aud` must have")] = ""
     algorithms: Annotated[
         tuple[Algorithm, ...], Meta(description="the signatures that are accepted", min_length=1)
     ] = ("RS256",)
     match: Annotated[
         tuple[Match, ...],
-        Meta(description="each with a `name` and the `claims` that it needs; the first that fits wins"),
+        Meta(description="each with a user's `name` and the required `claims`; the first match wins"),
     ] = ()
-    claim: Annotated[str, Meta(description="the claim that is looked up in names", min_length=1)] = "sub"
+    claim: Annotated[str, Meta(description="the claim that is looked up in `names`", min_length=1)] = "sub"
     names: Annotated[
         dict[str, str], Meta(description="after match: each accepted value of that claim, with its user in RaftKV")
     ] = {}
-    person_claim: Annotated[str, Meta(description="the claim that names the person in the audit log")] = "sub"
+    person_claim: Annotated[str, Meta(description="the claim that identifies the person in the audit log")] = "sub"
     exchange_s: Annotated[
         int, Meta(description="seconds by which a token from an exchange outlives the JWT; 0: none", ge=0, le=604_800)
     ] = 0
     keys_file: Annotated[str, Meta(description="the issuer's public keys, as JWKS or PEM; empty: fetch them")] = ""
     jwks_url: Annotated[
-        str, Meta(description="address of the issuer's JWKS; empty: ask the issuer (OIDC discovery)")
+        str, Meta(description="address of the issuer's JWKS; empty: find it through OIDC discovery")
     ] = ""
     jwks_ca_file: Annotated[str, Meta(description="CA (PEM) to trust for the fetch; empty: the system's")] = ""
     jwks_token_file: Annotated[str, Meta(description="file with a bearer token that the fetch requires")] = ""

@@ -47,7 +47,7 @@ def _option(flag: str, text: str, variable: str | None = None) -> Any:
     return typer.Option(flag, help=text, envvar=variable, show_default=False)
 
 
-Address = Annotated[str | None, _option("--target", "The folder or bucket with the backups.", "RAFTKV_BACKUP_TARGET")]
+Address = Annotated[str | None, _option("--target", "The backups' directory or bucket.", "RAFTKV_BACKUP_TARGET")]
 KeyFile = Annotated[Path | None, _option("--key-file", "File with the private key.", "RAFTKV_BACKUP_KEY_FILE")]
 Credentials = Annotated[
     Path | None,

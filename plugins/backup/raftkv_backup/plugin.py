@@ -26,7 +26,7 @@ BACKUP: Final = ServicePlugin(
     "backup",
     "raftkv_backup.service:run",
     BackupSettings,
-    summary="encrypted full backups, and the changes between them, in a folder or bucket",
+    summary="encrypted full backups, and the changes between them, in a directory or bucket",
     requires={"obstore": "obstore>=0.11.1", "pyrage": "pyrage>=1.4", "zstandard": "zstandard>=0.25"},
     check=_check,
 )

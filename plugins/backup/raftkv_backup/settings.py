@@ -42,7 +42,7 @@ def parse_rules(text: str) -> list[Rule]:
 class BackupSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """Where backups go, how often, and how long they stay. Give every member the same."""
 
-    target: Annotated[str, Meta(description="an absolute folder, or s3://, gs:// or az:// with BUCKET/PATH")]
+    target: Annotated[str, Meta(description="an absolute directory, or s3://, gs:// or az:// with BUCKET/PATH")]
     recipients: Annotated[
         tuple[str, ...], Meta(description="public keys of age; each one's private key can restore", min_length=1)
     ]

@@ -34,13 +34,13 @@ class PySyncObjSettings(MemberTlsSettings, frozen=True, kw_only=True):
     election_min_ms: Annotated[
         int,
         Meta(
-            description="shortest time without a leader before a member stands for election, in milliseconds",
+            description="shortest time without a leader before a member starts an election, in milliseconds",
             ge=20,
             le=100_000,
         ),
     ] = 300
     election_max_ms: Annotated[
-        int, Meta(description="the longest such time; each member draws one between the two", ge=30, le=200_000)
+        int, Meta(description="the longest such time; each member picks a random time in between", ge=30, le=200_000)
     ] = 600
     clock_drift_percent: Annotated[
         int,

@@ -36,7 +36,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     heartbeat_timeout_ms: Annotated[
         int,
         Meta(
-            description="shortest time without a leader before a follower asks for an election, in milliseconds; the "
+            description="shortest time without a leader before a follower starts an election, in milliseconds; the "
             "longest is twice as long",
             ge=50,
             le=_MINUTE_MS,
@@ -53,7 +53,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     leader_lease_timeout_ms: Annotated[
         int,
         Meta(
-            description="a leader steps down if no majority answers for this many milliseconds; at most "
+            description="a leader steps down if no majority responds for this many milliseconds; at most "
             "heartbeat_timeout_ms",
             ge=20,
             le=_MINUTE_MS,
@@ -84,7 +84,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     node_patience_ms: Annotated[
         int,
         Meta(
-            description="a leader hands over if its node accepts no entries for this many milliseconds",
+            description="a leader transfers leadership if its node accepts no entries for this many milliseconds",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -101,7 +101,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     peer_timeout_ms: Annotated[
         int,
         Meta(
-            description="milliseconds for a peer to answer one message; at least election_timeout_ms",
+            description="milliseconds for a peer to respond to one message; at least election_timeout_ms",
             ge=100,
             le=10 * _MINUTE_MS,
         ),
@@ -110,7 +110,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
         int,
         Meta(
             description="most entries that the log keeps for slow followers; -1: 10,000, and more with the store's "
-            "size while a member is away",
+            "size while a member is unreachable",
             ge=-1,
             le=10**9,
         ),

@@ -42,7 +42,7 @@ class LmdbSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=True
     reserve_bytes: Annotated[
         int,
         Meta(
-            description="disk space (and room below size_max) reserved to finish acknowledged writes when full",
+            description="disk space (and capacity below size_max) reserved to finish acknowledged writes when full",
             ge=0,
             le=1 << 40,
         ),

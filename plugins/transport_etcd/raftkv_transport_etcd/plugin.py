@@ -51,7 +51,7 @@ class EtcdSettings(ServingSettings, kw_only=True):
     answers_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of unread answers in one worker; beyond it, connections are closed: "
+            description="maximum size of unread responses in one worker; beyond it, connections are closed: "
             "stalled ones first, then those with the most unread bytes",
             ge=4 << 20,
         ),

@@ -39,7 +39,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
     hosts: Annotated[
         list[str],
         Meta(
-            description="additional names allowed in the Host header; checked on loopback listeners without a token"
+            description="extra host names allowed in the Host header; checked on loopback listeners without a token"
         ),
     ] = msgspec.field(default_factory=list)
     join_token_file: Annotated[
@@ -68,7 +68,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
     answers_bytes_max: Annotated[
         int,
         Meta(
-            description="maximum size of unread answers in one worker; beyond it, connections are closed: "
+            description="maximum size of unread responses in one worker; beyond it, connections are closed: "
             "stalled ones first, then those with the most unread bytes",
             ge=4 << 20,
         ),
@@ -91,7 +91,7 @@ class HttpSettings(ListenerSettings, kw_only=True):
     ] = 15.0
     access_log: Annotated[bool, Meta(description="log each request at level info, and send X-Request-ID")] = False
     trusted_proxies: Annotated[
-        list[str], Meta(description="addresses or networks of proxies whose X-Forwarded-For names the client in logs")
+        list[str], Meta(description="addresses or networks of proxies whose X-Forwarded-For is logged as the client")
     ] = msgspec.field(default_factory=list)
     gunicorn_config_file: Annotated[str, Meta(description="a gunicorn.conf.py with server hooks; empty: none")] = ""
 

@@ -26,7 +26,7 @@ from raftkv_client.steps.operations import quoted
 
 __all__ = ["app"]
 
-app = typer.Typer(name="role", help="Give the same rules to several users.", no_args_is_help=True)
+app = typer.Typer(name="role", help="Give the same permissions to several users.", no_args_is_help=True)
 
 Role = Annotated[str, typer.Argument(help="The role's name.", show_default=False)]
 

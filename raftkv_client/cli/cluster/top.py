@@ -65,7 +65,7 @@ def _show_live(db: CliClient, found: Any) -> None:
         try:
             found, failure = _fetch_usage(db), ""
         except Unavailable as error:
-            failure = printable(f"these figures are old: {error}")
+            failure = printable(f"these metrics are stale: {error}")
 
 
 def _show(found: Mapping[str, Any], rows_max: int) -> None:

@@ -127,7 +127,7 @@ def import_keys(
     continue_revisions: Annotated[
         bool,
         typer.Option(
-            "--continue-revisions", help="Go on above the revisions of etcd. Needs an admin and an empty store."
+            "--continue-revisions", help="Continue above etcd's revisions. Needs an admin and an empty store."
         ),
     ] = False,
     yes: Yes = False,

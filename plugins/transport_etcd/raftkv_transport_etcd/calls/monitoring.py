@@ -131,7 +131,7 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
         ("debugging_mvcc_compact_revision", "The compacted revision", status["compacted_revision"]),
     ):
         yield GaugeMetricFamily(f"etcd_{name}", help_text, value)
-    version = GaugeMetricFamily("etcd_server_version", "The version that clients are told", labels=["server_version"])
+    version = GaugeMetricFamily("etcd_server_version", "The version reported to clients", labels=["server_version"])
     version.add_metric([VERSION], 1)
     yield version
     with suppress(OSError):  # the node process has just exited
@@ -151,7 +151,7 @@ def _calls(metrics: SharedMetrics) -> Iterator[Any]:
 
     names = ["grpc_type", "grpc_service"]
     started = CounterMetricFamily("grpc_server_started", "Calls that have started", labels=names)
-    handled = CounterMetricFamily("grpc_server_handled", "Calls that have ended", labels=[*names, "grpc_code"])
+    handled = CounterMetricFamily("grpc_server_handled", "Completed calls", labels=[*names, "grpc_code"])
     for labels, counters in CALL_COUNTERS.items():
         for status, code in _CODES.items():
             handled.add_metric([*labels, code], metrics.total(counters.handled[status]))

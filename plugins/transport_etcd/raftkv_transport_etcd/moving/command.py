@@ -21,7 +21,7 @@ __all__ = ["app"]
 
 app = typer.Typer(name="etcd", help="Move from a running etcd, or convert its snapshot.", add_completion=False)
 
-Accept = Annotated[bool, typer.Option("--accept", help="Go on with the differences that the check lists.")]
+Accept = Annotated[bool, typer.Option("--accept", help="Continue despite the differences that the check lists.")]
 Certificates = Annotated[
     bool,
     typer.Option("--certificates", help="etcd takes a client certificate's common name for the user; do so too."),
@@ -31,7 +31,7 @@ Certificates = Annotated[
 @app.command("convert")
 def convert_command(
     snapshot: Annotated[
-        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's data folder.")
+        Path, typer.Argument(help="From `etcdctl snapshot save`, or a stopped member's data directory.")
     ],
     file: Annotated[Path, typer.Argument(help="Where to write the backup.")],
     *,
@@ -64,13 +64,13 @@ def move_command(
             envvar="ETCDCTL_USER", help="A user of etcd with the role root. Its password: ETCDCTL_PASSWORD."
         ),
     ] = None,
-    cacert: Annotated[Path | None, typer.Option(envvar="ETCDCTL_CACERT", help="etcd's authority.")] = None,
+    cacert: Annotated[Path | None, typer.Option(envvar="ETCDCTL_CACERT", help="etcd's CA certificate.")] = None,
     cert: Annotated[Path | None, typer.Option(envvar="ETCDCTL_CERT", help="A client certificate for etcd.")] = None,
     key: Annotated[Path | None, typer.Option(envvar="ETCDCTL_KEY", help="Its key.")] = None,
     token_file: Annotated[
         Path | None, typer.Option(envvar="RAFTKV_TOKEN_FILE", help="File with an admin's token for RaftKV.")
     ] = None,
-    ca_file: Annotated[Path | None, typer.Option(envvar="RAFTKV_CA_FILE", help="RaftKV's authority.")] = None,
+    ca_file: Annotated[Path | None, typer.Option(envvar="RAFTKV_CA_FILE", help="RaftKV's CA certificate.")] = None,
     check: Annotated[bool, typer.Option("--check", help="Only list what cannot come along.")] = False,
     accept: Accept = False,
     certificates: Certificates = False,
@@ -95,7 +95,7 @@ def move_command(
     linger: Annotated[
         float,
         duration_option(
-            "--linger", "How long it then looks for writes and renewals that still reach etcd.", minimum_s=0
+            "--linger", "How long to keep checking for writes and renewals that still reach etcd.", minimum_s=0
         ),
     ] = 10,
     ignore_streams: Annotated[

@@ -157,7 +157,8 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`rewritten_read`, "
         "`malformed_body`, `partial_body`, `bad_last_event_id`, `bad_percent_encoding`, "
         "`future_revision`, …: the request itself is wrong; `malformed_request`, `bad_host`, "
-        "`bad_target`: it is not valid HTTP; `check_refused`: a [write check](../extend/plugins.md#a-write-check) "
+        "`bad_target`: the request is not valid HTTP; "
+        "`check_refused`: a [write check](../extend/plugins.md#a-write-check) "
         "refuses a value, and the idempotency key is used up",
     ),
     ((401,), "`unauthorized`: the token is missing, unknown or expired, or no user has the certificate's subject"),
@@ -172,18 +173,19 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         "`no_such_role`, `no_such_quota`",
     ),
     ((405,), "`method_not_allowed`: `Allow` lists the methods of this path"),
-    ((406,), "`not_acceptable`: the answer is not available in a format that `Accept` allows"),
+    ((406,), "`not_acceptable`: the response is not available in a format that `Accept` allows"),
     ((415,), "`content_type`, `content_encoding`: the body's format is not supported"),
     ((408,), "`header_timeout`, `body_timeout`: the request did not arrive in time"),
     (
         (409,),
         "`sealed`: the store refuses writes until its [engine is changed](../run/clustering.md#change-the-engine); "
-        "retries of writes applied before, with their idempotency key, still get their answer. "
+        "retries of writes applied before, with their idempotency key, still get their response. "
         "`moving`: the store [follows etcd](../use/from-etcd.md), and takes no writes yet. "
         "`held`: another client holds "
-        "it; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
+        "the lock; `not_a_number`; `lease_exists`; `foreign_key`: a key stored among the claims is not a claim; "
         "`quota_exceeded`: a [quota](../run/limits.md#quotas) is full; "
-        "`check_failed`: a write check raised; `check_missing`: some members lack the check for a rule; "
+        "`check_failed`: a write check raised an exception; "
+        "`check_missing`: some members lack the write check that a rule is for; "
         "`no_exchange`, `too_many_tokens`: the token cannot be exchanged; "
         "`not_granted`, `role_not_granted`: the permission, token or role to remove is not there; "
         "`last_admin`: no admin would be left; "
@@ -201,7 +203,7 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
         (417, 501, 505),
         "`expectation_failed`, `transfer_encoding`, `unsupported` (a command), `http_version`: not supported",
     ),
-    ((421,), "`unknown_host`: this listener does not serve the name in `Host`"),
+    ((421,), "`unknown_host`: this listener does not serve the host name in `Host`"),
     ((422,), "`idempotency_mismatch`: the idempotency key was used for another request"),
     (
         (429,),
@@ -212,15 +214,15 @@ ERRORS: Final[tuple[tuple[tuple[int, ...], str], ...]] = (
     ((500,), "`internal_error`, `storage_failed`: see the node's log"),
     (
         (503,),
-        "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: it is "
-        "not running, or hangs; `stood_still`: the node was paused, and the write may be "
+        "`unavailable` and others: no leader, no quorum, the node process is starting; `node_away`: the "
+        "node process is not running, or hangs; `stood_still`: the node was paused, and the write may be "
         "[an old one](../use/consistency.md#writes-that-arrive-late); "
-        "`faulty`: [its data is damaged](../run/damage.md), so use another node; "
+        "`faulty`: [the node's data is corrupt](../run/damage.md), so use another node; "
         "`no_leader`: the node is [cut off](../use/consistency.md#watches), so wait at another node; "
         "`no_data`: the node is new or has lost its disk, so read at another; "
         "`superseded`: the node's epoch is in the request's `Raftkv-Refused-Epochs`; "
         "`names_unconfirmed`: the node has no leader to confirm [users](#users-and-permissions); "
-        "`check_late`: a write check did not answer in time; "
+        "`check_late`: a write check did not respond in time; "
         "`read_too_long`: read less at once, or allow more time; `too_far_behind`: the node cannot confirm "
         "that it is within `max_lag_ms`; `too_many_connections`, `overloaded`: retry after `Retry-After`",
     ),

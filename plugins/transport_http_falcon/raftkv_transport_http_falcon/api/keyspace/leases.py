@@ -120,7 +120,7 @@ class LeaseResource(Resource):
             raise _lease_not_found(wanted)
         respond(req, resp, {"lease": lease_id(wanted), "ttl_s": ttl_ms / 1_000})
 
-    @writes("end a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
+    @writes("revoke a lease and remove its keys", Answer(204, {}, ("Raftkv-Revision",)), "timeout_s")
     async def on_delete(self, req: Request, resp: Response, lease: bytes) -> None:
         timeout_s = req.timeout_s
         command = commands.lease_revoke(read_lease(lease.decode("latin-1")))

@@ -129,7 +129,7 @@ class ElectionResource(LockResource):
 
     on_get = on_head = with_description(LockResource.on_get, what="the leader, or wait for the next one")
     on_post = with_description(
-        LockResource.on_post, what="stand for election", parameters=(*_CLAIM, "Idempotency-Key")
+        LockResource.on_post, what="campaign in an election", parameters=(*_CLAIM, "Idempotency-Key")
     )
     on_delete = with_description(LockResource.on_delete, what="resign")
 
@@ -142,7 +142,7 @@ class SemaphoreResource(LockResource):
 
     on_get = on_head = with_description(LockResource.on_get, what="a semaphore's holders and waiters")
     on_post = with_description(
-        LockResource.on_post, what="acquire a place", parameters=(*_CLAIM, "holders", "Idempotency-Key")
+        LockResource.on_post, what="acquire a slot", parameters=(*_CLAIM, "holders", "Idempotency-Key")
     )
 
 

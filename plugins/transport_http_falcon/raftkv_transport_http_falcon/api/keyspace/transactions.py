@@ -99,7 +99,7 @@ class CheckResource(Resource):
     """`POST /v1/check`: dry-run a transaction against the write-check plugins, without writing."""
 
     @writes(
-        "ask the [write checks](../extend/plugins.md#a-write-check) about a transaction, and write nothing",
+        "run the [write checks](../extend/plugins.md#a-write-check) on a transaction, and write nothing",
         document(schemas.Checked),
         "timeout_s",
         body={JSON: schemas.Transaction, MSGPACK: None},

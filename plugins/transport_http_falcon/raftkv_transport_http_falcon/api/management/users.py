@@ -126,7 +126,7 @@ class TokensResource(Resource):
     """DELETE: revoke, for all users, tokens that were issued in exchange for external credentials."""
 
     @writes(
-        "end the exchanged tokens of an issuer or a person",
+        "revoke the exchanged tokens of an issuer or a person",
         document(schemas.TokensRevoked),
         "issuer",
         "person",
