@@ -104,5 +104,7 @@ def measure_observers(rounds: int, seconds: float) -> None:
         print("| default read |", time_ms(lambda: far.get("key")), "|")
         print("| put |", time_ms(lambda: far.put("other", b"")), "|")
         print(
-            "| event, after the leader's response |", time_ms(lambda: next(changes), lambda: near.put("key", b"")), "|"
+            "| event, after the leader's response |",
+            time_ms(lambda: next(changes), lambda: near.put("key", b"")),
+            "|",
         )
