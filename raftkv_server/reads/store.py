@@ -74,6 +74,7 @@ class ReadingStore:
         if revision is None and max_lag_s is None:
             newest = partial(reads.get, key=key)
             if level == "stale":
+                await self._reading.check_data()
                 record, state = self._reading.now(newest)
                 if (seen := self._reading.stale_revision(key, state)) >= (min_revision or 1):
                     return record, ReadInfo(level, seen, state.index)

@@ -476,3 +476,17 @@ def test_stale_reads_continue_on_stalled_storage(run, member, monkeypatch):
             assert "commits" not in at.cost()
 
     run(work())
+
+
+def test_first_stale_get_of_an_unchanged_key_works_while_the_node_is_down(run, member):
+    """A worker that has served no stale read yet does not wait for a commit of other keys."""
+
+    async def work():
+        async with member() as (at, _store):
+            store = await at.worker()
+            await store.get(b"a")
+            await at.node.parts.server.close()
+            await until(lambda: not store._client.connected)
+            assert (await store.get(b"old", level="stale"))[0].value == b"0"
+
+    run(work())
