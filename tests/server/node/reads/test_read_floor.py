@@ -490,3 +490,24 @@ def test_first_stale_get_of_an_unchanged_key_works_while_the_node_is_down(run, m
             assert (await store.get(b"old", level="stale"))[0].value == b"0"
 
     run(work())
+
+
+@pytest.mark.parametrize("kind", ["shared", "socket"])
+def test_stale_reads_after_a_buffered_get_cost_one_commit(run, member, kind):
+    """Stale reads share one commit request, and do not make the node commit the following writes eagerly."""
+
+    async def work():
+        async with member() as (at, _store):
+            store = await at.worker(kind)
+            await store.get(b"a")
+            at.count_messages()
+            lists = [store.range(b"a", b"z", level="stale", limit=limit) for limit in (10, 1_000)]
+            changes, *results = await asyncio.gather(store.changes(2), store.get(b"a", level="stale"), *lists)
+            assert changes.revision == 4
+            assert [result[-1].revision for result in results] == [4, 4, 4]
+            assert not at.node.parts.state.notifier.watched
+            cost = at.cost()
+            assert cost["commits"] == 1
+            assert cost.get("BarrierRequest", 0) <= 1
+
+    run(work())
