@@ -175,7 +175,7 @@ def test_an_event_costs_only_its_put(run: Any, bench: Any) -> None:
             assert [change.record.value for change in (await poll(store, 2)).changes] == [b"2", b"3"]
             assert at.cost() == {"Propose": 3, "status": 1}
             await store.get(b"a", level="stale")
-            assert at.cost() == {"Subscribe": 1, "Awaited": 1, "commits": 1}
+            assert at.cost() == {"BarrierRequest": 1, "commits": 1}
             await store.propose(commands.put(b"unwatched", b""))
             assert (await store.get(b"unwatched", level="stale"))[0] is None
             assert at.cost() == {"Propose": 1}
