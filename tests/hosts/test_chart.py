@@ -38,8 +38,8 @@ CLAIM = """---
 {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: backups},
   spec: {volumeName: v1, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}"""
 TARGET = "/mnt/shared/volumes/1"
-RELEASED_CHART = shlex.quote(str(HERE / "chart-0.1.6.tgz"))
-"""From `git archive --format=tgz v0.1.6:charts raftkv`."""
+RELEASED_CHART = shlex.quote(str(HERE / "chart-0.1.7.tgz"))
+"""From `git archive --format=tgz v0.1.7:charts raftkv`."""
 UPGRADE = "helm upgrade store charts/raftkv --reuse-values --wait --timeout 15m"
 ROLLBACK = "helm rollback store --wait --timeout 15m"
 
@@ -199,13 +199,13 @@ def count_released_pods(lab: Lab) -> int:
 
 
 def test_an_upgrade_from_the_released_chart_loses_no_write(site: Lab) -> None:
-    """The upgrade reuses the old values and adds newer ones. A rollback loses no write either."""
+    """The upgrade reuses the old values and sets further ones. A rollback loses no write either."""
     site.run(f"helm install store {RELEASED_CHART} {IMAGE} -f small.yaml --set image.tag=released --timeout 15m")
     site.run("kubectl exec store-0 -- raftkv put hello world")
     assert count_released_pods(site) == 3
-    newer = "commonLabels.team=red,serviceAccount.create=true,service.type=NodePort,jobs.annotations.team=red"
+    further = "commonLabels.team=red,serviceAccount.create=true,service.type=NodePort,jobs.annotations.team=red"
     with writing(site):
-        site.run(f"{UPGRADE} --set image.tag=test,{newer}")
+        site.run(f"{UPGRADE} --set image.tag=test,{further}")
         assert count_released_pods(site) == 0
         check(site)
         site.run(ROLLBACK)
