@@ -709,7 +709,7 @@ class TestConnections:
     @pytest.mark.long
     def test_a_thousand_idle_connections(self, serve: Callable[..., Any]) -> None:
         """They fill the worker, but only block it while they are open."""
-        served = serve(header_timeout_s=60.0)
+        served = serve(connections_max=1_000, header_timeout_s=60.0)
         held = [served.connect() for _ in range(1_000)]
         try:
             wait_for(lambda: served.connections() >= 1_000, "all connections")

@@ -129,7 +129,7 @@ def test_zsh_completes_after_a_tab(tmp_path: Path) -> None:
 def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
     """fish completes commands, subcommands, options and the installed engines."""
     install(tmp_path, "fish")
-    assert completed(tmp_path, "raftkv config ") == ["check", "new", "secret", "show"]
+    assert completed(tmp_path, "raftkv config ") == ["check", "new", "schema", "secret", "show"]
     assert completed(tmp_path, "raftkv up --data") == ["--data-dir"]
     assert completed(tmp_path, "raftkv config new --consensus so") == ["solo"]
 
@@ -149,7 +149,7 @@ def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> Non
     """fish would offer its second line as a command."""
     asked = "_RAFTKV_COMPLETE=complete_fish", "_TYPER_COMPLETE_FISH_ACTION=get-args"
     lines = run(tmp_path, "env", *asked, "_TYPER_COMPLETE_ARGS=raftkv config ", "COLUMNS=30", "raftkv").splitlines()
-    assert sorted(line.partition("\t")[0] for line in lines) == ["check", "new", "secret", "show"]
+    assert sorted(line.partition("\t")[0] for line in lines) == ["check", "new", "schema", "secret", "show"]
 
 
 @pytest.mark.parametrize("line", ["raftkv g", "raftkv up --storage l", "raftkv config sh"])
