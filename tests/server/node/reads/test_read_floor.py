@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -79,6 +80,7 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
     monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 3_600.0)
+    monkeypatch.setattr(scheduler, "COMMIT_REQUEST_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(revision_notifier, "LINGER_S", 3_600.0)  # its end is a message, which tests would count
 
     @asynccontextmanager
@@ -509,5 +511,51 @@ def test_stale_reads_after_a_buffered_get_cost_one_commit(run, member, kind):
             cost = at.cost()
             assert cost["commits"] == 1
             assert cost.get("BarrierRequest", 0) <= 1
+
+    run(work())
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_reads_do_not_wait_for_a_commit_of_hung_storage(run, member, is_waiting):
+    """Once storage is reported as hung, new and waiting stale reads use an overlay or fail with `node_away`."""
+
+    async def work():
+        async with member() as (at, store), AsyncExitStack() as stalled:
+            storage_committer = at.node.parts.state.committer
+            await storage_committer.pause()
+            stalled.callback(storage_committer.resume)
+            await store.get(b"a")
+            store._timeout_s = 3_600.0
+            reads = asyncio.gather(
+                store.get(b"a", level="stale"),
+                store.range(b"a", b"z", level="stale", limit=1_000),
+                store.changes(2),
+                return_exceptions=True,
+            )
+            if is_waiting:
+                await until(lambda: storage_committer._visible_waiters)
+            store._client.set_node_stuck(True)
+            await until(reads.done)
+            (record, _info), *errors = reads.result()
+            assert record.value == b"1"
+            assert [error.code for error in errors] == ["node_away", "node_away"]
+
+    run(work())
+
+
+def test_stale_read_with_a_short_timeout_leaves_time_for_an_overlay(run, member, monkeypatch):
+    """The wait for a commit ends before the read's deadline, also if the timeout is below `COMMIT_WAIT_S`."""
+
+    async def work():
+        async with member() as (_at, store):
+            await store.get(b"a")
+            request_commit, request_overlay = AsyncMock(), Mock(wraps=store._reading._local_barrier)
+            monkeypatch.setattr(store._reading, "_request_commit", request_commit)
+            monkeypatch.setattr(store._reading, "_local_barrier", request_overlay)
+            record, _info = await store.get(b"a", level="stale", timeout_s=scheduler.COMMIT_WAIT_S / 2)
+            assert record.value == b"1"
+            _revision, commit_deadline = request_commit.call_args.args
+            read_deadline, _places = request_overlay.call_args.args
+            assert commit_deadline < read_deadline
 
     run(work())
