@@ -132,8 +132,6 @@ class NodeClient:
         self._commands: dict[int, asyncio.Future[Outcome]] = {}
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
         """The pending requests by id: each one's future, and whether it may modify state."""
-        self._commit_requests: set[asyncio.Future[Any]] = set()
-        """The pending requests of stale reads for a storage commit."""
         self._streams: dict[int, IncomingSnapshot] = {}
         self.seen = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
@@ -201,8 +199,6 @@ class NodeClient:
             self._end_waits()
 
     def _end_waits(self) -> None:
-        for request in self._commit_requests:
-            _fail(request, self.unavailable())
         self.news.fail(self.unavailable())
         self.feed.fail(self.unavailable(), also_patient=False)
 
@@ -305,15 +301,8 @@ class NodeClient:
         """Request the log index that a read at `level` must see (ReadIndex).
 
         With `places`, the keys or ranges to read, the result may instead be an `Overlay` of their uncommitted rows.
-        A stale barrier without `places` requests a storage commit, and fails with Unavailable while storage hangs.
         """
-        is_commit_request = level == "stale" and not places
-        if is_commit_request:
-            self._check_not_hung()
         request_id, future = self._request(timeout_s, changes=False)
-        if is_commit_request:
-            self._commit_requests.add(future)
-            future.add_done_callback(self._commit_requests.discard)
         if self._protocol is not None:
             # Sent at once: the readers are already gathered, and each further loop iteration would delay them.
             self._protocol.flush(

@@ -108,7 +108,7 @@ class BarrierRequest(Struct, array_like=True, tag=2, frozen=True):
     places: Sequence[Place] = ()
     """The keys or ranges to read. If only their newest records are needed, the reply may be an `Overlay`."""
     stale: bool = False
-    """Whether this is a stale read, which the node serves from its applied state without a read index."""
+    """Whether this is a stale read, which the node serves from its applied state. Requires `places`."""
 
 
 class Subscribe(Struct, array_like=True, tag=3, frozen=True):
@@ -155,7 +155,10 @@ class Watch(Struct, array_like=True, tag=7, frozen=True):
 
 
 class Awaited(Struct, array_like=True, tag=8, frozen=True):
-    """Notifies the node that a read waits for `revision`, so that it commits to storage at once if it is applied."""
+    """Notifies the node that a read waits for `revision`, so that it commits to storage at once if it is applied.
+
+    The node sends `News` after each commit until that revision is visible.
+    """
 
     revision: int
 

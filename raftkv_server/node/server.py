@@ -264,7 +264,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             BarrierRequest: self._barrier,
             Subscribe: self._subscribe,
             Watch: self._watch,
-            Awaited: lambda message: services.notifier.on_awaited(message.revision),
+            Awaited: self._awaited,
             Call: self._call,
             Credit: self._credit,
             Cancel: self._cancel,
@@ -274,6 +274,9 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         self.greeted = False
         self._hello_timer: asyncio.TimerHandle | None = None
         self._unsubscribe: Callable[[], None] | None = None
+        self._stop_announcing = services.notifier.subscribe(self._announce_awaited, eager=False)
+        self._awaited_revision = 0
+        """The highest revision that the worker's reads have waited for; 0 once it is announced."""
         self._standing: Standing | None = None
         """The term, epoch and compacted revision last sent to the worker."""
         self._news_due = False
@@ -326,6 +329,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._hello_timer.cancel()
         if self._unsubscribe is not None:
             self._unsubscribe()
+        self._stop_announcing()
         self._services.watched.leave(self)
         for task in self._tasks.values():
             if task.get_name() in ("backup", "names"):
@@ -406,7 +410,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             assert error is None or isinstance(error, RequestError)
             reply(error or future.result())
 
-        if (message.places or message.stale) and self._services.buffered is not None:
+        if message.places and self._services.buffered is not None:
             self._services.buffered.ask("stale" if message.stale else level, timeout_s, message.places, reply)
         else:
             self._services.barrier.join(level, timeout_s).add_done_callback(done)
@@ -418,6 +422,21 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         if message.on:
             self._unsubscribe = self._services.notifier.subscribe(lambda _revision: self.push_news())
             self.push_news()
+
+    def _awaited(self, message: Awaited) -> None:
+        notifier = self._services.notifier
+        if message.revision <= notifier.revision:
+            self.push_news()
+        else:
+            self._awaited_revision = max(self._awaited_revision, message.revision)
+            notifier.on_awaited(message.revision)
+
+    def _announce_awaited(self, revision: int) -> None:
+        """Report a commit to a worker whose reads wait, unless its subscription does that."""
+        if self._awaited_revision and self._unsubscribe is None:
+            self.push_news()
+        if revision >= self._awaited_revision:
+            self._awaited_revision = 0
 
     def push_news(self) -> None:
         """Notify the worker of the newest revision committed to storage.

@@ -3,6 +3,9 @@
 notifier.announce(7)                    # storage shows revision 7 now
 await notifier.reached(8)               # returns when it shows 8 or later
 stop = notifier.subscribe(callback)     # called with each new revision
+
+While an *eager* listener exists, the node commits every change to storage promptly. Listeners are eager by default. A
+read that waits for an applied revision needs only one commit, and passes `eager=False`.
 """
 
 from __future__ import annotations
@@ -30,9 +33,9 @@ class RevisionNotifier:
     ) -> None:
         """Create a notifier that starts at `revision`.
 
-        `on_watched` is called with True for the first listener, and with False when there has been none for a while.
-        `on_awaited` is called with the revision that a read begins to wait for, once for reads that follow each
-        other. `check` raises Unavailable while no announcements can arrive.
+        `on_watched` is called with True for the first eager listener, and with False when there has been none for a
+        while. `on_awaited` is called with the revision that a read begins to wait for, once for reads that follow
+        each other. `check` raises Unavailable while no announcements can arrive.
         """
         self.revision = revision
         self._on_watched = on_watched
@@ -40,6 +43,8 @@ class RevisionNotifier:
         self._check = check
         self._callbacks: list[Callable[[int], None]] = []
         self._waiters: dict[asyncio.Future[None], int] = {}
+        self._eager: set[object] = set()
+        """The eager ones among the callbacks and waiters."""
         self.watched = False
         self._lingering: asyncio.TimerHandle | None = None
 
@@ -57,18 +62,22 @@ class RevisionNotifier:
             return
         for waiter in [waiter for waiter, wanted in self._waiters.items() if wanted <= revision]:
             del self._waiters[waiter]
+            self._eager.discard(waiter)
             if not waiter.done():
                 waiter.set_result(None)
         self._update_watched()
 
-    def subscribe(self, callback: Callable[[int], None]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[[int], None], *, eager: bool = True) -> Callable[[], None]:
         """Call `callback(revision)` for each new revision. Returns a function that ends the subscription."""
         self._callbacks.append(callback)
+        if eager:
+            self._eager.add(callback)
         self._update_watched()
 
         def stop() -> None:
             if callback in self._callbacks:
                 self._callbacks.remove(callback)
+                self._eager.discard(callback)
                 self._update_watched()
 
         return stop
@@ -81,7 +90,7 @@ class RevisionNotifier:
         self.subscribe(lambda _revision: None)()
 
     async def reached(
-        self, revision: int, limit: Callable[[asyncio.Future[None]], None] = lambda _wait: None
+        self, revision: int, limit: Callable[[asyncio.Future[None]], None] = lambda _wait: None, *, eager: bool = True
     ) -> None:
         """Wait until `revision` is visible in storage. `limit` receives the future, and may fail it on a timeout."""
         if self.revision >= revision:
@@ -90,6 +99,8 @@ class RevisionNotifier:
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         is_new = revision != next(reversed(self._waiters.values()), None)
         self._waiters[waiter] = revision
+        if eager:
+            self._eager.add(waiter)
         limit(waiter)
         self._update_watched()
         if is_new:
@@ -98,18 +109,20 @@ class RevisionNotifier:
             await waiter
         finally:
             if self._waiters.pop(waiter, None) is not None:
+                self._eager.discard(waiter)
                 self._update_watched()
 
     def fail(self, error: Exception) -> None:
         """Fail all waiters with `error`."""
         waiters, self._waiters = self._waiters, {}
+        self._eager.difference_update(waiters)
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_exception(error)
         self._update_watched()
 
     def _update_watched(self) -> None:
-        if self._callbacks or self._waiters:
+        if self._eager:
             if self._lingering is not None:
                 self._lingering.cancel()
                 self._lingering = None

@@ -80,7 +80,6 @@ def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
     monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 3_600.0)
-    monkeypatch.setattr(scheduler, "COMMIT_REQUEST_TIMEOUT_S", 3_600.0)
     monkeypatch.setattr(revision_notifier, "LINGER_S", 3_600.0)  # its end is a message, which tests would count
 
     @asynccontextmanager
@@ -177,7 +176,7 @@ def test_an_event_costs_only_its_put(run: Any, bench: Any) -> None:
             assert [change.record.value for change in (await poll(store, 2)).changes] == [b"2", b"3"]
             assert at.cost() == {"Propose": 3, "status": 1}
             await store.get(b"a", level="stale")
-            assert at.cost() == {"BarrierRequest": 1, "commits": 1}
+            assert at.cost() == {"Awaited": 1, "commits": 1}
             await store.propose(commands.put(b"unwatched", b""))
             assert (await store.get(b"unwatched", level="stale"))[0] is None
             assert at.cost() == {"Propose": 1}
@@ -510,7 +509,8 @@ def test_stale_reads_after_a_buffered_get_cost_one_commit(run, member, kind):
             assert not at.node.parts.state.notifier.watched
             cost = at.cost()
             assert cost["commits"] == 1
-            assert cost.get("BarrierRequest", 0) <= 1
+            assert cost.get("Awaited", 0) <= 1
+            assert "BarrierRequest" not in cost
 
     run(work())
 
@@ -549,13 +549,32 @@ def test_stale_read_with_a_short_timeout_leaves_time_for_an_overlay(run, member,
     async def work():
         async with member() as (_at, store):
             await store.get(b"a")
-            request_commit, request_overlay = AsyncMock(), Mock(wraps=store._reading._local_barrier)
-            monkeypatch.setattr(store._reading, "_request_commit", request_commit)
+            wait_for_commit, request_overlay = AsyncMock(), Mock(wraps=store._reading._local_barrier)
+            monkeypatch.setattr(store._reading, "_wait_for", wait_for_commit)
             monkeypatch.setattr(store._reading, "_local_barrier", request_overlay)
             record, _info = await store.get(b"a", level="stale", timeout_s=scheduler.COMMIT_WAIT_S / 2)
             assert record.value == b"1"
-            _revision, commit_deadline = request_commit.call_args.args
+            _revision, commit_deadline = wait_for_commit.call_args.args
             read_deadline, _places = request_overlay.call_args.args
             assert commit_deadline < read_deadline
+
+    run(work())
+
+
+def test_node_announces_an_awaited_revision_without_a_subscription(run, bench):
+    """The worker learns of that commit, also if it has already happened, and of no later one."""
+
+    async def work():
+        async with bench() as at:
+            store = await at.worker()
+            notifier = store._client.news
+            await store.propose(commands.put(b"a", b"1"))
+            await notifier.reached(2, eager=False)
+            await store.propose(commands.put(b"a", b"2"))
+            await store.get_many([])  # waits for a commit
+            await store.status()
+            assert notifier.revision == 2
+            await notifier.reached(3, eager=False)
+            assert not at.node.parts.state.notifier.watched
 
     run(work())
