@@ -578,3 +578,57 @@ def test_node_announces_an_awaited_revision_without_a_subscription(run, bench):
             assert not at.node.parts.state.notifier.watched
 
     run(work())
+
+
+def test_slow_commit_does_not_make_a_stale_read_subscribe(run, member, monkeypatch):
+    """A long list that outlasts `COMMIT_WAIT_S` still needs only one commit."""
+    monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.0)
+
+    async def work():
+        async with member() as (at, store), AsyncExitStack() as stalled:
+            await at.node.parts.state.committer.pause()
+            stalled.callback(at.node.parts.state.committer.resume)
+            await store.get(b"a")
+            wait = Mock(wraps=store._reading._wait_for)
+            monkeypatch.setattr(store._reading, "_wait_for", wait)
+            read = asyncio.ensure_future(store.range(b"a", b"z", level="stale", limit=1_000, timeout_s=60.0))
+            await until(lambda: wait.called and wait.call_args.args[1] > asyncio.get_running_loop().time())
+            await stalled.aclose()
+            assert (await read).info.revision == 4
+            assert not store._client.news.watched
+
+    run(work())
+
+
+def test_commit_requests_do_not_pile_up_on_stalled_storage(run, member, monkeypatch):
+    monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.0)
+
+    async def work():
+        async with member() as (at, store), AsyncExitStack() as stalled:
+            storage_committer = at.node.parts.state.committer
+            await storage_committer.pause()
+            stalled.callback(storage_committer.resume)
+            monkeypatch.setattr(buffered_reads.BufferedReads, "_count_overlay", Mock())
+            await store.get(b"a")
+            for _ in range(3):
+                await store.get(b"a", level="stale")
+            assert len(storage_committer._visible_waiters) == 1
+
+    run(work())
+
+
+def test_closing_the_store_of_the_node_fails_a_read_that_waits_for_a_commit(run, member):
+    async def work():
+        async with member() as (at, store), AsyncExitStack() as stalled:
+            storage_committer = at.node.parts.state.committer
+            await storage_committer.pause()
+            stalled.callback(storage_committer.resume)
+            await store.get(b"a")
+            read = asyncio.ensure_future(at.node.store.get(b"a", level="stale"))
+            await until(lambda: storage_committer._visible_waiters)
+            await at.node.store.close()
+            await until(read.done)
+            with pytest.raises(Unavailable, match="stopping"):
+                await read
+
+    run(work())
