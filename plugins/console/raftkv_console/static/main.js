@@ -1,6 +1,6 @@
 // Starts the console: signs in, and shows the page that the URL names.
 //
-// A page is a function `(root, parameters, signal)`. It fills `root`, and ends its work when `signal` aborts.
+// A page is a function `(root, parameters, signal)`. It fills `root`, and stops its work when `signal` aborts.
 
 import { ApiError, events } from "./lib/api.js";
 import { watchConnection } from "./lib/connection.js";
@@ -73,7 +73,10 @@ function clearPage() {
   return [root, shown.signal];
 }
 
-/** Shows the page of the URL. Screen readers and keyboards begin at its heading, unless the page chose a place. */
+/**
+ * Renders the page for the current URL. With `movesFocus`, focuses its heading, unless the page has already focused
+ * one of its own elements.
+ */
 async function show(movesFocus) {
   const [root, signal] = clearPage();
   const { name, parameters } = currentRoute();

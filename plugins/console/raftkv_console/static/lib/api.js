@@ -9,17 +9,20 @@ const FILE_TIMEOUT_MS = 3_600_000;
 /** The node's URL. It is relative to the console, so that a proxy may add a prefix. */
 export const nodeUrl = new URL("..", location.href).href.slice(0, -1);
 
-/** `refused`: a request got 401. `unauthorized`: the user must sign in. `reconnected`: the node serves again. */
+/**
+ * Events shared by the whole console. `refused`: a request got 401. `unauthorized`: the user must sign in.
+ * `reconnected`: the node is serving again.
+ */
 export const events = new EventTarget();
 
-/** The token lasts as long as the tab. */
+/** The user's bearer token, kept in session storage until the tab is closed. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
   set: (value) => sessionStorage.setItem(TOKEN, value),
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
-/** A problem document, or a request without an answer (status 0). */
+/** An error response of the API, or a request that got no response (status 0). */
 export class ApiError extends Error {
   constructor({ status, code, detail, outcome, retryable }) {
     super(detail);
@@ -60,7 +63,10 @@ async function exchange(
   return { response, answer: isJson ? await response.json() : null };
 }
 
-/** Returns `{answer, headers}`; with `isFile`, the answer is a Blob. Throws ApiError, or the reason of `options.signal`. */
+/**
+ * Sends a request, and returns `{answer, headers}`. `answer` is the parsed JSON body, or a Blob with
+ * `options.isFile`. Throws ApiError, or the abort reason of `options.signal`.
+ */
 export async function request(method, target, options = {}) {
   const { onlyReads = method === "GET" } = options;
   const { response, answer } = await exchange(method, target, options).catch(() => {
@@ -77,7 +83,7 @@ export async function request(method, target, options = {}) {
   throw error;
 }
 
-/** The document at `path`. The parameters are byte strings or numbers. */
+/** Sends a GET request, and returns its JSON response. The query parameters are byte strings or numbers. */
 export async function get(path, parameters, signal) {
   return (await request("GET", path + query(parameters), { signal })).answer;
 }
@@ -86,7 +92,7 @@ export function newIdempotencyKey() {
   return crypto.getRandomValues(new Uint32Array(4)).join("-");
 }
 
-/** Waits, and then for as long as the tab is hidden: a console that nobody sees asks nothing. */
+/** Sleeps for `ms`, then waits until the tab is visible, so that a hidden tab stops polling. */
 export async function rest(ms, signal) {
   await new Promise((resolve) => setTimeout(resolve, ms));
   while (document.hidden && !signal?.aborted) {
@@ -95,7 +101,7 @@ export async function rest(ms, signal) {
   signal?.throwIfAborted();
 }
 
-/** Runs `step`, then rests at least as long as it took, so that long work leaves the node time for its clients. */
+/** Runs `step`, then sleeps for as long as it took, and at least `ms`. This limits the load on the node. */
 export async function paced(step, ms, signal) {
   const began = performance.now();
   const result = await step();
@@ -103,7 +109,7 @@ export async function paced(step, ms, signal) {
   return result;
 }
 
-/** Repeats `step` until `signal` aborts. `report` gets the error of each round, or null. */
+/** Runs `step` periodically until `signal` aborts. After each run, calls `report` with the error, or null. */
 export async function repeat(step, ms, signal, report) {
   const round = async () => {
     let failure = null;

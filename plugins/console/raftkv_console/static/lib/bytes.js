@@ -1,5 +1,5 @@
 // Keys and values are bytes. Here they are "byte strings": each character stands for one byte, so they can be
-// compared, cut and sorted as the store does it. `textOf` and `shown` turn them into text for people.
+// sliced, and sort in the store's order. `textOf` and `shown` convert them to text for display.
 
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const CHUNK_BYTES = 8192;
@@ -25,7 +25,7 @@ export function fromText(text) {
   return fromArray(new TextEncoder().encode(text));
 }
 
-/** The text, or null if the bytes are not UTF-8. */
+/** Decodes a byte string as UTF-8. Returns null if it is invalid. */
 export function textOf(bytes) {
   try {
     return decoder.decode(toArray(bytes));
@@ -34,7 +34,7 @@ export function textOf(bytes) {
   }
 }
 
-/** The field `name` or `name_base64` of a document of the API. */
+/** Returns the field `name` or `name_base64` of an API response as a byte string. */
 export function field(row, name) {
   return name in row ? fromText(row[name]) : atob(row[`${name}_base64`] ?? "");
 }
@@ -43,7 +43,10 @@ export function hex(character) {
   return character.charCodeAt(0).toString(16).padStart(2, "0");
 }
 
-/** One line of text. Stray bytes and invisible characters, which could make one key look like another, are escaped. */
+/**
+ * Formats a byte string as one line of text. Escapes invalid UTF-8 and invisible characters, which could make one key
+ * look like another.
+ */
 export function shown(bytes) {
   const plain = bytes.replace(SPELLS_ESCAPE, escaped);
   const text = textOf(plain) ?? plain.replace(SEQUENCE, (part) => textOf(part) ?? escaped(part));
@@ -68,7 +71,7 @@ export function percentDecoded(text) {
   );
 }
 
-/** One word for a shell, whatever the bytes are. */
+/** Quotes any byte string as a single shell argument. */
 export function shellWord(bytes) {
   if (/^[\w./:-]+$/.test(bytes)) return bytes;
   const text = textOf(bytes);

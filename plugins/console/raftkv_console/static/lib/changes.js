@@ -1,4 +1,5 @@
-// Finds the latest changes of a folder. The API reads the history forwards, so this reads ever earlier stretches.
+// Finds the latest changes in a folder. The API only lists changes oldest first, so this module requests successively
+// older ranges of revisions.
 
 import { get, paced } from "./api.js";
 import { field } from "./bytes.js";
@@ -7,7 +8,10 @@ import { MISSING, readHistory, versionOf } from "./store.js";
 const PAGE_CHANGES = 100;
 const HIDDEN_MAX = 5000;
 
-/** The changes after `from` and up to `to`, oldest first. With too many to keep, it ends at the revision `reached`. */
+/**
+ * Fetches the changes after revision `from` and up to `to`, oldest first. Stops early if there are too many;
+ * `reached` is the last revision that was read.
+ */
 async function readStretch(range, from, to, signal) {
   const changes = [];
   let reached = from;
@@ -20,7 +24,7 @@ async function readStretch(range, from, to, signal) {
   return { changes, reached };
 }
 
-/** A change as the write that made it. */
+/** Converts a change event to a write `{key, seen, wanted}`: the key, its old version and its new version. */
 function writeOf(change) {
   const seen = change.previous ? versionOf(change.previous) : MISSING;
   return { key: field(change, "key"), seen, wanted: versionOf(change) };
@@ -31,8 +35,9 @@ export async function newestRevision(prefix, signal) {
 }
 
 /**
- * Up to `limit` revisions below `before`, newest first, as `[revision, writes]`; and the `before` of `older` ones, if
- * such may exist. It counts the revisions as `hidden` whose writes all pass `hides`, and stops early after many.
+ * Returns `{revisions, older, hidden}`. `revisions` has up to `limit` pairs `[revision, writes]` below `before`,
+ * newest first. `older` is the `before` for the next page, or false on the last page. A revision is skipped, and
+ * counted in `hidden`, if `hides` is true for all its writes. The search stops once HIDDEN_MAX were skipped.
  */
 export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, limit, hides }, signal) {
   let to = Math.min(before - 1, await newestRevision(prefix, signal));
@@ -54,20 +59,23 @@ export async function readLatest(prefix, { before = Number.POSITIVE_INFINITY, li
       [to, length] = [from, changes.length > PAGE_CHANGES / 2 ? length : 2 * length];
     } catch (error) {
       if (error.code !== "compacted") throw error;
-      oldest = from + Math.ceil((to - from) / 8); // a busy store drops its oldest revisions all the time
+      oldest = from + Math.ceil((to - from) / 8); // a busy store compacts its history continuously
     }
   }
   const older = found.length > limit ? found[limit - 1][0] : to > oldest && to + 1;
   return { revisions: found.slice(0, limit), older, hidden };
 }
 
-/** The writes of one revision in these ranges of keys. */
+/** Fetches the writes that one revision made in the given key ranges. */
 export async function readRevision(revision, ranges, signal) {
   const stretches = ranges.map((range) => readStretch(range, revision - 1, revision, signal));
   return (await Promise.all(stretches)).flatMap(({ changes }) => changes.map(writeOf));
 }
 
-/** The version that a revision gave a key. Only this has the time, and the writer of a delete. */
+/**
+ * Fetches the version of `key` that was written at `revision`, or MISSING. Unlike a change event, it includes the
+ * time, and the user who deleted the key.
+ */
 export async function readVersion(key, revision, signal) {
   const [version] = (await readHistory(key, { before: revision + 1, limit: 1 }, signal)).versions;
   return version?.revision === revision ? version : MISSING;

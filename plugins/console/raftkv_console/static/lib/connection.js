@@ -1,4 +1,4 @@
-// Asks the node how it is, and says above every page when what the page shows may be old.
+// Polls the node's status, and shows a banner above the page while its data may be stale.
 
 import { icon } from "../parts/icons.js";
 import { events, repeat, request } from "./api.js";

@@ -15,7 +15,10 @@ function build(element, attributes, children) {
   return element;
 }
 
-/** Children are nodes, strings or lists of them; falsy ones are left out. `on…` attributes are listeners. */
+/**
+ * Creates an HTML element. Children are nodes, strings or arrays of them; falsy children are skipped. `on…`
+ * attributes become event listeners.
+ */
 export function el(tag, attributes = {}, ...children) {
   return build(document.createElement(tag), attributes, children);
 }
@@ -28,7 +31,7 @@ export function fill(parent, ...children) {
   parent.replaceChildren(...present(children));
 }
 
-/** Like `fill`, but keeps the nodes that have not changed, and with them the focus and selected text. */
+/** Like `fill`, but reuses unchanged DOM nodes, which preserves the focus and the text selection. */
 export function update(parent, ...children) {
   const label = parent.contains(document.activeElement) && document.activeElement.ariaLabel;
   merge(parent, el("div", {}, children));

@@ -12,7 +12,7 @@ function bytesOf(text) {
   return fromText(text);
 }
 
-/** Returns `[key, version]` for each value. Nested names are joined with `/`, and numbers keep their digits. */
+/** Flattens a JSON object into `[key, version]` pairs. Nested names are joined with `/`; numbers are not rounded. */
 function readSettings(text, prefix, isTyped) {
   const tokens = [...jsonTokens(text)].filter((token) => token[0] !== "\n");
   if (tokens[0][0] !== "{") throw new Error("The file must hold one object, with names and values");
@@ -56,7 +56,10 @@ function rowOf(line) {
   return [field(line, "key"), versionOf(line)];
 }
 
-/** The folder that an export was made of: the one that names the file, or else one as deep as `prefix`. */
+/**
+ * Guesses which folder was exported. Among the folders that contain all `keys`, prefers the one that matches the
+ * file's `name`, and otherwise the one at the same depth as `prefix`.
+ */
 function guessSource(keys, name, prefix) {
   const common = keys[0].split("/").slice(0, -1);
   const path = (names) => names.map((each) => `${each}/`).join("");
@@ -65,7 +68,10 @@ function guessSource(keys, name, prefix) {
   return path(common.slice(0, named || prefix.split("/").length - 1));
 }
 
-/** An export has whole keys. Unless all begin with the prefix, it replaces the folder `chooseSource(guess)`. */
+/**
+ * Parses an NDJSON export, whose keys include their original prefix. Unless all keys already start with `prefix`,
+ * moves them there from the folder that `chooseSource(guess)` returns.
+ */
 function readExport(text, name, prefix, { prunes, chooseSource }) {
   const rows = [];
   let [last, counted] = [{}, 0];
@@ -105,7 +111,7 @@ function isExport(text, name) {
   return has("key") && has("value") && (line !== text || Object.keys(first).every((each) => FIELDS.test(each)));
 }
 
-/** Returns a map from keys to versions. Throws an Error that names the fault. */
+/** Parses an import file into a map from keys to versions. Throws an Error that explains why a file is invalid. */
 export function readFile(bytes, name, prefix, options) {
   const text = textOf(bytes)?.trim();
   if (text === undefined) throw new Error(`The file is not UTF-8 text. ${OTHERS}`);

@@ -1,4 +1,4 @@
-// Numbers and times for people.
+// Formats numbers, sizes and times for display.
 
 const SIZES = ["KiB", "MiB", "GiB", "TiB", "PiB"];
 const SPANS = [
@@ -42,7 +42,7 @@ export function moment(date) {
   return dates.format(date);
 }
 
-/** The node's messages have no full stop. */
+/** Adds a full stop if it is missing, as in the node's error messages. */
 export function sentence(text) {
   return /[.?!]$/.test(text) ? text : `${text}.`;
 }

@@ -1,8 +1,8 @@
-// Runs requests for what is scrolled into view, one after the other, so that a long list costs the node little.
+// Loads data for elements as they scroll into view, one request at a time, so that a long list causes little load.
 
 import { paced } from "./api.js";
 
-/** Returns `whenSeen(element, task)`. A task must handle its own failure. */
+/** Returns `whenSeen(element, task)`, which queues `task` once `element` is visible. Tasks must not throw. */
 export function lazily(signal) {
   const tasks = new WeakMap();
   let queue = Promise.resolve();

@@ -1,7 +1,8 @@
 // Plans and writes changes of many keys, by the rules of `raftkv cp`, `mv`, `delete` and `import`.
 //
-// A plan has `steps`, the `revision` at which it was made, and counts of the keys that it leaves alone (`unchanged`,
-// `leased`). A step is a list of writes `{key, seen, wanted}` that belong in one transaction.
+// A plan has `steps`, the `revision` at which it was made, and counts of the keys that it skips (`unchanged`,
+// `leased`). A step is a list of writes that belong in one transaction. A write is `{key, seen, wanted}`: the key,
+// the version that was read, and the version to store.
 
 import { get, newIdempotencyKey, request } from "./api.js";
 import { field, shown } from "./bytes.js";
@@ -16,7 +17,7 @@ const OPERATIONS_MAX = 1024;
 const TRANSACTION_BYTES_MAX = 2 << 20;
 const PART_OPERATIONS = 256;
 
-/** A plan is held in the tab's memory, with all its values. */
+/** Throws if a plan would be too large: the browser holds all its keys and values in memory. */
 export function checkAmount(keys, bytes) {
   if (keys <= KEYS_MAX && bytes <= BYTES_MAX) return;
   throw new Error(`The console takes ${number(KEYS_MAX)} keys and ${size(BYTES_MAX)} at most. Use the command line`);
@@ -76,7 +77,7 @@ function refuseLong(keys) {
   refuse(long, `a name of more than ${number(KEY_BYTES_MAX)} bytes. Choose a shorter one`);
 }
 
-/** Leaves out the writes that would change nothing, and those of keys with a lease. */
+/** Builds a plan from `writes`, skipping those that would change nothing and those of keys with a lease. */
 function planOf(writes, revision) {
   const free = writes.filter(({ seen, wanted }) => !seen.lease && !wanted.lease);
   const steps = free.filter(({ seen, wanted }) => !isSame(seen, wanted)).map((write) => [write]);
@@ -118,7 +119,10 @@ export async function planDelete(prefix, signal) {
   return { steps, revision: stored.revision, unchanged: 0, leased: 0 };
 }
 
-/** `rows` maps keys to versions; one without `contentType` keeps the key's. With `prunes`, deletes come last. */
+/**
+ * Plans an import. `rows` maps keys to versions; a version without `contentType` keeps the stored content type. With
+ * `prunes`, the plan ends by deleting the keys under `prefix` that are not in `rows`.
+ */
 export async function planImport(rows, prefix, prunes, signal) {
   const keys = [...rows.keys()].sort();
   checkAmount(keys.length, 0);
@@ -132,12 +136,12 @@ export async function planImport(rows, prefix, prunes, signal) {
   return planOf(writes, stored.revision);
 }
 
-/** Takes back writes that were made. `newer` counts the keys that somebody has changed again since. */
+/** Plans how to undo applied writes. The plan's `newer` counts the keys that have changed again since. */
 export async function planUndo(writes, signal) {
   const keys = writes.map(({ key }) => key);
   const stored = await readKeys(keys, signal);
   const inverse = writes.map(({ key, seen, wanted }) => ({ key, seen: stored.of(key), wanted: seen, made: wanted }));
-  // If it takes several transactions, a renamed key must be back before its copy goes.
+  // Deletes go last: if undoing a rename takes several transactions, the old key must be restored first.
   inverse.sort((one, other) => (one.wanted.value === null) - (other.wanted.value === null));
   const plan = planOf(inverse, stored.revision);
   if (plan.steps.some(([{ wanted }]) => wanted.value === null)) {
@@ -148,7 +152,7 @@ export async function planUndo(writes, signal) {
   return { ...plan, newer: plan.steps.filter(([{ seen, made }]) => !isSame(seen, made)).length };
 }
 
-/** The first steps that fit into a transaction of `operationsMax`; at least one. */
+/** Returns the leading steps that fit into one transaction of `operationsMax` operations, but at least one step. */
 function fitting(steps, operationsMax) {
   let [operations, bytes] = [0, 0];
   const end = steps.findIndex((step, index) => {
@@ -163,7 +167,7 @@ export function fitsOneTransaction(plan) {
   return fitting(plan.steps, OPERATIONS_MAX).length === plan.steps.length;
 }
 
-/** Writes a plan. After a failure, `run` continues with the same request, so nothing is written twice. */
+/** Executes a plan. After a failure, `run` can resume it; idempotency keys prevent duplicate writes. */
 export class Writer {
   done = 0;
   #idempotencyKey = null;
@@ -192,7 +196,7 @@ export class Writer {
     this.#idempotencyKey ??= newIdempotencyKey();
     const headers = { "Idempotency-Key": this.#idempotencyKey };
     const { answer } = await request("POST", "/v1/txn", { body: transactionOf(writes), headers });
-    // The store does not remember a large result for a repeated request.
+    // The response to a retry lacks `succeeded` if the original result was too large to store.
     if (!(answer.succeeded ?? (await areWritten(writes)))) {
       const detail = "A key is no longer as the preview showed it. Look at the preview again";
       throw Object.assign(new Error(detail), { code: "precondition_failed" });

@@ -2,7 +2,7 @@
 
 import { percentDecoded, percentEncoded } from "./bytes.js";
 
-/** `?a=1&b=2` from byte strings and numbers; "" if all are undefined. */
+/** Builds a query string such as `?a=1&b=2` from byte strings and numbers. Returns "" if all are undefined. */
 export function query(parameters) {
   const parts = Object.entries(parameters)
     .filter(([, value]) => value !== undefined)
@@ -14,13 +14,13 @@ export function href(page, parameters = {}) {
   return `#/${page}${query(parameters)}`;
 }
 
-/** Shows a view, also if it is the current one. */
+/** Navigates to `target`, or renders the page again if that is already the current URL. */
 export function go(target = location.hash) {
   if (target === location.hash) dispatchEvent(new Event("hashchange"));
   else location.hash = target;
 }
 
-/** The page's name, and its parameters as byte strings. */
+/** Parses the current URL into the page's name and its parameters, which are byte strings. */
 export function currentRoute() {
   const [, name, rest = ""] = location.hash.match(/^#?\/?([^?]*)(?:\?(.*))?$/s);
   const pairs = [...rest.matchAll(/([^&=]+)=([^&]*)/g)].map(([, key, value]) => [key, percentDecoded(value)]);

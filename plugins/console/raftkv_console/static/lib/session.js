@@ -1,9 +1,10 @@
-// Who is signed in, and which keys they may see. The node enforces the rights; these only choose what to offer.
+// The signed-in user and their permissions. The node enforces permissions; the console only uses them to decide which
+// folders and actions to offer.
 
 import { events, get, token } from "./api.js";
 import { fromText } from "./bytes.js";
 
-/** The answer of `/v1/whoami`; null until the user has signed in. */
+/** The response of `/v1/whoami`; null until the user has signed in. */
 export let me = null;
 
 events.addEventListener("refused", ({ detail }) => {
@@ -21,13 +22,13 @@ export function hasToken() {
   return token.get() !== null;
 }
 
-/** Loads the page anew, so that nothing of this user stays in its memory. */
+/** Discards the token and reloads the page, so that none of this user's data stays in memory. */
 export function signOut() {
   token.forget();
   location.reload();
 }
 
-/** The rules for `read` or `write`, as `{start, isPrefix}`, sorted and without those that another covers. */
+/** Returns the user's `read` or `write` permissions as `{start, isPrefix}`, sorted and without redundant ones. */
 export function rules(right = "read") {
   const texts = me.admin ? ["*"] : [...new Set([...me.write, ...(right === "read" ? me.read : [])])];
   const all = texts.map((text) => ({ start: fromText(text.replace(/\*$/, "")), isPrefix: text.endsWith("*") }));
@@ -44,7 +45,10 @@ export function mayWrite(key) {
   return mayUsePrefix("write", key) || rules("write").some((rule) => rule.start === key);
 }
 
-/** The parts of a folder that the user may read. The page Locks shows what the rules for claims allow. */
+/**
+ * Returns the keys and prefixes in a folder that the user may read. At the top level, permissions for locks,
+ * elections and semaphores are omitted, because the Locks page shows those.
+ */
 export function readableParts(prefix) {
   if (mayUsePrefix("read", prefix)) return [{ start: prefix, isPrefix: true }];
   const isForClaims = (rule) => !prefix && /^(locks|elections|semaphores)\//.test(rule.start);

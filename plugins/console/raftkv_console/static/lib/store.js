@@ -3,7 +3,7 @@
 import { get, request } from "./api.js";
 import { field, percentEncoded } from "./bytes.js";
 
-/** The state of a key from a row or a change of the API. `value` is null if the key does not exist. */
+/** Converts a row or change event of the API to a version of a key. Its `value` is null for a delete. */
 export function versionOf(row) {
   return {
     value: row.type === "delete" ? null : field(row, "value"),
@@ -19,12 +19,12 @@ export function versionOf(row) {
 
 export const MISSING = { value: null };
 
-/** Browsers remove these two keys from a path, however they are encoded. */
+/** Whether a key can be sent in a URL path. Browsers remove `.` and `..`, even if they are percent-encoded. */
 function fitsInPath(key) {
   return key !== "." && key !== "..";
 }
 
-/** A page of versions, newest first: `{versions, more, compacted}`. */
+/** Fetches one page of a key's versions, newest first: `{versions, more, compacted}`. */
 export async function readHistory(key, { before, limit }, signal) {
   if (!fitsInPath(key)) {
     const { rows, revision } = await get("/v1/kv", { start: key, end: `${key}\0` }, signal);
@@ -34,12 +34,12 @@ export async function readHistory(key, { before, limit }, signal) {
   return { versions: page.versions.map(versionOf), more: "next" in page, compacted: page.compacted_revision };
 }
 
-/** The newest version, which may be a deletion, or MISSING. */
+/** Fetches a key's newest version, which may be a deletion. Returns MISSING if it has none. */
 export async function readKey(key, signal) {
   return (await readHistory(key, { limit: 1 }, signal)).versions[0] ?? MISSING;
 }
 
-/** The seconds until the key's lease ends; null if that is not known. */
+/** Returns the seconds until the key's lease expires, or null if that is unknown. */
 export async function readTimeLeft(key, signal) {
   if (!fitsInPath(key)) return null;
   const { headers } = await request("HEAD", `/v1/kv/${percentEncoded(key)}?left=true`, { signal });
@@ -52,7 +52,7 @@ export function isSame(seen, wanted) {
   return seen.value === wanted.value && (seen.value === null || hasSameType) && wanted.ttlS === undefined;
 }
 
-/** A key keeps its lease, unless `wanted.ttlS` gives it a new one, or with 0 none. */
+/** Builds the put or delete for a write. The key keeps its lease unless `wanted.ttlS` is set; 0 means no lease. */
 function operationOf({ key, seen, wanted }) {
   if (wanted.value === null) return { op: "delete", key_base64: btoa(key) };
   const lease = wanted.ttlS === undefined ? { lease: seen.lease } : { ttl_s: wanted.ttlS || undefined };
@@ -65,7 +65,7 @@ function operationOf({ key, seen, wanted }) {
   };
 }
 
-/** Gives each key the value and content type of `wanted`, or deletes it, if all are still at the version `seen`. */
+/** Builds a transaction that applies `writes` only if every key is still at its version `seen`. */
 export function transactionOf(writes) {
   const compare = writes.map(({ key, seen }) => ({
     key_base64: btoa(key),
@@ -77,7 +77,7 @@ export function transactionOf(writes) {
   return { compare, then: writes.map(operationOf) };
 }
 
-/** Writes one key. Returns null, or the version that is there instead of `seen`. */
+/** Writes one key if it is still at the version `seen`. Returns null on success, or else the current version. */
 export async function replace(key, seen, wanted) {
   const { answer } = await request("POST", "/v1/txn", { body: transactionOf([{ key, seen, wanted }]) });
   return answer.succeeded ? null : readKey(key);

@@ -6,17 +6,17 @@ const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s"{}[\
 const DEPTH_MAX = 32;
 const CELLS_MAX = 4_000_000;
 
-/** The text of a value, or null if it is better seen as bytes. */
+/** Decodes a value as text. Returns null if it looks binary: it has a zero byte or is not UTF-8. */
 export function readable(bytes) {
   return bytes.includes("\0") ? null : textOf(bytes);
 }
 
-/** Keeps lines and tabs, and escapes all other invisible characters. */
+/** Escapes all invisible characters except newlines and tabs. */
 export function printable(text) {
   return text.replace(/[^\n\t]+/g, visible);
 }
 
-/** Why a text is not JSON, or "". */
+/** Returns the JSON parser's error message, or "" if the text is valid JSON. */
 export function jsonFault(text) {
   try {
     JSON.parse(text);
@@ -45,12 +45,12 @@ export function* jsonTokens(text) {
   }
 }
 
-/** Valid JSON with a line for each value. */
+/** Pretty-prints valid JSON, with one value per line. */
 export function indented(text) {
   return [...jsonTokens(text)].join("");
 }
 
-/** Valid JSON without spaces between its tokens. */
+/** Removes the whitespace between the tokens of valid JSON. */
 export function compact(text) {
   return [...jsonTokens(text)].map((token) => token.trim()).join("");
 }
@@ -65,7 +65,7 @@ export function hexLines(bytes, width, start, end) {
   return lines;
 }
 
-/** `[sign, line]` for all lines of both lists; the sign is "-", "+" or " ". */
+/** Diffs two lists of lines. Returns `[sign, line]` pairs, where the sign is "-", "+" or " ". */
 export function compareLines(before, after) {
   const shortest = Math.min(before.length, after.length);
   let [head, tail] = [0, 0];
@@ -79,7 +79,7 @@ function signed(sign, lines) {
   return lines.map((line) => [sign, line]);
 }
 
-/** Follows the longest common subsequence, unless finding it would take long. */
+/** Diffs by longest common subsequence. If the inputs are too large for that, reports all lines as replaced. */
 function align(before, after) {
   const width = after.length + 1;
   if ((before.length + 1) * width > CELLS_MAX) return signed("-", before).concat(signed("+", after));

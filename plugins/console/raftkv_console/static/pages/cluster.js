@@ -1,4 +1,4 @@
-// Whether the cluster is healthy: its members, its load, and the doctor's findings.
+// The Cluster page: overall health, members, load, and the doctor's findings.
 
 import { get, repeat } from "../lib/api.js";
 import { fromText, shellWord } from "../lib/bytes.js";
@@ -30,10 +30,10 @@ const VERDICTS = {
 };
 const SEVERITIES = { critical: "Critical", warning: "Warning", note: "Note" };
 
-/** The last answers with their times. They outlast the page, so that its graphs go on. */
+/** Recent status responses with their times. Kept at module level, so that the graphs survive navigation. */
 let samples = [];
 
-/** What every user may know, in the shape of `/v1/cluster`. */
+/** Fetches the status that needs no `metrics` permission, and returns it in the format of `/v1/cluster`. */
 async function readBasics(signal) {
   const [status, { members }] = await Promise.all([get("/v1/status", {}, signal), get("/v1/members", {}, signal)]);
   const isTroubled = status.alarms.length > 0 || members.some((member) => member.reachable === false);
@@ -47,7 +47,10 @@ async function readBasics(signal) {
   };
 }
 
-/** The milliseconds that one event took between two answers. A member that restarted counts from 0, and is left out. */
+/**
+ * Returns the mean duration of an operation between two samples in milliseconds, or null if none occurred. `seconds`
+ * and `events` name the counters of total time and of operations. Skips members whose counters a restart has reset.
+ */
 function meanMs(before, after, seconds, events) {
   let [time, number] = [0, 0];
   for (const member of after.members) {
@@ -60,7 +63,10 @@ function meanMs(before, after, seconds, events) {
   return number > 0 ? (1000 * time) / number : null;
 }
 
-/** A mean over all members would hide one slow disk, which also completes the fewest fsyncs. */
+/**
+ * Returns the slowest member's mean fsync time. A mean over all members would hide one slow disk, which also
+ * completes the fewest fsyncs.
+ */
 function slowestFsyncMs(before, after) {
   const means = after.members.map((member) => meanMs(before, { members: [member] }, "sync_s_total", "syncs_total"));
   return means.some((mean) => mean !== null) ? Math.max(...means) : null;
@@ -175,8 +181,10 @@ function findingsCard({ findings }) {
   return card("Findings", null, each, !(each.length && me.metrics) && nothing);
 }
 
-/** Backups come from the management listener. `bound` is its URL as the node has bound it, if it has one.
- * Only admins learn that, so others type it. */
+/**
+ * Renders the card with the backup command, which needs the management listener's URL. `bound` is that URL, if the
+ * node has such a listener. The node reports it only to admins, so other users must type it.
+ */
 function backupCard(bound = "") {
   if (!bound && me.admin)
     return card("Backup", muted("This node has no management listener. Use raftkv backup --config on its host"));

@@ -27,25 +27,31 @@ const JSON_TYPE = /^[^;]*[/+]json\s*(;|$)/i;
 const UNITS_S = { "": 1, s: 1, m: 60, min: 60, h: 3600, d: 86_400 };
 const DURATION = "\\s*([1-9][0-9]*) ?(s|min|m|h|d|)\\s*";
 
-/** Unsaved edits by user and URL, each with the version that it began from. They survive a look at another page. */
+/** Unsaved edits by user and URL, each with the version that it is based on. They survive navigation. */
 const drafts = new Map();
 
 addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
 
-/** A text field turns every line end into \n. Returns the value's own, or null if the field would damage the value. */
+/**
+ * Returns the value's line ending, which must be restored because a textarea converts all line endings to \n. Returns
+ * null if the value cannot be edited as text: it is too large, binary, or has mixed or bare \r line endings.
+ */
 function lineEndOf(bytes) {
   if (bytes.length > TYPED_BYTES_MAX || readable(bytes) === null) return null;
   if (!bytes.includes("\r")) return "\n";
   return /[\r\n]/.test(bytes.replaceAll("\r\n", "")) ? null : "\r\n";
 }
 
-/** A document on one line is indented for editing. One with lines of its own keeps them. */
+/** Indents single-line JSON for editing. Other text is returned unchanged. */
 function laidOut(text) {
   const lines = isDocument(text) && !text.trim().includes("\n") ? indented(text) + text.match(/\s*$/)[0] : text;
   return lines.length > 2 * TYPED_BYTES_MAX ? text : lines;
 }
 
-/** The fields for a value: a text, or a file. `read()` returns its bytes. `faultOf` says why bytes are broken JSON. */
+/**
+ * Creates the inputs for a value: a textarea and a file picker. The result's `read()` returns the value's bytes.
+ * `faultOf(bytes)` returns the JSON error to display, or "".
+ */
 function valueFields(initial, { isStored, problem, changed, faultOf }) {
   let [bytes, lineEnd] = [initial, null];
   const area = el("textarea", {
@@ -100,7 +106,10 @@ function valueFields(initial, { isStored, problem, changed, faultOf }) {
   return { area, about: el("div", { class: "about" }, about, tools), file, describe, read: () => bytes };
 }
 
-/** Why a value is not JSON, if its content type, the version `seen` or its beginning says that it should be. */
+/**
+ * Returns the parse error of a value that should be JSON, or "". Whether it should be is inferred from its content
+ * type, its previous version `seen`, or its first characters.
+ */
 function brokenJson(bytes, contentType, seen, wasDocument) {
   const isMeant =
     JSON_TYPE.test(contentType) ||
@@ -111,7 +120,7 @@ function brokenJson(bytes, contentType, seen, wasDocument) {
   return text === null ? "it is not UTF-8 text" : jsonFault(text);
 }
 
-/** `read()` returns the seconds to live: undefined leaves the lease as it is, and 0 removes it. */
+/** Creates the TTL inputs. `read()` returns the TTL in seconds, undefined to keep the lease, or 0 to detach it. */
 function lifeFields(seen, draft) {
   const time = input({
     value: draft?.ttlS ? `${draft.ttlS} s` : undefined,

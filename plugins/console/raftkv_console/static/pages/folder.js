@@ -37,7 +37,10 @@ function commandLine(name, options, prefix) {
   return command([...words, shellWord(prefix)].filter(Boolean).join(" "));
 }
 
-/** `changed` are the folders that a revert must bring back, in this order; the last one has the result. */
+/**
+ * Renders the success message, with ways to undo the change. `changed` lists the affected folders in the order in
+ * which to revert them; the message links to the last one.
+ */
 function result(title, plan, changed, place, home) {
   const takeBack = () => undo(place, plan.steps.flat(), () => go(href("keys", { prefix: home })));
   const open = link(href("keys", { prefix: changed.at(-1) ?? home }), "Open the folder", "button");
@@ -52,8 +55,8 @@ function result(title, plan, changed, place, home) {
 }
 
 /**
- * A form whose `fields` lead to a preview, and that to the change. `prepare` returns `{plan, changed}`, and may
- * have a `check` that returns a warning after the change.
+ * Renders a form with `fields` that previews a change and then executes it. `prepare` returns
+ * `{plan, changed, check}`. The optional `check` runs after the change, and may return a warning.
  */
 async function changePage(root, prefix, [verb, done], fields, prepare) {
   const [problem, outcome, preview] = [el("div"), el("div"), el("div")];
@@ -213,7 +216,7 @@ const ACTIONS = new Map([
   ["export", ["Export", exportPage, "All keys are saved as of one revision."]],
 ]);
 
-/** Links to what the user may do with a folder. */
+/** Renders links to the folder actions that the user has permission for. */
 export function folderActions(prefix, hasKeys) {
   const [reads, writes] = ["read", "write"].map((right) => mayUsePrefix(right, prefix));
   const isFolder = hasKeys && prefix !== "";

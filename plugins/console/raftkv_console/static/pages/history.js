@@ -1,4 +1,4 @@
-// The latest changes, the versions of a key, or a folder as it was at a time.
+// The History page: the latest changes, the versions of a key, or a folder at an earlier time.
 
 import { get } from "../lib/api.js";
 import { fromText, shown, textOf } from "../lib/bytes.js";
@@ -33,7 +33,7 @@ import {
 const PAGE_VERSIONS = 20;
 const SHORTCUTS = { "5 minutes ago": 300_000, "An hour ago": 3_600_000, "A day ago": 86_400_000 };
 
-/** `previous` is undefined if the version before this one is not at hand. */
+/** Renders one version of a key as a diff from `previous`, which is undefined if that version is unavailable. */
 function versionCard(version, previous, action) {
   const isNew = version.number === 1;
   const [verb, kind] =
@@ -82,11 +82,11 @@ async function keyHistory(root, { key, before }, signal) {
   };
   const actionFor = (version) => {
     if (version.revision === current.revision) return badge("current");
-    // Without its lease, the value of a key that had one would stay for ever.
+    // Restoring a leased version to a key that has no lease now would make the value permanent.
     const mayReturn = version.value !== null && mayWrite(key) && (!version.lease || current.lease);
     return mayReturn && button("Restore", () => bringBack(version), "", `Restore revision ${version.revision}`);
   };
-  const listed = more && versions.length > 1 ? versions.slice(0, -1) : versions; // the last one is only compared with
+  const listed = more && versions.length > 1 ? versions.slice(0, -1) : versions; // the last is only a diff's base
   const end = more
     ? link(href("history", { key, before: listed.at(-1).revision }), "Older versions", "button")
     : compacted > 0 && muted(`The history begins at revision ${compacted}. Older versions are only in backups.`);
@@ -94,7 +94,7 @@ async function keyHistory(root, { key, before }, signal) {
   root.append(el("ol", { class: "timeline" }, cards), el("p", {}, end));
 }
 
-/** A time as the value of a `datetime-local` field. */
+/** Formats a date as the value of a `datetime-local` input. */
 function localTime(date) {
   return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 19);
 }

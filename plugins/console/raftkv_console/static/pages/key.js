@@ -1,4 +1,4 @@
-// One key: its value, and who wrote it when. Editing is a page of its own.
+// The page of one key: its value, writer and time of change. The editor is in `edit.js`.
 
 import { shown, textOf, toArray } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";

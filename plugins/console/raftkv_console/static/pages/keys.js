@@ -1,4 +1,4 @@
-// A folder of keys, or a search below it.
+// The Keys page: lists a folder, or searches it.
 
 import { fromText, shown, textOf } from "../lib/bytes.js";
 import { el } from "../lib/dom.js";

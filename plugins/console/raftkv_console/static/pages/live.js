@@ -1,5 +1,5 @@
-// Changes as they come. It asks for them page by page, a few times a second at most, so its cost has a limit however
-// busy the store is. If it cannot keep up, it skips ahead and says so.
+// The Live page: shows changes as they happen. It polls for one page of changes a few times a second at most, which
+// bounds its cost however busy the store is. If it falls behind, it skips ahead and reports the gap.
 
 import { get, nodeUrl, repeat } from "../lib/api.js";
 import { field, fromText, shellWord, shown, textOf } from "../lib/bytes.js";
@@ -35,7 +35,7 @@ const ROWS_MAX = 200;
 const BEHIND_MS_MAX = 2000;
 const TITLES = ["Seen", "Change", "Key", "Value", "Writer", "Revision"];
 
-/** A page of changes does not name who deleted a key, so the key's history is asked. */
+/** Renders one change. A delete event lacks the user, which is therefore fetched from the key's history. */
 function changeRow(change, seen, whenSeen, signal) {
   const key = field(change, "key");
   const isDelete = change.type === "delete";
@@ -56,7 +56,7 @@ function changeRow(change, seen, whenSeen, signal) {
 
 class Feed {
   rows = el("tbody");
-  /** The store's newest `revision` at some `time`. The feed is behind if it takes long to get there. */
+  /** The store's newest `revision` as sampled at `time`. The feed skips ahead if it takes too long to reach it. */
   goal = { revision: 0 };
 
   constructor(prefix, after, pageSignal) {

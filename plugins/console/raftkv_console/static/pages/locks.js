@@ -26,7 +26,7 @@ import {
 const INTERVAL_MS = 2000;
 const PAGE_ROWS = 50;
 const LISTED_MAX = 10;
-/** The node lists no more keys of a lease. */
+/** The most keys that the node returns for one lease. */
 const LEASE_KEYS_MAX = 1024;
 const KINDS = {
   locks: { title: "Locks", one: "lock", holder: "Holder", none: "Nobody holds a lock" },
@@ -34,7 +34,7 @@ const KINDS = {
   semaphores: { title: "Semaphores", one: "semaphore", holder: "Holders", none: "Nobody holds a semaphore" },
 };
 
-/** The requests for all names of a kind that the user's rules cover. */
+/** Returns the queries, each `{prefix}` or `{name}`, for the locks of a `kind` that the user may read. */
 function sourcesOf(kind) {
   const root = `${kind}/`;
   return rules().flatMap(({ start, isPrefix }) => {
@@ -45,7 +45,10 @@ function sourcesOf(kind) {
   });
 }
 
-/** One page of names: `{names, next}`. `place` is `next` of the page before: the source, and where it goes on. */
+/**
+ * Fetches one page of locks, elections or semaphores: `{names, next}`. `place` is the previous page's `next`, a
+ * cursor that holds an index into `sourcesOf(kind)` and the name to continue after.
+ */
 async function readNames(kind, place, signal) {
   const [, first = 0, after] = place?.match(/^(\d+):(.*)$/s) ?? [];
   const names = [];
@@ -121,7 +124,7 @@ function leasesTable(leases, endButton) {
   return table(titles, el("tbody", {}, rows), "leases");
 }
 
-/** One of a lease's keys, which may be a claim. */
+/** Renders a key that is attached to a lease. The key of a lock's holder or waiter is shown by the lock's name. */
 function leasedKey(key, lease) {
   const [, kind, name, id] = key.match(/^(locks|elections|semaphores)\/([^/]+)\/([0-9a-f]+)$/) ?? [];
   if (id !== lease) return el("li", {}, "the key ", link(href("key", { key }), shown(key), "key"));
@@ -182,7 +185,7 @@ async function leasePage(root, lease, signal) {
   });
 }
 
-/** Says that a list is empty only as far as the user can know it. */
+/** Returns the text for an empty list, which mentions if the user's permissions may hide entries. */
 function noneOf(kind) {
   if (mayUsePrefix("read", `${kind}/`)) return KINDS[kind].none;
   return sourcesOf(kind).length ? `None among the ${kind} that your token may see` : `Your token may not see ${kind}`;
@@ -234,7 +237,7 @@ async function listsPage(root, parameters, signal) {
   }
 
   await refresh();
-  // While a question is open, the button that opened it must stay, to get the focus back.
+  // Do not refresh while a dialog is open: the focus must return to the button that opened it.
   const step = async () => root.querySelector("dialog") || refresh();
   repeat(step, INTERVAL_MS, signal, (error) => showFailure(problem, error));
 }

@@ -1,11 +1,11 @@
-// Asks for a token.
+// The sign-in page, which prompts for a token.
 
 import { token } from "../lib/api.js";
 import { el } from "../lib/dom.js";
 import { sentence } from "../lib/format.js";
 import { form, input, labelled, notice, submit } from "../parts/widgets.js";
 
-/** `refusal` is why the last token was not accepted, or null. */
+/** `refusal` is the error with which the node rejected the previous token, or null. */
 export function signInPage(root, refusal, proceed) {
   const field = input({
     type: "password",

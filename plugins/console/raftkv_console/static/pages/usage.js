@@ -1,4 +1,4 @@
-// Who uses what: the traffic of each name, as in `raftkv top`; quotas, and space by folder, as in `raftkv du`.
+// The Usage page: traffic by user, as in `raftkv top`; quotas; and space by folder, as in `raftkv du`.
 
 import { get, paced, repeat, rest } from "../lib/api.js";
 import { field, percentDecoded, shown, visible } from "../lib/bytes.js";
@@ -33,7 +33,7 @@ function shareOf(used, most) {
   return most ? used / most : 1;
 }
 
-/** A number; if it has a limit, also that and a bar. */
+/** Renders the amount `used`. If there is a limit `most`, also shows that limit and a progress bar. */
 function gauge(used, most, format = number) {
   if (typeof most !== "number") return format(used);
   const share = shareOf(used, most);
@@ -42,7 +42,7 @@ function gauge(used, most, format = number) {
   return el("span", {}, format(used), " ", muted(`of ${format(most)}`), bar);
 }
 
-/** The first rows as a table. Only an admin gets `action`, a last column. */
+/** Renders the first ROWS_MAX rows as a table. Admins get an extra column with `action(row)`. */
 function listing(titles, rows, cellsOf, action) {
   const hasAction = me.admin && action;
   const columns = hasAction ? [...titles, "Limits"] : titles;
@@ -124,7 +124,7 @@ function foldersCard(prefix, folders, state, limit) {
   return card("Folders", muted(`${size(total)} in ${count(keys, "key")}${state}`), rows);
 }
 
-/** A name whose reads are limited has to wait between pages. */
+/** Fetches one page of `/v1/usage`, and retries while the user is rate-limited. */
 async function readPage(prefix, after, signal) {
   for (;;) {
     try {
@@ -136,7 +136,10 @@ async function readPage(prefix, after, signal) {
   }
 }
 
-/** Adds up the pages, and calls `show` after each. A user who may not read all gets a row for each of their parts. */
+/**
+ * Sums the usage by folder, and calls `show` after each page. A user who may not read all of `prefix` gets one row
+ * for each prefix that they may read.
+ */
 async function countFolders(prefix, show, signal) {
   const isWhole = mayUsePrefix("read", prefix);
   const sums = new Map();
@@ -166,7 +169,7 @@ export async function usagePage(root, { prefix = "" }, signal) {
   const below = me.admin ? "Who uses how much, and their limits." : "What you use, and your limits.";
   root.append(heading(title, { above, below }), problem, traffic, limits, uncounted, folders);
 
-  // Buttons outlive the round that made them, so they look their row up when they are pressed.
+  // Buttons are reused across refreshes, so they look up their row's current data when clicked.
   let [top, quotas] = [null, []];
   const afterEdit = () => attempt(problem, refresh);
   const limitName = (name) => editRates(top.callers.find((row) => row.name === name)).then(afterEdit);
@@ -185,10 +188,10 @@ export async function usagePage(root, { prefix = "" }, signal) {
   }
 
   const refresh = () => Promise.all([refreshQuotas(), prefix || refreshTraffic()]);
-  await attempt(problem, refresh); // a name that is over its rate still sees its traffic
+  await attempt(problem, refresh); // a rate-limited user can still see their traffic
   const show = (rows, state) => update(folders, foldersCard(prefix, rows, state, limitPrefix));
   attempt(uncounted, () => countFolders(prefix, show, signal));
-  // While a dialog is open, the button that opened it must stay, to get the focus back.
+  // Do not refresh while a dialog is open: the focus must return to the button that opened it.
   const step = async () => root.querySelector("dialog") || refresh();
   repeat(step, INTERVAL_MS, signal, (error) => showFailure(problem, error));
 }

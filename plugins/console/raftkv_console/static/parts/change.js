@@ -1,4 +1,4 @@
-// Makes one change to a key, and lets the user settle a conflict.
+// Makes one change to a key, and lets the user resolve a conflict.
 
 import { fill } from "../lib/dom.js";
 import { go, href } from "../lib/routes.js";
@@ -7,8 +7,8 @@ import { conflict } from "./difference.js";
 import { attempt, button, toast } from "./widgets.js";
 
 /**
- * Replaces the version `seen` by `wanted()`, unless that is null, then shows the key. A failure or conflict appears
- * in `place`. `settled` is called once the user's version is no longer needed.
+ * Replaces the version `seen` with the result of `wanted()`, then opens the key's page. Does nothing if that result
+ * is null. Shows an error or conflict in the element `place`. Calls `settled` once the edit is saved or discarded.
  */
 export function change(place, key, seen, wanted, settled = () => {}) {
   const finish = (message) => {

@@ -1,4 +1,4 @@
-// Shows what differs between two values, line by line, and a conflict between two versions.
+// Renders a line diff of two values, and the conflict view after a failed compare-and-set.
 
 import { el } from "../lib/dom.js";
 import { count, moment, size } from "../lib/format.js";
@@ -19,7 +19,7 @@ function commonStart(one, other) {
   return at;
 }
 
-/** The lines of both values, in a form that suits both. A missing value has none. */
+/** Splits two values into lines of the same format: hex dump, indented JSON or text. Null gives no lines. */
 function linesOf(values) {
   const texts = values.map((value) => readable(value ?? ""));
   const split = (each) => each.map((text, index) => (values[index] === null ? [] : text.split("\n")));
@@ -36,7 +36,7 @@ function linesOf(values) {
   return { lines: split(texts) };
 }
 
-/** A long line is shown from where it begins to differ from its counterpart. */
+/** Truncates a long line to the part where it starts to differ from `counterpart`. */
 function excerpt(line, counterpart) {
   if (line.length <= LINE_CHARACTERS_MAX) return line;
   const start = Math.max(0, commonStart(line, counterpart) - 40);
@@ -52,7 +52,7 @@ function lineAt(lines, index) {
   return el(tag, { class: "line" }, spoken && el("span", { class: "spoken" }, spoken), printable(text));
 }
 
-/** Each value is a byte string, or null if the key did not exist. */
+/** Renders the diff of two values. Each is a byte string, or null if the key did not exist. */
 export function difference(before, after) {
   if (before === after) return el("p", { class: "padded" }, muted("The value is the same."));
   const { lines: both, isCut } = linesOf([before, after]);
@@ -80,14 +80,14 @@ function side(title, version, about) {
   return card(title, muted(parts.join(" · ")), body);
 }
 
-/** A write keeps the lease of the version that it replaces, which may not be the one that the user began with. */
+/** Returns a warning if the key's lease changed during the edit, since saving keeps the key's current lease. */
 function leaseWarning(seen, mine, theirs) {
   if (mine.value === null || mine.ttlS !== undefined || seen.lease === theirs.lease) return null;
   if (theirs.lease) return `Your version would expire with their lease ${theirs.lease}.`;
   return "The key no longer has a lease, so your version would stay until somebody deletes it.";
 }
 
-/** Shows both versions after a failed compare-and-set on the version `seen`. `actions` are the ways to go on. */
+/** Shows both versions after a failed compare-and-set on `seen`. `actions` are the buttons that resolve it. */
 export function conflict(seen, mine, theirs, actions) {
   const who = theirs.writer ?? "Somebody";
   const about = [theirs.revision && `revision ${theirs.revision}`, theirs.time && moment(theirs.time)];

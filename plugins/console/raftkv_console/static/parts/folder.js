@@ -19,7 +19,10 @@ export function entryLink(target, kind, name) {
   return el("a", { href: target, class: `entry ${kind}` }, icon(kind), el("span", { class: "key" }, name));
 }
 
-/** `row` is the key's row in a list, if it is known; it may lack the value. `wanted` is a text to highlight in that. */
+/**
+ * Renders the table row of a key. `row` is the key's entry in a list response, if available, and may lack the value.
+ * `wanted` is a search text to highlight in the value.
+ */
 export function keyRow(target, name, row = {}, wanted = "") {
   const value = "value" in row || "value_base64" in row ? excerpt(row, wanted) : null;
   const holds = value && el("div", { class: "holds" }, value, row.lease && badge("leased"));
@@ -31,7 +34,7 @@ export function entriesTable(rows) {
   return table(TITLES, el("tbody", {}, rows), "entries");
 }
 
-/** A user who may not read the whole folder sees the parts that their rules name. */
+/** Fetches one page of a folder. If the user may not read all of it, lists their permitted keys and prefixes. */
 async function readPage({ prefix, after, revision }, signal) {
   if (!mayUsePrefix("read", prefix)) {
     const parts = readableParts(prefix);
@@ -51,7 +54,7 @@ export async function countKeys(prefix, revision, signal) {
   return (await get("/v1/kv", parameters, signal)).count;
 }
 
-/** Counts only the folders that are scrolled into view: a count reads every key. */
+/** Counts a folder's keys only when it scrolls into view, because a count reads every key. */
 function countWhenSeen(cells, revision, signal) {
   const whenSeen = lazily(signal);
   for (const [cell, folder] of cells) {
@@ -64,7 +67,10 @@ function countWhenSeen(cells, revision, signal) {
   }
 }
 
-/** Returns null if the folder is empty. `links` has functions for the URL of a `folder`, a `key` and a `page`. */
+/**
+ * Renders one page of a folder, or returns null if the folder is empty. `place` is `{prefix, after, revision}`.
+ * `links` has functions that return the URL of a `folder`, a `key` and a `page`.
+ */
 export async function folderTable(place, links, signal) {
   const { folders, keys, after } = await readPage(place, signal);
   if (!folders.length && !keys.length && place.after === undefined) return null;

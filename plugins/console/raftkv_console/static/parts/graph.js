@@ -1,4 +1,4 @@
-// A figure with a small graph of its last two minutes.
+// Shows a metric's current value, with a small graph of the last two minutes.
 
 import { el, svg } from "../lib/dom.js";
 import { number } from "../lib/format.js";

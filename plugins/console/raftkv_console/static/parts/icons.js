@@ -1,4 +1,4 @@
-// Line icons on a grid of 24. They only decorate: the text beside them has the meaning.
+// Line icons on a 24 × 24 grid. They are decorative, and hidden from screen readers.
 
 import { svg } from "../lib/dom.js";
 

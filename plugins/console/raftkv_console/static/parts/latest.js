@@ -1,4 +1,4 @@
-// The latest changes of a folder, one card for each revision, with who made it and an undo.
+// Shows the latest changes in a folder: one card per revision, with its writer and an Undo button.
 
 import { readLatest, readRevision, readVersion } from "../lib/changes.js";
 import { el, fill } from "../lib/dom.js";
@@ -13,7 +13,10 @@ import { badge, button, card, empty, link, muted, when } from "./widgets.js";
 const PAGE_REVISIONS = 20;
 const SHOWN_KEYS_MAX = 5;
 
-/** A rename also changes keys outside the folder in view. Undoing only one half would lose the keys. */
+/**
+ * Fetches a revision's writes to all keys that the user may write, not only those in the displayed folder. A rename
+ * may span two folders, and undoing only one half would lose the keys.
+ */
 function wholeChange(revision, signal) {
   const ranges = rules("write").map(({ start, isPrefix }) =>
     isPrefix ? { prefix: start } : { start, end: `${start}\0` },

@@ -1,4 +1,4 @@
-// The dialogs in which an admin sets a quota on a prefix, or the rate limits of a name.
+// The dialogs in which an admin sets a quota on a prefix, or the rate limits of a user.
 
 import { request } from "../lib/api.js";
 import { fromText, percentEncoded, shown } from "../lib/bytes.js";
@@ -18,14 +18,14 @@ const RATE_LIMITS = {
 
 const isSize = (name) => name.includes("bytes");
 
-/** A limit as one would type it. A size gets the largest unit that leaves it exact. */
+/** Formats a limit for an input field. A size uses the largest unit that needs no rounding. */
 function typed(name, limit) {
   if (typeof limit !== "number") return "";
   const power = isSize(name) && limit ? UNITS.findLastIndex((_unit, each) => limit % 1024 ** each === 0) : 0;
   return `${limit / 1024 ** power} ${UNITS[power]}`.trim();
 }
 
-/** Null for an empty field. Units are those of `raftkv quota set`. */
+/** Parses a limit from an input field, with the units of `raftkv quota set`. Returns null if the field is empty. */
 function parsed(name, label, text) {
   if (!text) return null;
   const [, number, unit, isBinary] =
@@ -36,7 +36,7 @@ function parsed(name, label, text) {
   throw new Error(`${label}: type ${isSize(name) ? "a size such as 100 KiB or 1.5 GiB" : "a whole number"}`);
 }
 
-/** `save` gets only the limits that were edited, so that the others keep what another admin set meanwhile. */
+/** Opens a dialog for limits. `save` gets only the edited ones, to preserve another admin's concurrent changes. */
 function edit({ title, hint, subject, labels, limits, save, remove }) {
   const dialog = el("dialog", { class: "limits", "aria-labelledby": "question" });
   const outcome = el("div");
@@ -81,7 +81,10 @@ export function prefixName(prefix) {
   return prefix ? shown(prefix) : "the whole store";
 }
 
-/** Without `prefix` it asks for one. `quota` is a row of `/v1/quotas`, if the prefix has one. */
+/**
+ * Opens the quota dialog, which prompts for `prefix` if none is given. `quota` is the prefix's row of `/v1/quotas`,
+ * if it has a quota.
+ */
 export function editQuota(prefix, quota) {
   const box = input({ class: "key", required: true, placeholder: "red/" });
   const target = () => `/v1/quotas${query({ prefix: prefix ?? fromText(box.value) })}`;
@@ -96,7 +99,7 @@ export function editQuota(prefix, quota) {
   });
 }
 
-/** Without `caller`, a row of `/v1/top`, it asks for a name. */
+/** Opens the rate limit dialog for `caller`, a row of `/v1/top`. Without `caller`, it prompts for a user. */
 export function editRates(caller) {
   const box = input({ required: true, placeholder: "red" });
   return edit({

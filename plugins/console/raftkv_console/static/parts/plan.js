@@ -1,4 +1,4 @@
-// Shows what a change of many keys will do, makes it, and offers to undo it.
+// Previews a change of many keys, executes it, and offers to undo it.
 
 import { shown } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
@@ -19,7 +19,7 @@ export function kindBadge(kind) {
   return badge(kind, TONES[kind]);
 }
 
-/** One key, which opens to show its difference. `more` follows its name. */
+/** Renders a write as a row that expands to show its diff. The elements in `more` follow the key's name. */
 export function writeRow(write, ...more) {
   const { key, seen, wanted } = write;
   const summary = el("summary", {}, kindBadge(kindOf(write)), el("span", { class: "key" }, shown(key)), more);
@@ -57,7 +57,7 @@ export function consequences(plan) {
   );
 }
 
-/** Writes a plan, with its progress or failure in `place`. Calls `finish` once all is written. */
+/** Executes a plan, and shows its progress or error in the element `place`. Calls `finish` on success. */
 export function carryOut(place, plan, finish) {
   const writer = new Writer(plan);
   const progress = () => `${number(writer.done)} of ${count(plan.steps.length, "key")} done.`;
@@ -70,7 +70,7 @@ export function carryOut(place, plan, finish) {
       await writer.run(() => fill(status, progress()));
     } catch (error) {
       const undoPart = () => undo(place, plan.steps.slice(0, writer.done).flat(), () => fill(place));
-      const mayContinue = error.retryable || error.isUnknown; // the last part may then be written too
+      const mayContinue = error.retryable || error.isUnknown; // the failed transaction may have been applied
       const part =
         writer.done > 0 &&
         el("p", { class: "actions" }, progress(), !mayContinue && button("Undo that part", undoPart));
@@ -87,7 +87,7 @@ export function carryOut(place, plan, finish) {
   return run();
 }
 
-/** Shows what it takes to undo `writes`, and asks. `writes` may be a promise. */
+/** Previews the undo of `writes`, and executes it if the user confirms. `writes` may be a promise. */
 export async function undo(place, writes, finish) {
   let plan;
   try {

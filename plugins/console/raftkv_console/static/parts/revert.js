@@ -1,4 +1,4 @@
-// Shows how a folder differs from an older revision, and brings that revision back.
+// Shows how a folder differs from an older revision, and reverts it to that revision.
 
 import { get, newIdempotencyKey, paced, request } from "../lib/api.js";
 import { field, shown } from "../lib/bytes.js";
@@ -12,7 +12,7 @@ import { attempt, button, card, confirm, empty, muted, notice, toast } from "./w
 
 const SHOWN_MAX = 50;
 
-/** Reads all parts of the difference, but keeps only the first changes. */
+/** Fetches all pages of a revert's preview. Counts every change, but keeps only the first SHOWN_MAX. */
 async function readPlan(prefix, to, report, signal) {
   const plan = { changes: [], created: 0, changed: 0, deleted: 0, total: 0, leased: 0, parts: 0 };
   const needed = { revisions: 0, bytes: 0 };
@@ -35,7 +35,10 @@ async function readPlan(prefix, to, report, signal) {
   return plan;
 }
 
-/** Adds a part to the use of the quotas. Returns the prefix of one that would refuse it. */
+/**
+ * Adds the effect of reverting `writes` to the usage in `quotas`. Returns the prefix of the first quota that would be
+ * exceeded, or undefined.
+ */
 function overfilledQuota(quotas, writes) {
   for (const quota of quotas.filter((each) => !each.counting)) {
     const prefix = field(quota, "prefix");
@@ -53,7 +56,7 @@ function overfilledQuota(quotas, writes) {
   return undefined;
 }
 
-/** What happened to the key since the older revision. */
+/** Converts an entry of the preview to a write from the key's old version (`seen`) to its current one (`wanted`). */
 function writeOf(change) {
   const [seen, wanted] = [change.old, change.current].map((row) => (row ? versionOf(row) : MISSING));
   return { key: field(change, "key"), seen, wanted };
@@ -78,7 +81,7 @@ function consequences(plan) {
   );
 }
 
-/** Returns a function that writes the plan. After a failure, calling it again continues with the same request. */
+/** Returns a function that executes the revert. After a failure, calling it again resumes at the failed request. */
 function writerOf(prefix, to, plan, report) {
   const id = newIdempotencyKey();
   let [next, part, written] = [`/v1/revert${query({ prefix, to, revision: plan.revision })}`, 0, 0];

@@ -1,4 +1,4 @@
-// Searches below a folder, step by step. It shows how far it is, and can be stopped and continued.
+// Searches a folder and its subfolders page by page. The search shows its progress, and can be stopped and resumed.
 
 import { get, paced } from "../lib/api.js";
 import { field, shown, textOf } from "../lib/bytes.js";
@@ -15,7 +15,7 @@ class Search {
   searched = 0;
   found = 0;
   total = null;
-  /** Ends the current run; null between runs. */
+  /** The AbortController of the running search; null while it is stopped. */
   running = null;
   table = entriesTable([]);
   results = el("div");
@@ -58,7 +58,7 @@ class Search {
     this.draw();
   }
 
-  /** Without the total, the search still shows how many keys it has seen. */
+  /** Counts the keys to search, for the progress bar. If that fails, the search continues without a total. */
   async countAll() {
     const folders = readableParts(this.prefix).filter((part) => part.isPrefix);
     const counts = folders.map((part) => countKeys(part.start, undefined, this.signal));

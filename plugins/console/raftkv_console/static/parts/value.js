@@ -1,4 +1,4 @@
-// Shows a value as text, JSON or bytes. Only its beginning is laid out at first, so that a large one costs little.
+// Shows a value as text, JSON or bytes. Only its beginning is rendered at first, to keep large values fast.
 
 import { field, visible } from "../lib/bytes.js";
 import { el, fill } from "../lib/dom.js";
@@ -42,7 +42,7 @@ function jsonPieces(text, pieces) {
   return { nodes, more: false };
 }
 
-/** Returns `{tabs, body}`: the buttons that choose the form, and the value in it. */
+/** Returns `{tabs, body}`: the buttons that select a display format, and the element that shows the value. */
 export function valueView(bytes) {
   const text = readable(bytes);
   const forms = [
@@ -75,7 +75,7 @@ export function valueView(bytes) {
   return { tabs: el("div", { class: "tabs", role: "group", "aria-label": "Show as" }, buttons), body };
 }
 
-/** One line of a row's value: its beginning, or the place that has the text `wanted`. */
+/** Renders a one-line preview of a row's value: its beginning, or the part that contains the text `wanted`. */
 export function excerpt(row, wanted = "") {
   if (row.value === undefined) {
     const value = field(row, "value");
@@ -92,7 +92,10 @@ export function excerpt(row, wanted = "") {
   return mask;
 }
 
-/** Saves an array of bytes or a Blob as a file. It has no type, so the browser never opens it as a page of this origin. */
+/**
+ * Saves a byte array or a Blob as a file. Its type is `application/octet-stream`, so the browser never opens it as a
+ * page of this origin.
+ */
 export function download(content, name) {
   const url = URL.createObjectURL(new Blob([content], { type: "application/octet-stream" }));
   el("a", { href: url, download: name }).click();

@@ -1,4 +1,4 @@
-// The small parts that all pages share.
+// Small UI components that all pages share.
 
 import { shown } from "../lib/bytes.js";
 import { el, fill, update } from "../lib/dom.js";
@@ -26,7 +26,7 @@ export function heading(title, { above, below, actions } = {}) {
   );
 }
 
-/** The heading of a key or folder: its last part, below links to the folders that contain it. */
+/** Renders the heading of a key or folder: its last path segment, with breadcrumb links to its parent folders. */
 export function pathHeading(path, { verb, ...options }) {
   const parts = path.match(/[^/]*\/|[^/]+/g) ?? [];
   const links = ["", ...parts.slice(0, -1)].map((part, index) =>
@@ -41,7 +41,7 @@ export function link(target, text, kind) {
   return el("a", { href: target, class: kind }, text);
 }
 
-/** Ignores presses until `action` has ended. It does not disable the button, which would lose the focus. */
+/** Creates a button that ignores clicks while `action` runs. Disabling the button instead would lose the focus. */
 export function button(text, action, kind = "", label = undefined) {
   const element = el("button", { type: "button", class: `button ${kind}`, "aria-label": label }, text);
   element.addEventListener("click", () => once(element, action));
@@ -67,7 +67,7 @@ async function once(element, action) {
   }
 }
 
-/** Runs `action`, and shows its failure in `place`. */
+/** Runs `action`, and shows any error in the element `place`. */
 export async function attempt(place, action) {
   fill(place);
   try {
@@ -89,7 +89,7 @@ export function labelled(text, control, kind = "") {
   return el("label", { class: `field ${kind}` }, el("span", {}, text), control);
 }
 
-/** Returns the label and the box in it. */
+/** Creates a labelled checkbox, and returns `[label, input]`. */
 export function checkbox(text, attributes = {}) {
   const box = el("input", { type: "checkbox", ...attributes });
   return [el("label", { class: "check" }, box, text), box];
@@ -108,7 +108,7 @@ export function muted(text) {
   return el("span", { class: "muted" }, text);
 }
 
-/** Highlights the first occurrence of `wanted`, in any case. */
+/** Highlights the first occurrence of `wanted`, ignoring case. */
 export function marked(text, wanted) {
   const at = wanted ? text.toLowerCase().indexOf(wanted.toLowerCase()) : -1;
   if (at < 0) return text;
@@ -123,7 +123,7 @@ export function empty(name, title, ...text) {
   return el("div", { class: "empty" }, icon(name), el("p", {}, el("strong", {}, title)), el("p", {}, text));
 }
 
-/** `kind` is ok, note, warning or critical. */
+/** Creates a message box. `kind` is ok, note, warning or critical. */
 export function notice(kind, title, ...children) {
   return el("div", { class: `notice ${kind}` }, icon(kind), el("div", {}, el("strong", {}, title), children));
 }
@@ -139,12 +139,12 @@ export function failure(error, retry) {
   return element;
 }
 
-/** Shows the error of a page's latest round, or none. If the node did not answer, the banner says so already. */
+/** Shows or clears the error of a page's latest poll. Connection errors are left to the banner. */
 export function showFailure(place, error) {
   update(place, error && error.status !== 0 && failure(error));
 }
 
-/** On a phone each row becomes a block, and its cells show their column's title. */
+/** Creates a table. On a phone, each row becomes a block whose cells show their column's title. */
 export function table(titles, body, kind = "") {
   const head = titles.map((title) => el("th", { scope: "col" }, title));
   return el("table", { class: kind }, el("thead", {}, el("tr", {}, head)), body);
@@ -178,7 +178,7 @@ export function toast(text) {
   toastTimer = setTimeout(() => fill(place), TOAST_MS);
 }
 
-/** Browsers have no `navigator.clipboard` for plain HTTP beyond loopback. */
+/** Copies text to the clipboard, with a fallback: `navigator.clipboard` needs HTTPS or loopback. */
 export async function copy(text) {
   const isCopied = await (navigator.clipboard?.writeText(text).then(
     () => true,
@@ -203,7 +203,7 @@ export function command(text) {
   return el("div", { class: "command" }, el("code", {}, text), copier);
 }
 
-/** Asks before something is lost. The focus begins on Cancel. Resolves to whether the user agreed. */
+/** Asks the user to confirm a destructive action, with the focus on Cancel. Resolves to whether they agreed. */
 export function confirm(title, verb, ...children) {
   const dialog = el("dialog", { "aria-labelledby": "question", "aria-describedby": "consequence" });
   const cancel = button("Cancel", () => dialog.close());
@@ -223,7 +223,10 @@ export function confirm(title, verb, ...children) {
   return showDialog(dialog).then(() => dialog.returnValue === "yes");
 }
 
-/** Resolves as soon as it closes. Its event "close" may come after the next key, which a busy button would drop. */
+/**
+ * Opens a modal dialog, and resolves as soon as it closes. Observes the `open` attribute, because the `close` event
+ * may fire after the next key press, which the still busy button that opened the dialog would ignore.
+ */
 export function showDialog(dialog) {
   document.querySelector(".page").append(dialog);
   dialog.showModal();
