@@ -596,7 +596,7 @@ class Consensus(ABC):
         self._no_membership()
 
     def refuse_to_lead(self, reason: str) -> None:  # noqa: B027
-        """Stop this member from leading until the process restarts, because its data is corrupt.
+        """Stop this member from leading until the process restarts, because its data is corrupt or diverged.
 
         If it is the leader, transfer leadership at once, and ignore transfers back. Keep voting and keep the log.
         Called after `start`, and only on engines that declare the capability `replicated`.

@@ -153,10 +153,11 @@ class Authenticator:
         catch_up: Callable[[bytes], object] | None = None,
         passwords: Passwords | None = None,
     ) -> None:
-        """Create an authenticator that accepts the tokens in `file` and, with `names`, stored users.
+        """Create an authenticator that accepts the tokens in `file` and the credentials of stored users.
 
-        With neither, every client is an admin. `catch_up(token)` raises SignInPending until the cache `users` has all
-        changes made before the first call with that token.
+        If there is no `file` and `names` is false, authentication is off, and every client is an admin.
+        `catch_up(token)` raises SignInPending until the cache `users` has all changes made before the first call with
+        that token.
         """
         self._exchange = exchange
         self._catch_up = catch_up

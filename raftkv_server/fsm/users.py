@@ -222,7 +222,7 @@ class Users:
     ) -> dict[str, User]:
         """Return updated records of the users who have a changed role.
 
-        Deleted roles are removed, and losing any access increments the user's permissions version.
+        Deleted roles are removed, and losing any access raises the user's permissions version.
         """
         changed = {name for name, role in role_changes.items() if role != self.roles.get(name)}
         deleted = {name for name, role in role_changes.items() if role is None}
