@@ -64,11 +64,11 @@ class Entry(NamedTuple):
     """The revision of its last change."""
     content_type: str = ""
     created: int | None = None
-    """The revision that created it. Ranges and transactions set this field and the next; `get` does not."""
+    """The revision that created the key. Ranges and transactions set this field and `version`; `get` does not."""
     version: int | None = None
     """The number of times it was written since then, counting its creation."""
     lease: str | None = None
-    """The id of the lease that it ends with. A key with a `ttl` has one too."""
+    """The id of the lease that the key is attached to. A key that was put with a `ttl` has a lease too."""
     writer: str = ""
     """The user who wrote it last; empty if the request was not authenticated as a user."""
 

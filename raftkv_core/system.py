@@ -51,7 +51,7 @@ __all__ = [
 
 IS_LINUX: Final[bool] = sys.platform == "linux"
 MAPS_FILL_FILES: Final[bool] = sys.platform == "win32"
-"""Whether a file takes as much disk space as its memory map is large."""
+"""Whether a memory-mapped file takes disk space for the full size of its map, instead of being sparse."""
 FREE_INODES_MIN: Final = 32
 """Number of free inodes below which a disk counts as full: a node needs a few new files, and so do other programs."""
 _ZEROS_BYTES: Final = 1 << 20
@@ -95,9 +95,10 @@ if sys.platform != "win32":
         return os.pwrite(descriptor, data, offset)
 
     def lock(descriptor: int, *, shared: bool = False) -> None:
-        """Lock a file or directory until it is closed.
+        """Lock a file or directory until `descriptor` is closed.
 
-        A `shared` lock, only for directories, blocks; an exclusive lock raises BlockingIOError instead.
+        By default the lock is exclusive, and the call raises BlockingIOError if it is already held. With `shared`,
+        which is only for directories, the call waits until no exclusive lock is held.
         """
         fcntl.flock(descriptor, fcntl.LOCK_SH if shared else fcntl.LOCK_EX | fcntl.LOCK_NB)
 

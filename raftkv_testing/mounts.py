@@ -34,7 +34,7 @@ _SHUTDOWN: Final = 0x8004587D
 """ext4's `_IOR('X', 125, __u32)`."""
 
 _NO_LOG_FLUSH: Final = 2
-"""The option of that call that skips even the journal, like a power loss."""
+"""The flag that makes the shutdown ioctl skip even the journal's flush, like a power loss."""
 
 
 class Image:

@@ -57,8 +57,11 @@ def entered(netns: Path) -> Iterator[None]:
 
 
 class NamespaceHolder:
-    """Keeps open a new namespace of the given `kind` of `unshare`. Its shell ends when its standard input closes, so
-    at the latest together with this process."""
+    """Creates a Linux namespace, and keeps it alive with a helper process.
+
+    `kind` is an option of `unshare`, such as "net". The helper exits when its standard input closes, so it cannot
+    outlive this process.
+    """
 
     def __init__(self, kind: str) -> None:
         self._shell = subprocess.Popen(  # noqa: S603 - our own command

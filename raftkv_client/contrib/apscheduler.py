@@ -78,7 +78,10 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         """The thread that records due runs if the scheduler runs on an event loop, which must not block."""
         self._woken = threading.Event()
         self._ready: deque[DueJob] = deque()
-        """The run that the thread has recorded. Whoever pops it must start it or give it back."""
+        """The due job whose run is recorded in the store, but has not started yet.
+
+        The thread that pops the job must either start it or undo that record.
+        """
         self._declared: Counter[str] = Counter()
         self._warned: set[str] = set()
         self._is_next_run_given = False

@@ -25,12 +25,13 @@ from pydantic_settings import NoDecode, SettingsConfigDict, SettingsError
 __all__ = ["TypedDocument", "input_type"]
 
 _TEXTS: Final = (str, bytes, SecretStr, SecretBytes, Path, Decimal, re.Pattern)
-"""Types that would refuse a number, or round it. They get it as it is written."""
+"""Field types that would reject or round a JSON number. Such fields receive the number's original text."""
 
 
 class _Undecoded:
-    """A marker type for fields with `NoDecode`, which get stored lists and objects parsed, and other values as
-    text.
+    """Stands in for the type of a field that is annotated with `NoDecode`.
+
+    Such a field receives JSON arrays and objects in parsed form, but numbers and booleans as text.
     """
 
 

@@ -77,7 +77,7 @@ class Hold:
         self.lease = ""
         self.what = "the lease"
         self._unreleased = ""
-        """The lease, from `end` until `release` has removed it."""
+        """The id of a lease that `end` has given up locally, until `release` has revoked it on the server."""
         self._unreleased_until = -math.inf
         self.is_taken = False
         self.has_expired = False

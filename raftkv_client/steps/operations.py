@@ -1,7 +1,7 @@
 """The key-value requests of `Client` and `AsyncClient`, as sans-I/O generators that a connection pool drives.
 
-The methods of `Client` with the same names describe them. Every operation takes `timeout`, in seconds for the whole
-call including retries; None means the client's.
+Each is documented at the `Client` method of the same name. Every operation takes `timeout`, in seconds for the whole
+call including retries; None selects the client's default.
 
 Reads and writes are retried until the timeout, even if an earlier attempt may have been applied. Each write has an
 idempotency key for that (`idempotency.py`). Without one, not even a plain put could be retried: its first attempt
@@ -191,7 +191,10 @@ def query(**options: object) -> str:
 
 
 def conditions(if_revision: int) -> dict[str, str]:
-    """Headers that make a write conditional on the revision of the key's last change; 0: on its absence."""
+    """Return the headers that make a write succeed only if the key was last modified at `if_revision`.
+
+    An `if_revision` of 0 requires that the key does not exist.
+    """
     return {"if-match": f'"{index(if_revision)}"'} if if_revision else {"if-none-match": "*"}
 
 

@@ -94,7 +94,7 @@ class Verdict(Enum):
     RIVAL_CHOICES = auto()
     """Earlier runs chose several nodes that may have been recovered, so no choice is safe."""
     RECOVERED_ALONE = auto()
-    """An earlier run recovered its node, and no other node has data. Only a start of that node showed it."""
+    """Starting the only node that has data showed that an earlier failover attempt had already recovered it."""
     NEWEST_LOG = auto()
     """No node can have been recovered, so the newest log wins, as in an election."""
     NO_COMMON_EPOCH = auto()

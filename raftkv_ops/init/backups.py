@@ -53,8 +53,9 @@ def needs_new_key(draft: Draft, key_file: Path | None) -> bool:
 def set_target(draft: Draft, address: str, key_file: Path | None, credentials_file: Path | None) -> Files:
     """Configure backups to `address`, and return the files to write.
 
-    A cluster keeps its encryption key unless the key is missing from its key file. Otherwise it uses the last key in
-    that file, else the last in `key_file`, else a generated key. The choice of a first key avoids retired keys.
+    A cluster that already has an encryption key keeps it. If its key file has lost that key, it switches to the
+    file's last key. A cluster without a key takes the last key of its key file or else of `key_file`, preferring keys
+    that are not retired. If there is neither file, a key is generated.
     """
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
     address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()

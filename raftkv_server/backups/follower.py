@@ -82,7 +82,10 @@ class Follower:
         Only such an increment can be the first after a full backup, which matters if another follower took that.
         """
         self._known: set[bytes] = set()
-        """The ids of the unversioned rows that the chain has. While it is empty, the next cut brings all of them."""
+        """The ids of the unversioned rows (such as users and settings) that earlier increments contain.
+
+        If the set is empty, the next increment includes all such rows.
+        """
         self._full: BackupPosition | None = None
         """The newest full backup, until an increment ends after it."""
         self._members: list[bytes] | None = None

@@ -30,7 +30,8 @@ WORKER_CONNECTIONS: Final = 1_000
 FLEET_CONNECTIONS: Final = 12_800
 """Default connection limit of all workers together.
 
-It is enough for 10,000 clients of one user: they spread unevenly, and a worker keeps a tenth for other users.
+It is enough for 10,000 clients of one user, although connections spread unevenly over the workers, and each worker
+reserves a tenth of its limit for other users.
 """
 EXIT_TIMEOUT_S: Final = 10.0
 """Seconds after `graceful_timeout_s` in which the processes must exit."""
@@ -135,8 +136,11 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
 
     @property
     def worker_count(self) -> int:
-        """The number of workers, by default one per core. Only the workers serve reads, and for writes they need more
-        CPU time than the node. Beyond 8, the node is the bottleneck, so more workers would only use memory."""
+        """The number of worker processes: `workers` if it is set, otherwise one per core, up to 8.
+
+        Workers do most of the work: they serve the reads, and spend more CPU time on a write than the node process
+        does. Beyond 8 workers, the node process is the bottleneck, so more would only use memory.
+        """
         return self.workers or min(system.usable_cores(), AUTO_WORKERS_MAX)
 
     @property

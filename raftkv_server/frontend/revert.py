@@ -61,7 +61,7 @@ class RevertPart:
     start: bytes
     end: bytes | None
     more: bool = False
-    """Whether the next part begins at `end`."""
+    """Whether another part follows. If so, it starts at `end`."""
     changes: list[tuple[bytes, Record | None, Record | None]] = field(default_factory=list)
     """Each key that differs, with its current record and its old one."""
     leased: list[bytes] = field(default_factory=list)
@@ -69,7 +69,10 @@ class RevertPart:
     untouched: list[tuple[bytes, int]] = field(default_factory=list)
     """The first unchanged keys without a lease, with their mod revisions."""
     gaps: list[tuple[bytes, bytes | None]] = field(default_factory=list)
-    """Ranges that no compare may cover: each run of keys with leases, up to the keys before and after it."""
+    """The ranges around leased keys, which are not checked for concurrent writes.
+
+    Each covers consecutive leased keys, and extends to the neighbouring keys on both sides.
+    """
     room: tuple[int, int] = (0, 0)
     """How many revisions and bytes can still be written before `to` is compacted."""
 
@@ -176,7 +179,7 @@ def _size(record: Record | None) -> int:
 async def find_change(store: DataStore, part: RevertPart, end: bytes | None) -> tuple[int, bytes | None]:
     """Check whether any write made since the revert was planned conflicts with the keys still to be reverted.
 
-    Returns (newest revision, None) if there are none, otherwise (`part.revision`, a changed key).
+    Returns (newest revision, None) if there is no conflict, otherwise (`part.revision`, a changed key).
     """
     revision = part.revision
     newest = (await store.range(part.start, end, limit=0)).info.revision
@@ -214,7 +217,8 @@ def _transaction(part: RevertPart, idempotency_key: bytes | None, *, is_strict: 
     The transaction's compares detect writes made after `find_change` ran. Range compares detect new and changed keys,
     and with `is_strict` also deleted keys. Without `is_strict`, single-key compares must detect the deletions.
 
-    Between gaps there may be more ranges than fit. So each key that is written then has a compare of its own.
+    Leased keys (`part.gaps`) can split the range into more ranges than a transaction can compare. So if there are
+    such gaps, each written key gets its own compare.
     """
 
     def compare_key(key: bytes, mod: int) -> commands.Compare:

@@ -2,7 +2,7 @@
 
 A slow client gets time to read (`write_timeout_s`), but all clients together may leave only `answers_bytes_max`
 unread. One large event goes to all its watchers before any of them can read. To keep such an event from exceeding the
-limit and closing connections, responses with identical endings share their memory.
+limit and closing connections, identical chunks of different responses are stored only once.
 """
 
 from __future__ import annotations

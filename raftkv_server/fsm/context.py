@@ -104,8 +104,10 @@ class ApplyContext:
         self.times = Times(buffer, self.state, self.aux)
         self.quotas = Quotas(buffer, self.aux)
         self.new_cluster_format = 0
-        """If this process saw the cluster begin without data: the newest format that every member has read since.
-        Otherwise 0. It is not part of the store."""
+        """The newest data format that all members of a new cluster support, according to their reports so far.
+
+        It is 0 unless this process applied the bootstrap of an empty cluster. The value is not persisted.
+        """
         self.format_raises: list[FormatRaise] = []
         """The store format upgrades that this process has applied, oldest first."""
         self.history_bound = HistoryBound(buffer.get, self.state)

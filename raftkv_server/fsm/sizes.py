@@ -71,7 +71,10 @@ def held_by(storage: Storage) -> int:
 
 
 def check_held(sizes: int, held: int) -> None:
-    """Raise StorageTooSmall unless the engine's supported limits (`held`) include the enabled ones (`sizes`)."""
+    """Raise StorageTooSmall if the cluster allows longer keys or larger values than the storage engine supports.
+
+    Both arguments are bit masks of `LONG_KEYS` and `LARGE_VALUES`: `sizes` for the cluster, `held` for the engine.
+    """
     if lacking := sizes & ~held:
         raise StorageTooSmall(
             f"the store takes {describe(lacking)}, which this node's storage cannot hold: upgrade its plugin, or "

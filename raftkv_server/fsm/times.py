@@ -31,7 +31,7 @@ __all__ = ["TIMES_FORM", "Times", "last_revision_until", "time_of"]
 TIMES_FORM: Final = format_of(Op.TIME)
 """The format from which changes get times, and deletes record their writer."""
 TRIM_ROWS_MAX: Final = 1_024
-"""Rows of compacted revisions that one command removes."""
+"""The most timestamp rows of compacted revisions that one command deletes."""
 
 _ROW: Final = Struct(">BBQQ")
 

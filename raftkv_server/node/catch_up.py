@@ -26,10 +26,13 @@ ASK_TIMEOUT_S: Final = 2.0
 TREND_S: Final = 15.0
 """How long a member's lag must have been growing before it is reported."""
 GAP_S: Final = 45.0
-"""After this long without progress a member is stuck or down, not slow. One message may take most of it."""
+"""A member that makes no progress for this long is considered stuck or down, not slow.
+
+On a slow link, a single message may take most of this time.
+"""
 STEPS_MAX: Final = 30
 UNSTATED_FORMAT: Final = 5
-"""No release whose status lacks `format_max` reads a newer format."""
+"""The newest data format that a node can read if its release is too old to report `format_max`."""
 
 
 class _PeerStatus(msgspec.Struct):

@@ -464,7 +464,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def applied(self, wanted: KeyRange, after: int, page: ChangesPage) -> None:
         """Send the worker the watch events of the range `wanted` after revision `after`, ahead of the storage commit.
 
-        Under backpressure it is dropped, and the worker waits for the next commit.
+        Under backpressure the events are dropped, and the worker waits for the next commit.
         """
         if self.writable:
             self.send(Applied(wanted, after, page))

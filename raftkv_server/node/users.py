@@ -31,7 +31,7 @@ CONFIRM_S: Final = 0.005
 FORGET_S: Final = 30.0
 """A worker that has not polled for this long is considered dead."""
 RECONNECT_S: Final = 1.5
-"""Time that the workers of an earlier node process need to find this one."""
+"""How long running workers may take to reconnect after the node process has restarted."""
 TIMEOUT_S: Final = 5.0
 
 

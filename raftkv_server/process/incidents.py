@@ -28,7 +28,7 @@ from raftkv_core.values import Finding
 __all__ = ["INCIDENTS_FD", "LASTING", "REMEDIES", "WINDOW_S", "IncidentPipe", "inherited_pipe", "report"]
 
 INCIDENTS_FD: Final = "RAFTKV_INCIDENTS_FD"
-"""Environment variable of a child: both ends of the pipe, and its inode."""
+"""The environment variable that passes the pipe to a child process: both file descriptors, and the inode."""
 
 WINDOW_S: Final = 600.0
 """How long an incident stays reported: enough for an alert to fire and an operator to investigate."""

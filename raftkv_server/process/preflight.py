@@ -83,7 +83,10 @@ class Verdict(msgspec.Struct, frozen=True):
     """The result of checking whether the node could restart with its current files."""
 
     config: Any
-    """The `Config`; None if the file is unusable. After an upgrade, it is one of a newer release than its reader."""
+    """The loaded `Config`; None if the file is unusable.
+
+    It is untyped because, after an upgrade, the check runs a newer release than the node that reads this result.
+    """
     refusal: str = ""
     """Why the node would not start."""
 

@@ -112,7 +112,7 @@ class Writer:
         """The sequence number of the newest write request. Only the event loop changes it."""
         self.reset_count = 0
         self._first = last.index + 1
-        """Index at which the next group begins, and cuts the log."""
+        """The log index at which the next group commit starts. It replaces any entries from that index on."""
         self._prior_term = last.term
         """Term of the entry before `_first`."""
         self._entries: list[Entry] = []

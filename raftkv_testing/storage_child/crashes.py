@@ -39,7 +39,7 @@ from raftkv_testing.storage_child.steps import Death, Parent, Process, alone, ki
 __all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full", "syncs"]
 
 _Run = Callable[[list[int]], object]
-"""The operation to interrupt. It updates the list: the number of its commits, and of those that were synced."""
+"""The operation to interrupt. It records its progress in its argument: [commits made, commits synced]."""
 _Prepare = Callable[[Path], _Run]
 _Inspect = Callable[[Spec, Path], dict[str, Any]]
 

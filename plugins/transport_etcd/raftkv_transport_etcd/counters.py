@@ -1,4 +1,8 @@
-"""Names of the shared gRPC counters, per call type that etcd's Grafana dashboard distinguishes."""
+"""Names of the gRPC counters that the workers keep in shared memory.
+
+Calls are counted by type (unary, server stream, watch and lease keep-alive), which is all that etcd's Grafana
+dashboard needs.
+"""
 
 from __future__ import annotations
 

@@ -63,7 +63,10 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
 
 
 def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
-    """Return a file that `read` turns into the same keys and values. Raises Unfit for a key that it cannot hold."""
+    """Serialize `rows` in the format `chosen`, so that `read` returns the same keys and values.
+
+    Raises Unfit if the format cannot represent one of the rows.
+    """
     if (text := _write_exactly(rows, chosen, typed=typed)) is not None:
         return text.encode()
     row = next((row for row in rows if _write_exactly([row], chosen, typed=typed) is None), rows[0])

@@ -14,7 +14,7 @@ from raftkv_client.cli.formats.json_values import base64_field, json_values, row
 __all__ = ["START", "leased_note", "read", "read_parts", "write"]
 
 START: Final = re.compile(rb'\s*\{\s*"header":\s*\{[^{}]*\},\s*"kvs":\s*\[\s*\{\s*"key":')
-"""How etcdctl's own output begins, if it has keys."""
+"""Matches the start of the output of `etcdctl get -w json`, if that output contains any keys."""
 _ROW: Final = re.compile(rb'(\{\s*"key":[^{}]*\})\s*,?\s*')
 """A row has only numbers and base64, and so no braces."""
 _NO_VALUES: Final = (

@@ -30,7 +30,7 @@ END_ALL = 0
 """Send SIGTERM to every process that has not had it yet."""
 STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 PASSED_ON = (*STOPPING, signal.SIGUSR1, signal.SIGUSR2)
-"""Signals for the command. They are blocked before this program starts, so that they do not end it."""
+"""The signals to forward to the command. They are blocked before the reaper starts, so they cannot kill it."""
 TYPED = (signal.SIGINT, signal.SIGQUIT)
 """Signals of the keyboard, which the terminal also sends to the command."""
 

@@ -24,7 +24,7 @@ _TABLES: Final = ("kv", "tombstones", "lease", "lease_keys")
 """The tables that clients can list. Gaps in the history are detected on read (`change_scan.py`)."""
 BAD_KEYS_MAX: Final = 256
 HASHED_BYTES_MAX: Final = 64 << 20
-"""Limit on the search for a flipped bit in one key."""
+"""The most bytes to hash when recovering a corrupt key by trying every single-bit flip against its checksum."""
 
 
 class Census:

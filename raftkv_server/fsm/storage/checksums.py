@@ -27,7 +27,10 @@ __all__ = ["CheckedRead", "CheckedReader", "CheckedStorage", "has_checksum", "ve
 CHECKSUMS_FORMAT: Final = format_of(Op.FORMAT_7)
 _MARK: Final = bytes((CHECKSUM_MARK,))
 _FORMATS: Final = range(1, 0x70)
-"""The first bytes of rows without a checksum. No single flipped bit turns the mark into one of them."""
+"""The valid values of the first byte of a row that has no checksum.
+
+No single bit flip turns `CHECKSUM_MARK` into one of them, so such a flip cannot disable a row's check.
+"""
 _PROBE: Final = table_key(b"\0etcd")
 """The etcd transport reads this key only to learn the revision, or whether the node responds."""
 

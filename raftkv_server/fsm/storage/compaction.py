@@ -36,8 +36,10 @@ __all__ = ["Get", "HistoryBound", "total_before", "trim_rows", "without_forgotte
 Get = Callable[[str, bytes], bytes | None]
 
 TRIM_ROWS_MIN: Final = 2_500
-"""Least number of rows that a commit removes, if there are as many. If it wrote more than half of that, it removes
-twice as many as it wrote, so that trimming keeps up with writing."""
+"""How many compacted history rows each storage commit may delete, at least.
+
+The limit rises to twice the number of rows that the commit wrote, so that deletion keeps up with writing.
+"""
 
 _HEAD_BYTES: Final = 2 * LONG_KEY_BYTES_MAX
 """Upper bound on the size of a change row without its previous record."""
@@ -122,10 +124,8 @@ def _without_preimage(row: bytes) -> bytes:
 def trim_rows(txn: WriteTransaction, compacted: int, rows_max: int) -> bool:
     """Delete up to `rows_max` compacted changes with their index rows; return whether more may be left.
 
-    The changes of revision `compacted` itself are reduced to stubs without values.
-
-    The changes of revision `compacted` are deleted instead if one of them is corrupt, or if an older release has
-    removed the first of them, which makes the rest useless.
+    The changes of revision `compacted` itself are reduced to stubs without values. They are deleted instead if one of
+    them is corrupt, or if an older release has removed the first of them, which makes the rest useless.
     """
     kept = change_key(compacted, 0)
     rows = _heads_below(txn, kept, rows_max)

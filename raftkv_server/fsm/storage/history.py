@@ -28,7 +28,7 @@ __all__ = ["history_room", "read_history", "revision_at"]
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
 _SEARCHED_MAX: Final = 256
-"""Changes after `before` that are searched for the key's next one."""
+"""How many changes to scan for a key's next change before falling back to a walk from its newest version."""
 
 
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:

@@ -18,7 +18,7 @@ from typing import Final
 __all__ = ["read_crashes", "recording_crashes"]
 
 WINDOW_S: Final = 600.0
-"""Crashes are forgotten after this long without one."""
+"""The record of earlier crashes is deleted at startup if the last crash is older than this."""
 _FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
 
 

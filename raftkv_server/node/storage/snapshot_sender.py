@@ -54,7 +54,7 @@ class SenderLimits:
     pin_max_s: float
     keep_free_bytes: int = 0
     store_bytes_max: int = 0
-    """Size of the store's files from which pinned pages could keep it from writing; 0 if it has no limit."""
+    """The store size above which the pages that a snapshot pins could block writes; 0 if the size is unlimited."""
     revision: Callable[[], int] = int
     """Returns the store's current revision, in any thread."""
     senders: set[SnapshotSender] = field(default_factory=set)

@@ -38,32 +38,42 @@ from raftkv_server.wal import DurableLog
 __all__ = ["Reserves", "SpaceMonitor", "commit_bytes_max", "low_bytes_of", "queue_bytes_max"]
 
 AWAY_POLLS: Final = 60
-"""Successive polls in which a member that is low on space was unreachable, before growth no longer waits for it. A
-restart, which frees no space, takes less. It is not in seconds, because a leader that was suspended has not missed
-anyone."""
+"""The number of consecutive polls after which an unreachable member's low space stops blocking writes.
+
+This is longer than a restart, which frees no space. It counts polls instead of seconds, so that time during which the
+leader itself was suspended does not count.
+"""
 KEPT_POLLS: Final = 2
-"""Polls for which changes outlast the compactions of a full store, so that watches on every member can read them."""
+"""For how many polls a full store keeps changes before compacting them, so that all members' watches see them."""
 KEPT_SHARE: Final = 16
 """The history may grow by 1/KEPT_SHARE of the low-space threshold between two polls. More is compacted at once."""
 EXTRA_LEASES_MAX: Final = 1_000
-"""Leases that may be added after growth is first refused. Beyond that, locks can only be released. With their rows
-they take a few MiB, which the reserves can hold."""
+"""How many more leases may be granted once space is low. Beyond that, locks can only be released.
+
+These leases and their rows take a few MiB, which fit into the reserved disk space.
+"""
 _RECOVERED: Final = 1.125
-"""Factor on the threshold at which a member is no longer low on space. Without it, a member at the threshold would
-keep switching."""
+"""Space stops being low only once the free space reaches this multiple of the threshold, which prevents flapping."""
 COMMITS_IN_ROOM: Final = 4
-"""Number of largest commits that must still fit when growth is refused. One runs while the next gathers, and a
-copy-on-write storage reuses the pages that a commit frees only two commits later."""
+"""How many storage commits of the maximum size must still fit when space becomes low.
+
+One commit runs while the next is buffered, and a copy-on-write storage reuses freed pages only two commits later.
+"""
 MEASUREMENTS_MIN: Final = 8
-"""Least number of measurements of free space while as many bytes as the threshold are written."""
+"""Free space is measured at least this many times while the node writes as many bytes as the low-space threshold."""
 BUFFER_BYTES_MIN: Final = 64 << 10
 QUEUE_BYTES_MIN: Final = COMMAND_BYTES_MAX + (64 << 10)
 """Queue capacity for the largest command, and small ones besides."""
 SHRINK_BYTES_MIN: Final = 256 << 20
-"""Free pages that are worth a restart: more than a compaction of the default history leaves."""
+"""The least reclaimable space for which `raftkv shrink` is suggested.
+
+It is more than a compaction frees with the default history size.
+"""
 LOW_BYTES_MIN: Final = 8 << 20
-"""Least threshold for a store with its own size limit. Below it, two large commands and the pages that commits copy
-would not fit."""
+"""The minimum low-space threshold of a store with a size limit.
+
+It leaves space for two large commands, and for the pages that their storage commits copy.
+"""
 
 
 def low_bytes_of(storage: Storage, limits: LimitSettings) -> int:
@@ -80,8 +90,11 @@ def low_bytes_of(storage: Storage, limits: LimitSettings) -> int:
 
 
 def commit_bytes_max(limits: LimitSettings, low_bytes: int) -> int:
-    """Return the largest size of a storage commit. Deletes are still admitted when space is low, and use more
-    until their commit has ended, so all commits in flight must fit into the space left when growth is refused."""
+    """Return the maximum size of a storage commit.
+
+    Deletes are still accepted when space is low, and need extra space until they are committed. So all commits in
+    flight must fit into `low_bytes`, the free space at which other writes are refused.
+    """
     if not low_bytes:
         return limits.buffer_bytes
     return min(limits.buffer_bytes, max(BUFFER_BYTES_MIN, low_bytes // COMMITS_IN_ROOM))

@@ -49,8 +49,10 @@ from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
 __all__ = ["Admission"]
 
 STEP_PARTS: Final = 8_192
-"""Compares and operations that are checked before the event loop may run, which takes about 15 milliseconds. Each
-row that is read to weigh a range counts as one."""
+"""How many parts (compares and operations) are validated before yielding to the event loop: about 15 ms of work.
+
+Each row that is scanned to estimate a range's cost also counts as one part.
+"""
 PART_BYTES: Final = 256
 """This many bytes of a command count as one more part: attributes take long to check."""
 

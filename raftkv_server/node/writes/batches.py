@@ -2,7 +2,7 @@
 
 A batch holds the commands that one caller proposed together, and their *sink*: the object that receives the commands'
 outcomes or errors. A log entry is filled with whole batches; the last batch is split if only part of it fits. These
-classes only track which sink waits for which command. `Proposer` decides when to act.
+classes only track which sink waits for which command. `Dispatcher` decides when to build an entry.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class Batch:
         self.weights = weights
         self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
         self.cost = 0
-        """Above 0 for a batch of one command that may take long: see `costly.py`."""
+        """The rows that the batch's only command may examine, if `costly.py` throttles it; otherwise 0."""
         self.growth: Callable[[], int] | None = None
         """Returns by how much `cost` may have grown since it was set."""
         self.queued_at = inf

@@ -15,7 +15,7 @@ from raftkv_server.node.writes.batches import Batch, Proposal, take_entry
 __all__ = ["BYTES_MIN", "ByteWindow"]
 
 TARGET_S: Final = 0.5
-"""How long the entries in flight should take together."""
+"""The window is sized so that replicating all entries in flight takes about this long."""
 BYTES_MIN: Final = 256 << 10
 """The minimum window size. While less is waiting, the proposer does not use this window."""
 GROWTH_MAX: Final = 2.0
@@ -23,7 +23,7 @@ RECENT_ENTRIES: Final = 4
 LATENCY_AGE_S_MAX: Final = 5.0
 """Recent entries' latencies are forgotten once the window has been empty for this long."""
 LATENCY_MARGIN: Final = 2.0
-"""A command is sent only if it has this many times the latency of recent entries left."""
+"""A large command is sent only if the time until its deadline is at least this multiple of the recent latency."""
 SMALL_BYTES: Final = 4 << 10
 """Batches up to this size overtake larger ones that wait."""
 PASSING_BYTES: Final = 32 << 10

@@ -40,7 +40,10 @@ LOOKED_ROWS_MAX: Final = 512
 Long keys and large values count as several.
 """
 _SCAN_ROWS_MIN: Final = 32
-"""Each scan counts as this many rows more: to find the range's end, an engine may copy the next key's large value."""
+"""The fixed cost of a scan, in rows.
+
+To find the end of a range, a storage engine may copy the next key's value, which can be large.
+"""
 _KEY_ROW_BYTES: Final = 256
 """This many bytes of a key take about as long to read as one more row."""
 _CHANGE_BYTES_MIN: Final = 32

@@ -24,7 +24,7 @@ TIMEOUT_S: Final = 10.0
 EXPIRIES_MAX: Final = 512
 """Limit on lease expiries in flight. More would delay clients' commands."""
 LARGE_MAX: Final = 16
-"""The same limit for leases of 16 keys or more, which take longer to check and to end."""
+"""Limit on expiries in flight for leases with 16 keys or more, which take longer to check and to remove."""
 FETCHED_MAX: Final = 8 * EXPIRIES_MAX
 """Limit on expired leases fetched at once."""
 INTERVAL_MIN_MS: Final = 100

@@ -30,7 +30,10 @@ _RAISING: Final = {
     9: commands.format_9,
     10: commands.format_10,
 }
-"""The formats that a new cluster may get. It gets 5 if a member runs 0.1.3, 6 with 0.1.4, and 7 with 0.1.5."""
+"""The builders of the commands that upgrade a new cluster's data format, by format version.
+
+The oldest member decides the version: for example, 5 for release 0.1.3, 6 for 0.1.4, and 7 for 0.1.5.
+"""
 
 
 class Timekeeper:
