@@ -30,9 +30,9 @@ __all__ = ["AsyncPool", "in_own_thread"]
 
 T = TypeVar("T")
 _POLL_INTERVAL_S: Final = 0.02
-"""How often a connecting socket is polled on Windows, where a much shorter timer would fire at once.
+"""How often a connecting socket is polled on Windows.
 
-It exceeds the resolution of Windows' clock, or timers would fire at once.
+The interval must exceed the resolution of Windows' clock, or the timer would fire at once.
 """
 _LOCAL_GRACE_S: Final = 0.5
 """Extra time for a `file:` store to raise its own timeout, which identifies the process that it waited for."""

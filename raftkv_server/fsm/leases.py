@@ -65,7 +65,7 @@ class LeaseRow(NamedTuple):
     principal_id: bytes = b""
 
     def due_ms(self, state: State, tick_ms: int) -> int:
-        """Return when the lease expires. After a restore or migration, it first gets its full TTL again."""
+        """Return when the lease expires. A restore, a recovery or a move from etcd restarts its full TTL."""
         if not state.lease_grace_ms:
             return self.expiry_ms
         return max(self.expiry_ms, state.lease_grace_ms + given_ms(self.ttl_ms) + tick_ms)

@@ -84,7 +84,7 @@ class State:
     """Index of the `seal` that ended this epoch; 0 if it is not sealed."""
     sealed_term: int = 0
     lease_grace_ms: int = 0
-    """Clock time of the last restore or migration. Each lease that existed then gets its full TTL from that time."""
+    """Clock time of the last restore, recovery or move from etcd, which restarts the TTL of every lease."""
     form: int = 2
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
     open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older

@@ -178,13 +178,16 @@ class ConsensusParts:
 
     @property
     def is_new(self) -> bool:
-        """Whether the node has never had data: its store has no Raft log id (epoch), and no entry was applied."""
+        """Whether the node's store belongs to no cluster yet: it is empty, or was just restored from a backup.
+
+        Such a store has no Raft log id (epoch) and no applied entry. A store that is being repaired does not count.
+        """
         return not (self._machine.history_id or self._machine.applied.index or self._state.triage.is_repairing)
 
     async def bootstrap_if_configured(self) -> None:
         """Bootstrap a cluster if the configuration or `raftkv begin` asks for it.
 
-        Does nothing unless the node has never had data and the consensus engine agrees.
+        Does nothing unless the store is empty or newly restored (`is_new`), and the consensus engine agrees.
         """
         node = self._env.config.node
         if self.is_new and (node.bootstrap or (node.auto_join and await self._may_begin())):

@@ -171,7 +171,7 @@ def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
 
 
 def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
-    """Yield the number and first key of each revision that was not caused by a lease expiring."""
+    """Yield the number and first key of each revision that was not caused by a lease's expiry or revocation."""
     deadline = time.monotonic() + PATIENCE_S
     while after < until:
         with closing(Revisions(etcd, after, with_previous=True)) as watch:

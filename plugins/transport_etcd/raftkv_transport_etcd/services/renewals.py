@@ -15,7 +15,7 @@ __all__ = ["Renewals"]
 LEASES_MAX: Final = 1_000
 
 _Renewed = tuple[int, dict[int, int]]
-"""The revision, and each lease's time to live in ms; 0 if it has expired."""
+"""The revision, and each lease's time to live in ms; 0 if it has expired or was revoked."""
 
 
 class _Batch:
