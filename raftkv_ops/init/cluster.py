@@ -3,7 +3,7 @@
     D/cluster.toml            the choices of the first run
     D/hosts/node1             a node's host; empty once it is removed. It stays, so that no id is given twice
     D/hosts/extra             further names for all nodes' certificates, one on each line
-    D/ca.pem, D/ca.key        the authority; the key of one's own stays where it is
+    D/ca.pem, D/ca.key        the CA; the key of a user-supplied CA is not copied here
     D/cluster.secret          copied to each node, like the admin's token
     D/admin.token, admin.env  for commands and clients
     D/backup.key              reads the backups, and goes to no node

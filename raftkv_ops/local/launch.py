@@ -82,7 +82,7 @@ def launch_server(python: str, folder: StoreFolder) -> Future[None]:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
-            cwd=Path(python).parent,  # `-m` imports from there, so strangers must not be able to write there
+            cwd=Path(python).parent,  # `-m` imports from there, so other users must not be able to write there
             env=environ,
             **system.DETACHED,
             **account,
