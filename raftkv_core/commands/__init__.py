@@ -609,8 +609,8 @@ def genesis(
 def report(node_id: str, formats: Sequence[int], *, low_space: bool, gone: bool = False) -> bytes:
     """Build a command that records which entry formats a member can read, and whether it is low on disk space.
 
-    The leader reports on behalf of unreachable members. `gone` removes a report; no node proposes that, because the
-    member's formats would then be unknown.
+    The leader reports on behalf of unreachable members. `gone` removes a report; the leader proposes that for former
+    members.
     """
     return _command(cluster.Report(node_id, formats, low_space, gone))
 
