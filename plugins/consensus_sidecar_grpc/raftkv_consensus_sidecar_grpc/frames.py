@@ -1,6 +1,6 @@
 """The socket between node and sidecar, for calls made with every batch. proto/consensus.proto defines the frames.
 
-    wire = Wire(answer)                                   # its other end is the sidecar's standard input
+    wire = FrameSocket(answer)                            # its other end is the sidecar's standard input
     message = await wire.ask(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), 1.0)
 
 A gRPC call would cost this process ten times as much.

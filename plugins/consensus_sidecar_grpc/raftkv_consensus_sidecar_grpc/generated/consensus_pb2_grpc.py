@@ -135,7 +135,7 @@ class RaftNodeServicer(object):
 
     def AskBeforeBootstrap(self, request, context):
         """Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
-        each has answered. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
+        each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
         cluster without this node, would begin one with other members, or knows this node with another data directory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -175,7 +175,7 @@ class RaftNodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Stop(self, request, context):
-        """Hands over leadership if requested and possible, stops Raft, answers, and exits with status 0.
+        """Transfers leadership if requested and possible, stops Raft, responds, and exits with status 0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -190,7 +190,7 @@ class RaftNodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListMembers(self, request, context):
-        """Returns the members as the leader sees them; as this node does, if no leader answers in time.
+        """Returns the members as the leader sees them; as this node does, if no leader responds in time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -198,7 +198,7 @@ class RaftNodeServicer(object):
 
     def DescribeMember(self, request, context):
         """Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
-        of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+        of a release without this call. UNAVAILABLE: it did not respond in time, or is no member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -213,7 +213,7 @@ class RaftNodeServicer(object):
 
     def RefuseToLead(self, request, context):
         """Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-        declines leadership; if it leads, it hands over at once. It still votes and keeps the log. May come before or
+        declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
         after Start, and may be repeated.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

@@ -9,12 +9,12 @@
 //
 // General rules
 // - Indexes count from 1, terms from 1; 0 means "none" or "not known".
-// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. An answer is due
-//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that an answer with a reason arrives first.
+// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is due
+//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that a response with a reason arrives first.
 // - Every gRPC call carries the metadata `raftkv-session`: 32 hex digits that the node chose for this sidecar process
 //   and passed on its standard input. A call with another session or none is refused with UNAUTHENTICATED, so node and
 //   sidecar never talk to an earlier process of the other. Only RaftNode.Propose, from the first version, needs none.
-// - Expected failures are answered with an Outcome. A gRPC error, or a Failure, means:
+// - Expected failures are reported as an Outcome. A gRPC error, or a Failure, means:
 //     UNAVAILABLE          not possible now (starting, stopping, no leader yet); nothing was done
 //     FAILED_PRECONDITION  refused, and a retry does not help; the message names the remedy
 //     INVALID_ARGUMENT     the caller has a bug, or is from another release
@@ -51,17 +51,17 @@ const (
 //
 //	length   4 bytes, most significant first: the length of everything after it
 //	kind     1 byte, a Frame
-//	number   4 bytes: of the request, chosen by its sender; an answer repeats it
+//	number   4 bytes: of the request, chosen by its sender; a response repeats it
 //	message  the rest, as protobuf
 //
-// Any number of requests may be open, and answers may come in any order. After an invalid frame, the receiver closes
+// Any number of requests may be open, and responses may come in any order. After an invalid frame, the receiver closes
 // the socket.
 type Frame int32
 
 const (
 	Frame_FRAME_UNSPECIFIED Frame = 0 // never sent
-	Frame_FRAME_ANSWER      Frame = 1 // the message that answers the request
-	Frame_FRAME_FAILURE     Frame = 2 // a Failure instead of an answer
+	Frame_FRAME_ANSWER      Frame = 1 // the response to the request
+	Frame_FRAME_FAILURE     Frame = 2 // a Failure instead of a response
 	// To the sidecar, SubmitRequest -> SubmitResponse: appends entries, here or at the leader. Each has its own result,
 	// in the same order.
 	Frame_FRAME_SUBMIT Frame = 3
@@ -69,7 +69,7 @@ const (
 	// node soon applies it, without any further write.
 	Frame_FRAME_READ_INDEX Frame = 4
 	// To the node, ApplyEntriesRequest -> NodeState: delivers entries that are committed and synced here, without gaps.
-	// The answer comes when they are applied, however long the node waits for room: there is no deadline. The node
+	// The response comes when they are applied, however long the node waits for room: there is no deadline. The node
 	// skips entries at or below its position. FAILED_PRECONDITION: a gap (`prev_index` above the position), or another
 	// history. After a failure, the sidecar sends the same entries again.
 	Frame_FRAME_APPLY_ENTRIES Frame = 5
@@ -1199,7 +1199,7 @@ type Refusal struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Reason        string                 `protobuf:"bytes,1,opt,name=reason,proto3" json:"reason,omitempty"`   // "": there is none
 	Witness       string                 `protobuf:"bytes,2,opt,name=witness,proto3" json:"witness,omitempty"` // node id of the peer that caused it; "" if release 0.1.5 stored it
-	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // where that peer answered
+	Address       string                 `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"` // where that peer responded
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1257,7 +1257,7 @@ func (x *Refusal) GetAddress() string {
 
 type ReadLogRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	FromIndex     uint64                 `protobuf:"varint,1,opt,name=from_index,json=fromIndex,proto3" json:"from_index,omitempty"` // OUT_OF_RANGE below the first entry; above the last, the answer is empty
+	FromIndex     uint64                 `protobuf:"varint,1,opt,name=from_index,json=fromIndex,proto3" json:"from_index,omitempty"` // OUT_OF_RANGE below the first entry; above the last, the response is empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1516,7 +1516,7 @@ type SubmitRequest struct {
 	Entries   [][]byte               `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"` // at least one, each as the node's proposer encoded it
 	TimeoutMs uint64                 `protobuf:"varint,2,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// When the node gives up, by the machine's CLOCK_MONOTONIC. A sidecar that reads the request later, after it was
-	// suspended, does nothing and answers NOT_APPLIED. 0: never.
+	// suspended, does nothing and returns NOT_APPLIED. 0: never.
 	UntilNs       uint64 `protobuf:"varint,3,opt,name=until_ns,json=untilNs,proto3" json:"until_ns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1620,7 +1620,7 @@ func (x *SubmitResponse) GetResults() []*SubmitResult {
 // DONE: the entry is synced in the leader's log at `position`, but not yet committed. The entry applied at that index
 // decides: if it has another term, the submitted one will never be applied.
 // NOT_APPLIED: no log has the entry. `position` is (0, 0).
-// UNKNOWN: the leader did not answer, or its disk failed. If a log has the entry, its term is `position.term` (0: any
+// UNKNOWN: the leader did not respond, or its disk failed. If a log has the entry, its term is `position.term` (0: any
 // term); `position.index` is 0. So once this node has applied an entry with a higher term, in order and not by a stream,
 // without this one, it will never be applied.
 type SubmitResult struct {
@@ -2184,7 +2184,7 @@ func (x *DescribeMemberRequest) GetQuestion() []byte {
 
 type DescribeRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Question      []byte                 `protobuf:"bytes,1,opt,name=question,proto3" json:"question,omitempty"` // opaque; if it is not empty, the node answers it instead of describing itself
+	Question      []byte                 `protobuf:"bytes,1,opt,name=question,proto3" json:"question,omitempty"` // opaque; if it is not empty, the node responds to it instead of describing itself
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2270,7 +2270,7 @@ func (x *Description) GetData() []byte {
 	return nil
 }
 
-// Voters sorted by node id, then the others. Absent fields are unknown to the answering node.
+// Voters sorted by node id, then the others. Absent fields are unknown to the responding node.
 type MemberStatus struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Member        *Member                `protobuf:"bytes,1,opt,name=member,proto3" json:"member,omitempty"`
@@ -2437,12 +2437,12 @@ type isChangeRequest_Change interface {
 
 type ChangeRequest_Add struct {
 	// `node_id`, `address` and `observer`; a new node's sidecar must run. Done once the node has caught up and has that
-	// role. A member with the other role changes it; a leader hands over first
+	// role. A member with the other role changes it; a leader transfers leadership first
 	Add *Member `protobuf:"bytes,1,opt,name=add,proto3,oneof"`
 }
 
 type ChangeRequest_Remove struct {
-	Remove string `protobuf:"bytes,2,opt,name=remove,proto3,oneof"` // node id; a leader that is to be removed hands over first
+	Remove string `protobuf:"bytes,2,opt,name=remove,proto3,oneof"` // node id; a leader that is to be removed transfers leadership first
 }
 
 type ChangeRequest_Transfer struct {
@@ -2880,7 +2880,7 @@ type ApplyEntriesRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	PrevIndex     uint64                 `protobuf:"varint,1,opt,name=prev_index,json=prevIndex,proto3" json:"prev_index,omitempty"` // index before the first entry: always entries[0].index - 1
 	Entries       []*Entry               `protobuf:"bytes,2,rep,name=entries,proto3" json:"entries,omitempty"`                       // at least one, without gaps
-	IsAll         bool                   `protobuf:"varint,3,opt,name=is_all,json=isAll,proto3" json:"is_all,omitempty"`             // nothing further is committed, so the node may answer a moment late to get a larger batch next
+	IsAll         bool                   `protobuf:"varint,3,opt,name=is_all,json=isAll,proto3" json:"is_all,omitempty"`             // nothing further is committed, so the node may respond a moment late to get a larger batch next
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

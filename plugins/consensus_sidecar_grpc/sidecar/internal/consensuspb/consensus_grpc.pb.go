@@ -9,12 +9,12 @@
 //
 // General rules
 // - Indexes count from 1, terms from 1; 0 means "none" or "not known".
-// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. An answer is due
-//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that an answer with a reason arrives first.
+// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is due
+//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that a response with a reason arrives first.
 // - Every gRPC call carries the metadata `raftkv-session`: 32 hex digits that the node chose for this sidecar process
 //   and passed on its standard input. A call with another session or none is refused with UNAUTHENTICATED, so node and
 //   sidecar never talk to an earlier process of the other. Only RaftNode.Propose, from the first version, needs none.
-// - Expected failures are answered with an Outcome. A gRPC error, or a Failure, means:
+// - Expected failures are reported as an Outcome. A gRPC error, or a Failure, means:
 //     UNAVAILABLE          not possible now (starting, stopping, no leader yet); nothing was done
 //     FAILED_PRECONDITION  refused, and a retry does not help; the message names the remedy
 //     INVALID_ARGUMENT     the caller has a bug, or is from another release
@@ -70,7 +70,7 @@ type RaftNodeClient interface {
 	// The first call: checks that both sides speak the same protocol, else FAILED_PRECONDITION. May be repeated.
 	Hello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloResponse, error)
 	// Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
-	// each has answered. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
+	// each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
 	// cluster without this node, would begin one with other members, or knows this node with another data directory.
 	AskBeforeBootstrap(ctx context.Context, in *AskBeforeBootstrapRequest, opts ...grpc.CallOption) (*AskBeforeBootstrapResponse, error)
 	// Begins a cluster in an empty log; durable when it returns. Does nothing if the cluster has begun. Only before
@@ -85,20 +85,20 @@ type RaftNodeClient interface {
 	// Takes part in the cluster. Returns when Raft runs, with or without a leader. FAILED_PRECONDITION: the store does
 	// not fit the log.
 	Start(ctx context.Context, in *StartRequest, opts ...grpc.CallOption) (*StartResponse, error)
-	// Hands over leadership if requested and possible, stops Raft, answers, and exits with status 0.
+	// Transfers leadership if requested and possible, stops Raft, responds, and exits with status 0.
 	Stop(ctx context.Context, in *StopRequest, opts ...grpc.CallOption) (*StopResponse, error)
 	// Sends a status at once, whenever role or leader change, and every second. The node also learns the members from
 	// the entries.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[Status], error)
-	// Returns the members as the leader sees them; as this node does, if no leader answers in time.
+	// Returns the members as the leader sees them; as this node does, if no leader responds in time.
 	ListMembers(ctx context.Context, in *ListMembersRequest, opts ...grpc.CallOption) (*ListMembersResponse, error)
 	// Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
-	// of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+	// of a release without this call. UNAVAILABLE: it did not respond in time, or is no member.
 	DescribeMember(ctx context.Context, in *DescribeMemberRequest, opts ...grpc.CallOption) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeResponse, error)
 	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-	// declines leadership; if it leads, it hands over at once. It still votes and keeps the log. May come before or
+	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
 	// after Start, and may be repeated.
 	RefuseToLead(ctx context.Context, in *RefuseToLeadRequest, opts ...grpc.CallOption) (*RefuseToLeadResponse, error)
 	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
@@ -295,7 +295,7 @@ type RaftNodeServer interface {
 	// The first call: checks that both sides speak the same protocol, else FAILED_PRECONDITION. May be repeated.
 	Hello(context.Context, *HelloRequest) (*HelloResponse, error)
 	// Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
-	// each has answered. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
+	// each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
 	// cluster without this node, would begin one with other members, or knows this node with another data directory.
 	AskBeforeBootstrap(context.Context, *AskBeforeBootstrapRequest) (*AskBeforeBootstrapResponse, error)
 	// Begins a cluster in an empty log; durable when it returns. Does nothing if the cluster has begun. Only before
@@ -310,20 +310,20 @@ type RaftNodeServer interface {
 	// Takes part in the cluster. Returns when Raft runs, with or without a leader. FAILED_PRECONDITION: the store does
 	// not fit the log.
 	Start(context.Context, *StartRequest) (*StartResponse, error)
-	// Hands over leadership if requested and possible, stops Raft, answers, and exits with status 0.
+	// Transfers leadership if requested and possible, stops Raft, responds, and exits with status 0.
 	Stop(context.Context, *StopRequest) (*StopResponse, error)
 	// Sends a status at once, whenever role or leader change, and every second. The node also learns the members from
 	// the entries.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[Status]) error
-	// Returns the members as the leader sees them; as this node does, if no leader answers in time.
+	// Returns the members as the leader sees them; as this node does, if no leader responds in time.
 	ListMembers(context.Context, *ListMembersRequest) (*ListMembersResponse, error)
 	// Returns StateMachine.Describe of another member, with or without a leader; an empty description if that member is
-	// of a release without this call. UNAVAILABLE: it did not answer in time, or is no member.
+	// of a release without this call. UNAVAILABLE: it did not respond in time, or is no member.
 	DescribeMember(context.Context, *DescribeMemberRequest) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(context.Context, *ChangeRequest) (*ChangeResponse, error)
 	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-	// declines leadership; if it leads, it hands over at once. It still votes and keeps the log. May come before or
+	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
 	// after Start, and may be repeated.
 	RefuseToLead(context.Context, *RefuseToLeadRequest) (*RefuseToLeadResponse, error)
 	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still

@@ -30,7 +30,7 @@ const (
 	Kind_KIND_UNSPECIFIED Kind = 0
 	Kind_KIND_RAFT        Kind = 1 // HashiCorp Raft's protocol
 	Kind_KIND_CALLS       Kind = 2 // gRPC, service Peer
-	Kind_KIND_ASK         Kind = 3 // gRPC, service Beginning; answered even before the node takes part
+	Kind_KIND_ASK         Kind = 3 // gRPC, service Beginning; served even before the node takes part
 )
 
 // Enum value maps for Kind.
@@ -573,7 +573,7 @@ func (x *SavedMarks) GetMeetings() map[string]*Meeting {
 	return nil
 }
 
-// Where a member has last answered. It counts only while the member's listed address stays the same.
+// Where a member has last responded. It counts only while the member's listed address stays the same.
 type Meeting struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Listed        string                 `protobuf:"bytes,1,opt,name=listed,proto3" json:"listed,omitempty"`
@@ -666,7 +666,7 @@ type StandResponse struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Begun         bool                    `protobuf:"varint,1,opt,name=begun,proto3" json:"begun,omitempty"`                               // the node belongs to a cluster
 	Membership    *consensuspb.Membership `protobuf:"bytes,2,opt,name=membership,proto3" json:"membership,omitempty"`                      // members of that cluster; else those that the node would bootstrap with, if any
-	DirectoryId   string                  `protobuf:"bytes,3,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"` // of the answering node
+	DirectoryId   string                  `protobuf:"bytes,3,opt,name=directory_id,json=directoryId,proto3" json:"directory_id,omitempty"` // of the responding node
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -928,7 +928,7 @@ type Candidacy struct {
 	Term          uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	Last          *consensuspb.Position  `protobuf:"bytes,3,opt,name=last,proto3" json:"last,omitempty"`
 	MayLead       bool                   `protobuf:"varint,4,opt,name=may_lead,json=mayLead,proto3" json:"may_lead,omitempty"`
-	HasLostLeader bool                   `protobuf:"varint,5,opt,name=has_lost_leader,json=hasLostLeader,proto3" json:"has_lost_leader,omitempty"` // only in an answer
+	HasLostLeader bool                   `protobuf:"varint,5,opt,name=has_lost_leader,json=hasLostLeader,proto3" json:"has_lost_leader,omitempty"` // only in a response
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
