@@ -228,7 +228,10 @@ def can(
     context: typer.Context,
     name: Name,
     right: Annotated[
-        str, typer.Argument(help="The permission: read, write, admin, metrics or backup.", show_default=False)
+        str,
+        typer.Argument(
+            help="The permission: read, write, admin, metrics or backup.", metavar="permission", show_default=False
+        ),
     ],
     key: Annotated[str, typer.Argument(help="The key, for read and write.", show_default=False)] = "",
     *,
