@@ -7,7 +7,9 @@ tox skips missing interpreters and still succeeds. This fails if an interpreter 
     python -m tools.testing.matrix --all                the whole matrix
 
 The gate decides whether a change is accepted. The newest Python runs the suites `quick` and `rest` of suites.py. The
-oldest starts a node, writes and restarts (`mid`); versions between the two rarely fail alone.
+oldest starts a node, writes and restarts (`mid`); versions between the two rarely fail alone. If the machine has
+micromamba or conda but lacks the newest supported Python, the gate fetches it: conda-forge's build is optimised, and
+so faster than pyenv's.
 
 The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
 the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
@@ -37,7 +39,14 @@ from typing import Literal
 
 from tools import sidecar
 from tools.progress import over_progress, show_progress
-from tools.testing.interpreters import SUPPORTED, Interpreter, dotted, fetch_interpreter, find_interpreters
+from tools.testing.interpreters import (
+    SUPPORTED,
+    Interpreter,
+    dotted,
+    fetch_interpreter,
+    find_conda,
+    find_interpreters,
+)
 from tools.testing.matrix_report import Result, prefix_of, print_summary, read_result, summary_faults
 from tools.testing.passed import Passed
 
@@ -266,8 +275,9 @@ def main() -> int:
     everything: bool = arguments.scope == "all"
 
     present = {each.version: each for each in find_interpreters(os.environ)}
+    fetches_newest = not chosen and find_conda(os.environ) is not None
     for version in SUPPORTED:
-        is_needed = everything or uses(chosen, version)
+        is_needed = everything or uses(chosen, version) or (fetches_newest and version == SUPPORTED[-1])
         if is_needed and version not in present:
             try:
                 present[version] = fetch_interpreter(version, os.environ)

@@ -97,6 +97,7 @@ def passing_gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tools.sidecar.install", Mock())
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
     monkeypatch.setattr(test_matrix, "find_interpreters", lambda _environ: PYTHONS)
+    monkeypatch.setattr(test_matrix, "find_conda", lambda _environ: None)
     monkeypatch.setattr(test_matrix, "installer_options", list)
     monkeypatch.setattr(test_matrix, "make_environments", lambda _tox, _environments: None)
     monkeypatch.setattr(test_matrix.Tox, "run", lambda _tox, name, _log=None: Result(name, True, 1, passed=1))
@@ -117,6 +118,19 @@ def test_the_gate_calls_no_installed_python_missing(capsys: pytest.CaptureFixtur
     assert (
         "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\nPython missing on this machine: 3.13, 3.14\n"
     ) in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("passing_gate")
+@pytest.mark.parametrize(
+    ("fetched", "newest"),
+    [(Interpreter((3, 14), "3.14.0", Path("python")), "3.14"), (RuntimeError("offline"), "3.12")],
+)
+def test_gate_fetches_only_the_newest_python(monkeypatch, capsys, fetched, newest) -> None:
+    """If the download fails, the gate uses the newest installed Python."""
+    monkeypatch.setattr(test_matrix, "find_conda", lambda _environ: "micromamba")
+    monkeypatch.setattr(test_matrix, "fetch_interpreter", Mock(side_effect=[fetched]))
+    assert test_matrix.main() == 0
+    assert f"Python ran: 3.10, {newest}\n" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("faults", [[], ["no environment of the matrix runs c"]])
