@@ -14,8 +14,8 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// three starts three sidecars in separate processes, which can be suspended and killed. If `patient`, they are slow
-// to elect.
+// three starts three sidecars in separate processes, which can be suspended and killed. If `patient`, they have
+// longer election timeouts.
 func three(t *testing.T, patient bool) ([]*life, []*testnode.Node) {
 	t.Helper()
 	var lives []*life
@@ -51,7 +51,7 @@ func three(t *testing.T, patient bool) ([]*life, []*testnode.Node) {
 	return lives, nodes
 }
 
-// leads returns the sidecar whose status says that it leads.
+// leads waits until a sidecar reports that it is the leader, and returns that sidecar.
 func leads(t *testing.T, lives []*life) *life {
 	t.Helper()
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
@@ -65,7 +65,7 @@ func leads(t *testing.T, lives []*life) *life {
 	return nil
 }
 
-// status returns the current status; nil if the sidecar does not answer.
+// status returns the current status; nil if the sidecar does not respond.
 func (l *life) status() *pb.Status {
 	ctx, cancel := context.WithTimeout(l.ctx, patience)
 	defer cancel()
@@ -77,8 +77,8 @@ func (l *life) status() *pb.Status {
 	return found
 }
 
-// A leader that was suspended while another one took over serves no outdated read. This includes a read that arrived
-// during the suspension, when answers to the leader's earlier messages are still in its sockets.
+// A leader that was suspended while another one took over serves no stale read. This includes a read that arrived
+// during the suspension, when responses to the leader's earlier messages are still in its sockets.
 func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 	t.Parallel()
 	lives, _ := three(t, false)
@@ -119,11 +119,12 @@ func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 	}
 }
 
-// A leader that stops hands over to the running follower, with its own vote, while the other follower is suspended.
+// A leader that stops transfers leadership to the running follower, and votes for it, while the other follower is
+// suspended.
 func TestStopHandsOverToWhoLives(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
-	for still := range 2 { // the leader asks the first of them first
+	for still := range 2 { // the leader tries the followers in order
 		lives, _ := three(t, true)
 		leader := leads(t, lives)
 		leader.submit("before")
@@ -137,12 +138,12 @@ func TestStopHandsOverToWhoLives(t *testing.T) {
 			t.Fatal(err, leader.said())
 		}
 		leader.ended()
-		waitUntil(t, func() bool { return next.status().GetFigures()["terms_led"] > led }) // alone it would not be elected
+		waitUntil(t, func() bool { return next.status().GetFigures()["terms_led"] > led }) // it needs the old leader's vote
 	}
 }
 
-// A transfer to a suspended member that lacks entries leaves the leader in place, and writes continue. Once the
-// member is back, it takes over. Raft alone would refuse writes until then.
+// A leadership transfer to a suspended member that lacks entries fails, and writes continue meanwhile; HashiCorp Raft
+// alone would refuse them. A transfer without a target then picks the running follower.
 func TestTransferToOneThatStandsStill(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

@@ -32,7 +32,7 @@ import (
 
 const (
 	patience = 30 * time.Second
-	// parentOf makes the test program the parent of a sidecar, and is then killed.
+	// parentOf is an environment variable that makes the test binary act as a sidecar's parent, for a test to kill.
 	parentOf = "SIDECAR_TEST_PARENT_OF"
 )
 
@@ -128,7 +128,7 @@ func connect(t *testing.T, address string) pb.RaftNodeClient {
 	t.Helper()
 	waits := backoff.Config{BaseDelay: 10 * time.Millisecond, Multiplier: 1.5, MaxDelay: 100 * time.Millisecond}
 	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithConnectParams(grpc.ConnectParams{Backoff: waits, MinConnectTimeout: patience}), // else it hangs up soon
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: waits, MinConnectTimeout: patience}), // the default is too short
 		grpc.WithAuthority("raftkv"), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 	if err != nil {
 		t.Fatal(err)
@@ -137,7 +137,7 @@ func connect(t *testing.T, address string) pb.RaftNodeClient {
 	return pb.NewRaftNodeClient(connection)
 }
 
-// ended returns the exit status.
+// ended waits for the sidecar to exit, and returns its exit status.
 func (l *life) ended() int {
 	l.t.Helper()
 	done := make(chan error, 1)
@@ -161,7 +161,7 @@ func (l *life) start(node *testnode.Node) {
 	}
 }
 
-// submit repeats an entry as long as it was certainly not applied, for example during an election; it returns the
+// submit retries an entry as long as it was certainly not applied, for example during an election; it returns the
 // position.
 func (l *life) submit(text string) *pb.Position {
 	l.t.Helper()
@@ -191,7 +191,7 @@ func begin(t *testing.T, line map[string]any, node *testnode.Node) *life {
 	return l
 }
 
-// A killed sidecar comes back with all acknowledged entries, and delivers none twice.
+// A killed sidecar restarts with all acknowledged entries, and delivers none twice.
 func TestKilled(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
@@ -221,7 +221,7 @@ func TestKilled(t *testing.T) {
 	}
 }
 
-// Stop answers before the sidecar exits. Only this user could open its socket.
+// Stop responds before the sidecar exits. Only the owner has access to the sidecar's socket.
 func TestStop(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
@@ -278,7 +278,7 @@ func TestStopWhileSomebodyIsSilent(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer connection.Close()
-	if _, err := connection.Read(make([]byte, 1)); err != nil { // gRPC has sent its first bytes and waits for an answer
+	if _, err := connection.Read(make([]byte, 1)); err != nil { // gRPC has sent its first bytes and waits for a reply
 		t.Fatal(err)
 	}
 	if _, err := l.client.Stop(l.ctx, &pb.StopRequest{TimeoutMs: 5_000}); err != nil {
@@ -289,7 +289,7 @@ func TestStopWhileSomebodyIsSilent(t *testing.T) {
 	}
 }
 
-// The sidecar ends after SIGTERM, and after the end of its input, as when its node was killed.
+// The sidecar exits on SIGTERM, and when its standard input closes, as it does when the node is killed.
 func TestEndOfNode(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*life) error{
@@ -387,7 +387,7 @@ func TestRefusedConfiguration(t *testing.T) {
 	}
 }
 
-// A log without one of its files is permanently damaged, so the exit status tells the node not to try again.
+// A log without one of its files is permanently corrupt, so the exit status tells the node not to try again.
 func TestMissingSegment(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
@@ -434,7 +434,7 @@ func TestUselessTLSFiles(t *testing.T) {
 	}
 }
 
-// An address in use has its own exit status, as that may pass.
+// An address in use has its own exit status, because the error may be transient.
 func TestAddressIsTaken(t *testing.T) {
 	t.Parallel()
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
@@ -468,7 +468,7 @@ func TestDirectoryIsTaken(t *testing.T) {
 	}
 }
 
-// Calls of another session are refused, except those of the first version, which return the result of the node's
+// Calls without the current session id are refused, except the legacy Propose, which returns the result of the node's
 // proposer.
 func TestSessionAndPropose(t *testing.T) {
 	t.Parallel()
@@ -505,7 +505,7 @@ func TestSessionAndPropose(t *testing.T) {
 	}
 }
 
-// Watch sends a status at once, and another when this member begins to lead.
+// Watch sends a status at once, and another when this member becomes leader.
 func TestWatch(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)

@@ -30,7 +30,7 @@ func read(t *testing.T, changes map[string]any) (*config.Config, error) {
 	return config.Read(append(data, '\n'))
 }
 
-// Names that are left out have the documented defaults.
+// Omitted settings have the documented defaults.
 func TestDefaults(t *testing.T) {
 	c, err := read(t, nil)
 	if err != nil {
@@ -77,7 +77,7 @@ func TestRefusals(t *testing.T) {
 	}
 }
 
-// An address beyond loopback is accepted with a secret, or with insecure = true.
+// An address beyond loopback is accepted with a secret, with TLS, or with insecure = true.
 func TestBeyondLoopback(t *testing.T) {
 	for _, changes := range []map[string]any{
 		{"secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}, {"insecure": true},

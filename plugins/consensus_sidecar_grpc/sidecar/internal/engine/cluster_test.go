@@ -98,7 +98,7 @@ func (m *member) submit(texts ...string) []*pb.SubmitResult {
 	return m.engine.Submit(context.Background(), request).GetResults()
 }
 
-// mustSubmit repeats entries that were certainly not applied, like a client during an election; it returns their
+// mustSubmit retries entries that were certainly not applied, like a client during an election; it returns their
 // positions.
 func (m *member) mustSubmit(texts ...string) []*pb.Position {
 	m.t.Helper()
@@ -136,7 +136,7 @@ func (m *member) change(change *pb.ChangeRequest) *pb.ChangeResponse {
 	return m.engine.Change(context.Background(), change)
 }
 
-// mustChange repeats a change if the leader changes meanwhile; it may have been made already then.
+// mustChange retries a membership change across leader changes. A retry may find that the change was already made.
 func (m *member) mustChange(change *pb.ChangeRequest) {
 	m.t.Helper()
 	deadline := time.Now().Add(patience)
@@ -174,7 +174,7 @@ func (c *cluster) wanted() []*pb.Member {
 	return members
 }
 
-// begin starts a cluster: the first member asks the others, then bootstraps.
+// begin starts a cluster: the first member queries its peers, then bootstraps.
 func begin(t *testing.T, count int, change func(*config.Config)) *cluster {
 	t.Helper()
 	c := &cluster{t: t}
@@ -214,7 +214,7 @@ func (c *cluster) bootstrap(m *member) {
 	}
 }
 
-// leader returns the leader once the others know it too.
+// leader returns the leader once all members agree on it.
 func (c *cluster) leader() *member {
 	c.t.Helper()
 	return leaderOf(c.t, c.members)
@@ -282,7 +282,7 @@ func waitFor(t *testing.T, what string, condition func() bool) {
 	}
 }
 
-// install records what a sidecar records before its node installs a stream.
+// install records what a sidecar records before its node installs a snapshot.
 func install(t *testing.T, m *member) {
 	t.Helper()
 	file, err := state.Open(m.config.Directory)

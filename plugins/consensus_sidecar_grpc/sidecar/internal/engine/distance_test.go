@@ -16,7 +16,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// apart puts a relay in front of a member that calls delay before it passes data on.
+// apart puts a TCP proxy in front of a member. The proxy calls delay before it forwards data.
 func apart(t *testing.T, delay func()) func(*config.Config) {
 	pass := func(from, to net.Conn) {
 		defer to.Close()
@@ -48,8 +48,8 @@ func apart(t *testing.T, delay func()) func(*config.Config) {
 	}
 }
 
-// With pipelines and overlapping rounds, every read covers what was applied before it, through a large entry, a
-// member's restart and a transfer.
+// With pipelined replication and overlapping read-index rounds, every read covers the writes applied before it. This
+// also holds after a large entry, a member's restart and a leadership transfer.
 func TestDistantMembers(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -93,7 +93,7 @@ func TestTransferToAnotherContinent(t *testing.T) {
 	waitFor(t, "the other member leads", func() bool { return c.leader() == next })
 }
 
-// The leader vanishes and its connections stay open. No timeout of these requests ends within the test.
+// Forwarded requests return when the leader vanishes with its connections still open, long before their timeouts.
 func TestRequestsLeaveALostLeader(t *testing.T) {
 	t.Parallel()
 	const hourMS = 3_600_000
@@ -147,7 +147,8 @@ func TestOneCandidateLeavesTimeForOthers(t *testing.T) {
 	}
 }
 
-// A leader that waits for a newcomer tells the asking member at once that it was replaced, so the outcome is known.
+// A leader that is deposed while it waits for a new member notifies the requesting member at once, so the outcome of
+// the change is known.
 func TestAddAcrossATransfer(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

@@ -16,7 +16,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// Entries submitted at any member reach every node in the same order, and the answers give their positions.
+// Entries submitted at any member reach every node in the same order, and the responses give their positions.
 func TestThreeMembersReplicate(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -45,7 +45,7 @@ func TestCommitsReachFollowersAtOnce(t *testing.T) {
 	agree(t, c.members, "0", "1", "2")
 }
 
-// A damaged entry is refused without affecting the others.
+// A corrupt entry is refused without affecting the rest of its batch.
 func TestDamagedEntryIsRefused(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -87,7 +87,8 @@ func TestReadIndex(t *testing.T) {
 	}
 }
 
-// Only another voter in the leader's term saves the round, and only if the two are a majority.
+// A follower's read-index request replaces the heartbeat round only if the follower is a voter in the leader's term,
+// and the two form a majority.
 func TestQuestionOfAVoterConfirmsTheLeader(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -141,7 +142,7 @@ func TestStatusOfFollowers(t *testing.T) {
 	}
 }
 
-// Without a majority, reads and new entries fail, and the errors say what that means.
+// Without a majority, reads and new entries fail, and the entries are reported as not applied.
 func TestNoMajority(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -161,7 +162,7 @@ func TestNoMajority(t *testing.T) {
 	}
 }
 
-// A sidecar that was suspended does not append an entry that its node has given up.
+// A sidecar that was suspended does not append an entry whose deadline has passed.
 func TestWhatWasGivenUpIsNotAppended(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -234,7 +235,7 @@ func TestNodeComesBackBehind(t *testing.T) {
 	agree(t, c.members, "0", "29")
 }
 
-// The sidecar waits for a node that goes away, then delivers all entries.
+// The sidecar waits while its node is unreachable, then delivers all entries.
 func TestNodeGoesAway(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -250,7 +251,7 @@ func TestNodeGoesAway(t *testing.T) {
 	agree(t, c.members, "0", "19")
 }
 
-// A leader whose node accepts no entries first hands over, and its sidecar ends later.
+// A leader whose node accepts no entries first transfers leadership, and its sidecar exits later.
 func TestNodeStalls(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -293,7 +294,7 @@ func TestStuckNodeHoldsUpNobody(t *testing.T) {
 	agree(t, c.members, "0", fmt.Sprint(count-1))
 }
 
-// A store that does not fit the log is refused at the start, with the remedy.
+// A store that is inconsistent with the log is refused at startup, with the reason.
 func TestMisfitAtStart(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

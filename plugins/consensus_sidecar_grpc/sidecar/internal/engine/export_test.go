@@ -10,25 +10,25 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// HasDistant reports whether this member knows that another one is far enough for a pipeline.
+// HasDistant reports whether a peer's measured round trip is long enough for pipelined replication.
 func (e *Engine) HasDistant() bool {
 	running, err := e.now()
 	return err == nil && running.transport.HasDistant(3*time.Millisecond)
 }
 
-// IsConfirmedBy reports whether this member answers a read of another one without a round.
+// IsConfirmedBy reports whether this member would serve the asker's read-index request without a heartbeat round.
 func (e *Engine) IsConfirmedBy(asker string, term uint64) bool {
 	_, ok := e.reads.confirmedByAsker(&pb.ReadIndexRequest{Asker: asker, AskerTerm: term})
 	return ok
 }
 
-// AreMajority is areMajority.
+// AreMajority exports areMajority for tests.
 var AreMajority = areMajority
 
-// KeepUpWait is keepUpWait.
+// KeepUpWait exports keepUpWait for tests.
 var KeepUpWait = keepUpWait
 
-// Promote gives a member a vote without asking it, as if it had stopped right after it caught up.
+// Promote makes a member a voter without contacting it, as if it had stopped right after it caught up.
 func (e *Engine) Promote(member peers.Address) error {
 	running, err := e.now()
 	if err != nil {

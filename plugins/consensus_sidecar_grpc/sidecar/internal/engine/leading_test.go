@@ -10,8 +10,8 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// A leader that must not lead hands over at once. It is never elected again, but votes for others, and declines
-// leadership, whether a transfer names it or not.
+// A leader that must not lead transfers leadership at once. It is never elected again, but votes for others, and
+// declines leadership, whether a transfer names it or not.
 func TestRefuseToLead(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -26,7 +26,7 @@ func TestRefuseToLead(t *testing.T) {
 	if answer.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED || !strings.Contains(answer.GetReason(), "declines") {
 		t.Fatal(answer)
 	}
-	for range 4 { // the leader may ask either of them first
+	for range 4 { // the leader may try either follower first
 		before := c.leader()
 		waitFor(t, "another one to lead", func() bool { // repeat this if the old leader was elected again
 			before.mustChange(transferTo(""))
@@ -44,8 +44,8 @@ func TestRefuseToLead(t *testing.T) {
 	}
 }
 
-// A member that must not lead from its start on is never elected, though it is the first to miss the leader. It
-// requests no votes, so the term stays the same until another member stands for election.
+// A member that must not lead from startup is never elected, though its election timeout expires first. It requests
+// no votes, so the term stays the same until another member campaigns.
 func TestRefuseToLeadFromTheStart(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -77,8 +77,7 @@ func TestRefuseToLeadFromTheStart(t *testing.T) {
 	}
 }
 
-// A stopping leader asks the next member if the first one declines. Otherwise it would take long until one is
-// elected.
+// A stopping leader tries the next member if the first declines leadership, which avoids an election timeout.
 func TestStopAsksAnother(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, func(c *config.Config) {
@@ -87,7 +86,7 @@ func TestStopAsksAnother(t *testing.T) {
 		}
 	})
 	rest := c.members[1:]
-	rest[0].engine.RefuseToLead("its data differs") // the leader asks this one first
+	rest[0].engine.RefuseToLead("its data differs") // the leader tries this member first
 	leader.engine.Stop(true, 10*time.Second)
 	if leaderOf(t, rest) != rest[1] {
 		t.Fatal("who must not lead does")

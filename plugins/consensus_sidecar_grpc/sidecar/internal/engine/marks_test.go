@@ -15,7 +15,7 @@ import (
 
 const loss = "lacks committed entry"
 
-// copied stops a member, and returns one with a copy of its directory. That one's node replays the log.
+// copied stops a member, and returns a clone with a copy of its directory. The clone's node replays the log.
 func (m *member) copied() *member {
 	m.t.Helper()
 	m.stop()
@@ -31,7 +31,7 @@ func (m *member) finds(check string) bool {
 	return slices.ContainsFunc(m.engine.Status().GetFindings(), func(f *pb.Finding) bool { return f.GetCheck() == check })
 }
 
-// endsForGood checks that the sidecar ends with these words, and that the next one refuses to start with them.
+// endsForGood checks that the sidecar exits with an error containing `words`, and refuses to restart with that error.
 func (m *member) endsForGood(words string) {
 	m.t.Helper()
 	waitFor(m.t, "the end of "+m.config.NodeID, func() bool { return len(m.faults.Found()) > 0 })
@@ -51,7 +51,8 @@ func (m *member) refusesToStart(words string) {
 	m.stop()
 }
 
-// The leader knows of an acknowledgement at once, so one missing entry is enough.
+// A member that was rolled back is refused even if it lacks only one entry, because the leader records each
+// acknowledgement at once.
 func TestAMemberThatWentBackIsRefused(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -71,8 +72,8 @@ func TestAMemberThatWentBackIsRefused(t *testing.T) {
 	waitFor(t, "the end of the finding", func() bool { return !leader.finds("rolled_back") })
 }
 
-// A follower that was restarted forms no majority with such a member. The member's own marks also show it a lost end
-// of its log, and damaged marks accuse nobody.
+// Saved marks (each member's acknowledged position) keep a restarted follower from forming a majority with a
+// rolled-back member. A member's own marks reveal that its log lost its tail. A corrupt marks file is ignored.
 func TestMarksAreSaved(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -112,7 +113,8 @@ func TestMarksAreSaved(t *testing.T) {
 	cut.again()
 }
 
-// A rollback that no running member could see costs writes. The member that has them keeps them, and says so.
+// A rollback that no running member can detect loses writes. The member that still has them exits with an error
+// instead of discarding them.
 func TestTheOnlyCopyIsKept(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -134,7 +136,7 @@ func TestTheOnlyCopyIsKept(t *testing.T) {
 	leader.refusesToStart("The witness is n")
 }
 
-// A clone that starts first gets no part in the cluster, and the member at the address does.
+// A clone is excluded even if it starts first. The process at the member's listed address rejoins the cluster.
 func TestTheMemberAtTheAddressWins(t *testing.T) {
 	t.Parallel()
 	c, original := three(t, nil)

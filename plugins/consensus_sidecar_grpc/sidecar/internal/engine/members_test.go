@@ -37,7 +37,7 @@ func join(t *testing.T, c *cluster, nodeID string, change func(*config.Config)) 
 
 func figure(m *member, name string) float64 { return m.engine.Status().GetFigures()[name] }
 
-// A new member receives a stream, even if the log still has entry 1, and becomes a voter afterwards.
+// A new member receives a snapshot, even if the log still has entry 1, and becomes a voter afterwards.
 func TestNewcomerGetsAStream(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -78,7 +78,7 @@ func TestNewcomerKeepsItsLog(t *testing.T) {
 	}
 }
 
-// A member whose missing entries were trimmed receives a stream, and continues after restarts too.
+// A member whose missing entries were trimmed receives a snapshot, and continues after restarts too.
 func TestLaggardGetsAStream(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -110,8 +110,8 @@ func TestLaggardGetsAStream(t *testing.T) {
 	agree(t, c.members, "after a restart")
 }
 
-// An old leader with many entries of its own, whose log differs from where the others have trimmed theirs, needs only
-// one stream.
+// An old leader needs only one snapshot, even if its long uncommitted tail extends past the index at which the other
+// members trimmed their logs.
 func TestStreamBelowALongTail(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -133,8 +133,8 @@ func TestStreamBelowALongTail(t *testing.T) {
 			t.Fatal(first, at, err)
 		}
 	}
-	// Entries that were read earlier for the absent member would be enough for it, so the next leader must read the
-	// log anew.
+	// The current leader has already read enough entries for the stopped member. Change the leader to force a
+	// snapshot.
 	leaderOf(t, rest).mustChange(transferTo(""))
 	leader.again()
 	<-leader.faults.Seen()
@@ -153,7 +153,8 @@ func TestStreamBelowALongTail(t *testing.T) {
 	}
 }
 
-// An old leader continues from the start of its log, though the entry before that is only in its store.
+// An old leader whose log diverges at its first entry catches up without a snapshot, although the preceding entry
+// exists only in its store.
 func TestLogThatPartsWhereItBegins(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -174,7 +175,7 @@ func TestLogThatPartsWhereItBegins(t *testing.T) {
 	}
 }
 
-// patiently lets a leader without followers lead for longer.
+// patiently raises the timeouts, so that a leader without a quorum steps down later.
 func patiently(c *config.Config) {
 	c.HeartbeatTimeoutMS, c.ElectionTimeoutMS, c.LeaderLeaseTimeoutMS = 4_000, 4_000, 4_000
 }
@@ -212,12 +213,12 @@ func leaveBehind(t *testing.T, change func(*config.Config)) (c *cluster, leader,
 	return c, leader, laggard
 }
 
-// After a stream, the log still has the entries that follow it, however much is written and trimmed meanwhile.
+// After a snapshot, the log still has the entries that follow it, however much is written and trimmed meanwhile.
 func TestLogStaysForWhoGotAStream(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	_, leader, laggard := leaveBehind(t, func(c *config.Config) {
-		patiently(c) // this leader is to send the stream
+		patiently(c) // keep this leader, so that it sends the snapshot
 		c.MaxAppendEntries = 1
 	})
 	trim := func() { _, _ = leader.engine.Trim(context.Background(), leader.node.State().GetApplied().GetIndex()) }
@@ -243,7 +244,7 @@ func TestLogStaysForWhoGotAStream(t *testing.T) {
 	}
 }
 
-// The log stays bounded while a stream is sent, however long that takes.
+// The log stays bounded while a snapshot is sent, however long that takes.
 func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -281,7 +282,8 @@ func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
 	agree(t, c.members, "little", "at last")
 }
 
-// Every member keeps its log for one that is away, as far as the budget allows, and lets it go afterwards.
+// Every member retains log entries for a member that is down, within the budget, and trims them once it has caught
+// up.
 func TestLogStaysForWhoIsAway(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, func(c *config.Config) { c.KeepEntries, c.MaxAppendEntries = 10, 4 })
@@ -320,7 +322,7 @@ func TestLogStaysForWhoIsAway(t *testing.T) {
 	}
 }
 
-// A new member whose stream took long votes only once it has the entries that were written meanwhile.
+// A new member whose snapshot took long votes only once it has the entries that were written meanwhile.
 func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -337,7 +339,7 @@ func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
 	newcomer.node.BeforeApply = func(request *pb.ApplyEntriesRequest) (*pb.NodeState, error) {
 		for _, entry := range request.GetEntries() {
 			if strings.HasSuffix(string(entry.GetData()), "last") {
-				time.Sleep(500 * time.Millisecond) // time for a leader that does not wait
+				time.Sleep(500 * time.Millisecond) // time for a premature promotion to happen
 				wasLearner.Store(leader.engine.Standing().GetMembership().GetMembers()[1].GetLearner())
 			}
 		}
@@ -347,7 +349,7 @@ func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
 	added := make(chan *pb.ChangeResponse, 1)
 	go func() { added <- leader.change(addOf(newcomer)) }()
 	waitFor(t, "a stream", func() bool { return len(begun) > 0 })
-	for i, began := 0, time.Now(); time.Since(began) < 1500*time.Millisecond; i++ { // longer than a round
+	for i, began := 0, time.Now(); time.Since(began) < 1500*time.Millisecond; i++ { // longer than a catch-up round
 		leader.mustSubmit(fmt.Sprint("meanwhile ", i))
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -358,7 +360,7 @@ func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
 	}
 }
 
-// A stream that breaks off or has the wrong length is not installed; the next one is.
+// A snapshot that is interrupted or has the wrong length is not installed; the next one is.
 func TestBrokenStreams(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -392,7 +394,7 @@ func TestBrokenStreams(t *testing.T) {
 func TestCrashWhileInstalling(t *testing.T) {
 	t.Parallel()
 	c, leader, laggard := leaveBehind(t, nil)
-	// The node has installed the stream, and both processes died before the sidecar knew.
+	// The node has installed the snapshot, and both processes died before the sidecar knew.
 	ahead := leader.node.State().GetApplied()
 	laggard.open()
 	if err := laggard.engine.Start(&pb.NodeState{Applied: ahead}); err == nil {
@@ -481,7 +483,7 @@ func TestLogBoundsItself(t *testing.T) {
 	agree(t, c.members, "0", "goes on")
 }
 
-// A removed member no longer counts; a leader hands over before it is removed.
+// A removed member no longer counts; a leader transfers leadership before it is removed.
 func TestRemove(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -527,7 +529,7 @@ func TestTransfer(t *testing.T) {
 	}
 }
 
-// A new member that does not answer or does not catch up is removed again.
+// A new member that does not respond or does not catch up is removed again.
 func TestNewcomerThatFails(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -555,7 +557,7 @@ func TestNewcomerThatFails(t *testing.T) {
 	agree(t, []*member{m, absent}, "x", "y")
 }
 
-// The leader gives up a new member once another node answers at its address, as after the loss of its disk.
+// The leader stops adding a new member once another node responds at its address, as after the loss of its disk.
 func TestNewcomerThatIsReplaced(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -579,7 +581,7 @@ func TestNewcomerThatIsReplaced(t *testing.T) {
 	leader.mustChange(addOf(next))
 }
 
-// While a new observer gets its copy, voters can be added and removed, and so can the observer itself.
+// While a new observer receives its snapshot, voters can be added and removed, and so can the observer itself.
 func TestSlowObserverBlocksNoChange(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -614,7 +616,7 @@ func TestSlowObserverBlocksNoChange(t *testing.T) {
 	})
 }
 
-// A request that is repeated during the observer's copy succeeds, like the first one.
+// A request that is repeated while the observer receives its snapshot succeeds, like the first one.
 func TestObserverIsAddedTwiceAtOnce(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -701,8 +703,8 @@ func TestLostDirectory(t *testing.T) {
 	}
 }
 
-// A node that began its cluster alone and lost its disk has no peer to ask. Its members call it, so it begins no
-// second cluster.
+// A node that bootstrapped alone and then lost its disk has no configured peer to query. The other members connect to
+// it, which keeps it from bootstrapping a second cluster.
 func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
 	testnode.Long(t)
 	c, _ := three(t, nil)
@@ -716,7 +718,7 @@ func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
 	leaderOf(t, c.others(lost))
 	fresh := newMember(t, lost.config.NodeID, func(f *config.Config) {
 		f.Bind, f.Advertise = lost.config.Bind, lost.config.Advertise
-		f.HeartbeatTimeoutMS, f.ElectionTimeoutMS = 6_000, 6_000 // it listens for calls for this long
+		f.HeartbeatTimeoutMS, f.ElectionTimeoutMS = 6_000, 6_000 // how long it waits for incoming connections
 	})
 	fresh.open()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
@@ -766,7 +768,7 @@ func TestAllBootstrap(t *testing.T) {
 	}
 }
 
-// A member can begin its cluster after a crash between writing the first term and the first entry.
+// A member can bootstrap its cluster after a crash between writing the first term and the first entry.
 func TestCrashWhileBootstrapping(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -790,7 +792,7 @@ func TestCrashWhileBootstrapping(t *testing.T) {
 	agree(t, c.members, "x")
 }
 
-// A member refuses to begin a cluster if others would begin it with other members, or if one exists already.
+// A node refuses to bootstrap if a peer has a different member list, or already belongs to a cluster.
 func TestWrongBootstrap(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 2, nil)
@@ -818,7 +820,7 @@ func TestWrongBootstrap(t *testing.T) {
 	}
 }
 
-// After a change of engine, the log begins above the sealed position, and a new member receives a stream.
+// After a change of engine, the log begins above the sealed position, and a new member receives a snapshot.
 func TestBootstrapAtABase(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -942,8 +944,7 @@ func TestListMembers(t *testing.T) {
 	}
 }
 
-// A change without a majority is never reported as made, whichever member is asked, even after a restart: it may be
-// undone.
+// An uncommitted membership change may be undone, so it is neither reported as done nor listed, even after a restart.
 func TestChangeWithoutAMajority(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -969,7 +970,7 @@ func TestChangeWithoutAMajority(t *testing.T) {
 	}
 }
 
-// A leader that loses the others, and thus its leadership, reports no successful transfer.
+// A leader that loses its quorum, and thus its leadership, reports no successful transfer.
 func TestTransferWithoutAMajority(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -978,7 +979,7 @@ func TestTransferWithoutAMajority(t *testing.T) {
 		m.stop()
 	}
 	request := transferTo("")
-	request.TimeoutMs = 4_000 // its lease ends before that
+	request.TimeoutMs = 4_000 // its lease expires before that
 	if answer := leader.engine.Change(context.Background(), request); answer.GetOutcome() == pb.Outcome_OUTCOME_DONE {
 		t.Fatal(leader.engine.Standing())
 	}
@@ -1019,8 +1020,8 @@ func TestMovedPorts(t *testing.T) {
 	agree(t, c.members, "kept", "by n1", "by n2", "by n3")
 }
 
-// A newcomer with a former member's id is refused while the configuration names the old address, as it would never be
-// called. Afterwards it is the one that others use, although the old node is running.
+// A new node with a former member's id is refused while cluster.members lists the old address, because no peer would
+// connect to it. Once that is corrected, peers use the new node, although the old node still runs.
 func TestReplacedAfterItWasConfigured(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -1052,7 +1053,8 @@ func TestReplacedAfterItWasConfigured(t *testing.T) {
 	}
 }
 
-// After a move, a member with the whole log can lead, even if it has neither met nor listed the others.
+// After all addresses change, the member with the complete log can lead, even if it has no recorded or configured
+// address for its peers.
 func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -1078,7 +1080,7 @@ func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 	agree(t, c.members, "kept", "second", "third")
 }
 
-// In a cluster that moved, a follower also receives the answer to a change that takes the leader long.
+// After all addresses change, a follower still receives the response to a slow membership change that it forwarded.
 func TestLongChangeAfterAMove(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

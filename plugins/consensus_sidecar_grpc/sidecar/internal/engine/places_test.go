@@ -21,19 +21,19 @@ func (m *member) changeMarks(change func(*peerpb.SavedMarks)) {
 	}
 }
 
-// forgetMeetings leaves a stopped member's files as release 0.1.6 does.
+// forgetMeetings removes a stopped member's record of past peer handshakes, which release 0.1.6 does not store.
 func (m *member) forgetMeetings() {
 	m.changeMarks(func(saved *peerpb.SavedMarks) { saved.Meetings = nil })
 }
 
-// listsItself moves a stopped member, and tells only its own configuration.
+// listsItself gives a stopped member a new address, and lists that address only in the member's own configuration.
 func listsItself(t *testing.T, m *member) {
 	t.Helper()
 	move(t, m)
 	m.config.Members = map[string]string{m.config.NodeID: m.config.Advertise}
 }
 
-// A member at another address waits, until a member that lists it there calls.
+// A member at a new address waits until it is contacted by a peer whose configuration lists that address.
 func TestAMovedMemberWaitsUntilItIsListed(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 2, nil)
@@ -55,7 +55,7 @@ func TestAMovedMemberWaitsUntilItIsListed(t *testing.T) {
 	}
 }
 
-// restartAsLocalhost makes each member name an address that the membership does not have.
+// restartAsLocalhost makes each member advertise an address that the membership does not have.
 func (c *cluster) restartAsLocalhost() {
 	for _, m := range c.members {
 		m.stop()
@@ -66,7 +66,7 @@ func (c *cluster) restartAsLocalhost() {
 	}
 }
 
-// Members that all name their listed addresses in other words find themselves there.
+// The cluster works if every member advertises an alias of its listed address.
 func TestAnotherNameForTheSameAddress(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -75,7 +75,7 @@ func TestAnotherNameForTheSameAddress(t *testing.T) {
 	leader.mustSubmit("later")
 }
 
-// A leader that hands over answers after it was replaced, so its connection must outlast its term.
+// A leader responds to a transfer request after it was replaced, so the connection to it must outlast its term.
 func TestTheConnectionToAMovedLeaderOutlastsItsTerm(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

@@ -9,7 +9,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// A read asks the quickest majority first, and the others if it needs them. It never counts less than a majority.
+// A read contacts the fastest majority first, and the other voters only if needed. It never succeeds without a
+// majority.
 func TestQuorum(t *testing.T) {
 	for name, each := range map[string]struct {
 		voters, refusing, silent, asked string

@@ -15,7 +15,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// voteButStoreNothing plays a follower that grants votes and confirms heartbeats, but refuses all entries.
+// voteButStoreNothing simulates a follower that grants votes and confirms heartbeats, but refuses all entries.
 func voteButStoreNothing(transport *peers.Transport) {
 	for message := range transport.Consumer() {
 		switch request := message.Command.(type) {
@@ -77,7 +77,7 @@ func TestStallOnAllMembersKeepsTheLeader(t *testing.T) {
 		defer m.node.Stall()()
 	}
 	term := leader.mustSubmit("stalls")[0].GetTerm()
-	time.Sleep(time.Second) // ten times the patience; that nothing happens cannot be awaited
+	time.Sleep(time.Second) // ten times NodePatienceMS; there is no event to wait for
 	if now := leader.engine.Standing().GetTerm(); now != term {
 		t.Fatal(term, now)
 	}

@@ -14,7 +14,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// A member that is unreachable or has not started keeps the time of its last answer.
+// A member that is unreachable or has not started keeps the time of its last response.
 func TestSilenceIsCountedFromTheLastWord(t *testing.T) {
 	t.Parallel()
 	var p probes

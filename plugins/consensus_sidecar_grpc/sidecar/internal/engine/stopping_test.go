@@ -41,7 +41,7 @@ func TestStopWhilePeerIsSilent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := connection.Read(make([]byte, 1)); err != nil { // gRPC has sent its first bytes and waits for an answer
+	if _, err := connection.Read(make([]byte, 1)); err != nil { // gRPC has sent its first bytes and waits for a reply
 		t.Fatal(err)
 	}
 	stopped := make(chan struct{})

@@ -10,7 +10,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// patient returns a cluster and its leader. No other member would stand for election within an hour.
+// patient returns a cluster and its leader. No other member would campaign within an hour.
 func patient(t *testing.T, count int, change func(*config.Config)) (*cluster, *member) {
 	c := begin(t, count, change)
 	c.leader().mustSubmit("before")
@@ -40,7 +40,7 @@ func patient(t *testing.T, count int, change func(*config.Config)) (*cluster, *m
 	return c, c.leader()
 }
 
-// The election needs no timeout, and passes over a member that must not lead.
+// The election needs no timeout, and skips a member that must not lead.
 func TestALeaderWhosePortIsClosedIsReplacedAtOnce(t *testing.T) {
 	t.Parallel()
 	c, leader := patient(t, 3, nil)
@@ -77,7 +77,7 @@ func (p *proxy) reset() {
 	p.open.Range(func(connection, _ any) bool { _ = connection.(net.Conn).Close(); return true })
 }
 
-// Neither a reset of all connections, nor a closed port that only one member has reason to try, deposes a leader.
+// A healthy leader is not deposed when all connections are reset, or when only one follower finds its port closed.
 func TestProxiesDeposeNoHealthyLeader(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

@@ -15,7 +15,7 @@ import (
 	"raftkv/sidecar/internal/report"
 )
 
-// voice is a member that the test plays.
+// voice is a fake member, whose Raft messages the test sends.
 type voice struct {
 	*peers.Transport
 	header raft.RPCHeader
@@ -70,7 +70,7 @@ func target(m *member) (raft.ServerID, raft.ServerAddress) {
 	return raft.ServerID(m.config.NodeID), peers.Address{HostPort: m.config.Advertise, NodeID: m.config.NodeID}.Encode()
 }
 
-// beginAmongVoices starts one member of three; the test plays the others.
+// beginAmongVoices starts one member of three; the test simulates the others.
 func beginAmongVoices(t *testing.T, change func(*config.Config)) (*member, []*voice) {
 	t.Helper()
 	c := &cluster{t: t}
@@ -122,7 +122,7 @@ func TestVotesThatComeLate(t *testing.T) {
 	voices[0].lead(m, term+1)
 	last := m.engine.Standing().GetLastIndex()
 	close(vote)
-	for missed := false; !missed; { // it stands for election again once it misses its leader
+	for missed := false; !missed; { // it campaigns again after its heartbeat timeout
 		next := <-said
 		request, ok := next.(*raft.RequestPreVoteRequest)
 		if !ok {
@@ -135,7 +135,7 @@ func TestVotesThatComeLate(t *testing.T) {
 	}
 }
 
-// A member that is receiving a stream answers heartbeats, but learns of a newer term only afterwards.
+// A member that is receiving a snapshot responds to heartbeats, but learns of a newer term only afterwards.
 func TestHeartbeatsWhileAStreamComes(t *testing.T) {
 	t.Parallel()
 	m, voices := beginAmongVoices(t, func(c *config.Config) {

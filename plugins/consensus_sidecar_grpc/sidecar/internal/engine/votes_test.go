@@ -48,8 +48,8 @@ func openTransport(t *testing.T, m *member) *peers.Transport {
 	return transport
 }
 
-// candidate runs only the port of a node. The function asks a member for its vote, as after a transfer of leadership,
-// for a log whose last index and term are both `last`.
+// candidate runs only the peer port of a node. The returned function requests a member's vote, as after a leadership
+// transfer, for a log whose last index and term are both `last`.
 func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
 	t.Helper()
 	settings, transport := m.config, openTransport(t, m)
@@ -77,7 +77,7 @@ func loneVoter(t *testing.T) *member {
 	return voter
 }
 
-// A node that is no member deposes no leader with the flag of a transfer, whatever its log.
+// A non-member cannot depose the leader by setting LeadershipTransfer in a vote request, whatever its log.
 func TestAnOutsiderDeposesNoLeader(t *testing.T) {
 	t.Parallel()
 	leader := begin(t, 1, nil).leader()
@@ -89,7 +89,8 @@ func TestAnOutsiderDeposesNoLeader(t *testing.T) {
 	}
 }
 
-// An unlisted candidate gets the one vote of a term, but only with a newer log, and not as a clone.
+// A candidate missing from the voter's member list gets a vote only if its log is newer and it is not a clone. The
+// voter still votes only once per term.
 func TestVotesForUnlistedCandidates(t *testing.T) {
 	t.Parallel()
 	voter, unlisted := loneVoter(t), newMember(t, "n4", nil)
@@ -124,7 +125,7 @@ func TestAMemberThatAwaitsAWitnessVotesForNoOutsider(t *testing.T) {
 	}
 }
 
-// A member whose list gives neither itself nor the candidate a vote elects that candidate.
+// A member votes even if its outdated member list has neither itself nor the candidate as a voter.
 func TestAMemberVotesBeforeItKnowsOfItsPromotion(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -152,7 +153,7 @@ func TestAMemberVotesBeforeItKnowsOfItsPromotion(t *testing.T) {
 	agree(t, []*member{fresh, unaware}, "newest")
 }
 
-// Three of four voters elect a leader, although the last one failed while it removed one of them.
+// Three of four voters elect a leader, although the previous leader failed while it removed one of them.
 func TestAnUnfinishedRemovalBlocksNoElection(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

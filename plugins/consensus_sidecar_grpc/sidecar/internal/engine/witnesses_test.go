@@ -30,7 +30,7 @@ func rolledBack(t *testing.T) (witness, old, other *member) {
 	return witness, old, other
 }
 
-// The word that stops a member does not, if it comes from another address than its member's.
+// A peer's report of a rollback stops a member only if that peer runs at its listed address.
 func TestOnlyTheProcessAtTheAddressIsAWitness(t *testing.T) {
 	t.Parallel()
 	witness, old, _ := rolledBack(t)
@@ -47,7 +47,7 @@ func TestOnlyTheProcessAtTheAddressIsAWitness(t *testing.T) {
 	old.endsForGood("The witness is " + witness.config.NodeID + " at " + witness.config.Advertise)
 }
 
-// A leader at another address whose log has diverged is refused, and the member goes on.
+// A leader at an unlisted address whose log has diverged is refused, and the member keeps running.
 func TestALeaderAtAnotherAddressIsNoWitness(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -90,7 +90,7 @@ func TestAMemberReturnsAfterACopyStoodIn(t *testing.T) {
 	agree(t, c.members, "meanwhile")
 }
 
-// A member that forgot a true witness elects nobody, so the acknowledged write survives.
+// After forget-witness, a member that really was rolled back does not vote, so the acknowledged write survives.
 func TestARealRollbackIsRefusedAgain(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
@@ -113,7 +113,8 @@ func TestARealRollbackIsRefusedAgain(t *testing.T) {
 	agree(t, []*member{witness, other}, "newest")
 }
 
-// After a refusal of release 0.1.5 is forgotten, a member votes once each other one was met or removed.
+// A refusal stored by release 0.1.5 names no witness. After forget-witness, the member therefore votes only once
+// every other member has been contacted or removed.
 func TestAWitnessThatWasRemovedIsNotAwaited(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()

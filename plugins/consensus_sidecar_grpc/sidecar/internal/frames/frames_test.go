@@ -24,7 +24,7 @@ const patience = 60 * time.Second
 
 func nobody(pb.Frame, []byte) (proto.Message, error) { return nil, errors.New("nobody asks") }
 
-// pair connects two wires, of which the second answers.
+// pair connects two wires, serves the handler on one, and returns the other.
 func pair(t *testing.T, answer frames.Handler) *frames.Wire {
 	t.Helper()
 	first, second := net.Pipe()
@@ -42,14 +42,14 @@ func ask(t *testing.T, wire *frames.Wire, index uint64) (*pb.ReadIndexResponse, 
 	return answer, wire.Ask(ctx, pb.Frame_FRAME_READ_INDEX, &pb.ReadIndexRequest{TimeoutMs: index}, answer)
 }
 
-// Many requests can be open at once, and each gets its own answer, in any order.
+// Many requests can be open at once, and each gets its own response, in any order.
 func TestEachGetsItsAnswer(t *testing.T) {
 	const count = 100
 	var all sync.WaitGroup
 	all.Add(count)
 	wire := pair(t, func(_ pb.Frame, message []byte) (proto.Message, error) {
 		all.Done()
-		all.Wait() // no answer before all requests have arrived
+		all.Wait() // no response before all requests have arrived
 		var request pb.ReadIndexRequest
 		err := proto.Unmarshal(message, &request)
 		return &pb.ReadIndexResponse{Index: request.GetTimeoutMs(), Reason: strings.Repeat("x", 10_000)}, err
@@ -71,7 +71,7 @@ func TestEachGetsItsAnswer(t *testing.T) {
 	}
 }
 
-// A refusal arrives with its code and reason, and so does the error for an answer that is too long.
+// A refusal arrives with its code and reason, and so does the error for a response that is too long.
 func TestFailures(t *testing.T) {
 	wire := pair(t, func(_ pb.Frame, message []byte) (proto.Message, error) {
 		if len(message) > 0 {
@@ -87,7 +87,7 @@ func TestFailures(t *testing.T) {
 	}
 }
 
-// When the other end closes the socket, pending requests fail, with a code that leaves the outcome open.
+// When the other end closes the socket, pending requests fail, with a code that means that the outcome is unknown.
 func TestHangUp(t *testing.T) {
 	first, second := net.Pipe()
 	wire := frames.New(first, bufio.NewReader(first))

@@ -62,7 +62,8 @@ func TestLeaderDoesNotWaitForItsDisk(t *testing.T) {
 	}
 }
 
-// If a leader loses its lease while entries are being written, the log decides, as they may have been sent already.
+// If a leader loses its lease while an entry is being written, the proposal still gets its position, because the
+// entry may have been sent already.
 func TestLostLeaseDecidesNothingThatPassed(t *testing.T) {
 	s, d := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	d.stall = make(chan struct{})

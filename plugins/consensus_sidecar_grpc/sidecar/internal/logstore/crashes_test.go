@@ -34,7 +34,7 @@ func must[T any](value T, err error) T {
 	return value
 }
 
-// scratch returns a folder in memory, where thousands of syncs take no time.
+// scratch returns a directory in memory, where thousands of syncs take no time.
 func scratch(t *testing.T) string {
 	folder := must(os.MkdirTemp("/dev/shm", "raftkv-log"))
 	t.Cleanup(func() { check(os.RemoveAll(folder)) })
@@ -52,7 +52,7 @@ func openReleased(folder string, disk types.VFS) (Disk, error) {
 	return wal.Open(folder, wal.WithSegmentFiler(segment.NewFiler(folder, disk)), wal.WithSegmentSize(smallSegment))
 }
 
-// image holds the files of a folder.
+// image holds the files of a directory.
 type image map[string][]byte
 
 func imageOf(folder string) image {
@@ -101,7 +101,7 @@ type moment struct {
 	written       bool // the step has synced a write to a segment
 }
 
-// recorder notes a moment before and after each change of a segment, and within each transaction of bbolt.
+// recorder records a crash point before and after each change of a segment, and within each transaction of bbolt.
 type recorder struct {
 	types.VFS
 	folder  string
@@ -162,11 +162,11 @@ func (f *recordedFile) Sync() error {
 	r := f.recorder
 	r.durable[f.name], r.written = must(os.ReadFile(filepath.Join(r.folder, f.name))), r.written || f.dirty
 	r.note()
-	r.meta = nil // recovery may run two transactions before the next moment
+	r.meta = nil // recovery may run two transactions before the next crash point
 	return nil
 }
 
-// outcomes returns what a kill leaves, and what some power cuts do if anything is unsynced.
+// outcomes returns the disk image after a process kill, and random images after a power loss if any data is unsynced.
 func (m moment) outcomes(random *rand.Rand, powerCuts int) []image {
 	all := []image{m.seen}
 	for _, name := range slices.Sorted(maps.Keys(m.seen)) {
@@ -194,8 +194,8 @@ func tear(random *rand.Rand, durable, seen []byte) []byte {
 	return left[:[]int{len(durable), (len(durable) + len(seen)) / 2, len(seen), len(seen)}[random.Intn(4)]]
 }
 
-// recovers checks that a crashed log opens with an allowed content and takes entries, which 0.1.4 can read. It returns
-// the moments of the recovery.
+// recovers checks that a crashed log opens with an allowed content and accepts entries, which 0.1.4 can read. It
+// returns the crash points during the recovery.
 func recovers(t *testing.T, folder string, crashed image, allowed []string) []moment {
 	crashed.putInto(folder)
 	disk := record(folder)
@@ -218,7 +218,8 @@ func recovers(t *testing.T, folder string, crashed image, allowed []string) []mo
 	return moments
 }
 
-// A crash at any write or sync, also during the recovery, loses nothing that was synced and is never taken for damage.
+// A crash at any write or sync, also during the recovery, loses nothing that was synced and is never mistaken for
+// corruption.
 func TestCrashAtEveryWriteAndSync(t *testing.T) {
 	appends := func(sizes ...int) func(Disk) { return func(log Disk) { appendBatch(log, sizes...) } }
 	removes := func(first, last uint64) func(Disk) { return func(log Disk) { check(log.DeleteRange(first, last)) } }

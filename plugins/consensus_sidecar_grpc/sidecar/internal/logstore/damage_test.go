@@ -49,8 +49,8 @@ func reopened(folder string) (string, error) {
 	return contentOf(log)
 }
 
-// Damage to any file is harmless, or is refused at every start with the file and the commands. Only a damaged last
-// batch passes for an unfinished one.
+// Corruption of any file is either harmless, or fails every start with an error that names the file and the remedy.
+// Only a corrupt last batch is treated as a torn write.
 func TestDamageIsRefusedAtTheStart(t *testing.T) {
 	folder := scratch(t)
 	log, tail, lastBatch := filled(folder)
@@ -90,7 +90,7 @@ func TestDamageIsRefusedAtTheStart(t *testing.T) {
 	}
 }
 
-// No part of an entry that was damaged after the start is returned, not even its term.
+// No part of an entry that was corrupted after startup is returned, not even its term.
 func TestDamageIsFoundByARead(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)
@@ -110,7 +110,8 @@ func TestDamageIsFoundByARead(t *testing.T) {
 	}
 }
 
-// Votes and entries that 0.1.4 wrote in between, its short segment, and another segment size are no damage.
+// Votes and entries that 0.1.4 wrote in between, its short segment, and another segment size do not count as
+// corruption.
 func TestLogOfTheLastReleaseIsNoDamage(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)
@@ -138,7 +139,7 @@ func (fullDisk) Create(folder, name string, _ uint64) (types.WritableFile, error
 	return nil, syscall.ENOSPC
 }
 
-// A segment for which there was no room is no damage, even if a trim took it off the list again.
+// A segment that a full disk left empty does not count as corruption, even if a trim removed it from the metadata.
 func TestFullDiskAtASealIsNoDamage(t *testing.T) {
 	for _, trimmed := range []uint64{100, 101} {
 		folder := scratch(t)
@@ -153,7 +154,7 @@ func TestFullDiskAtASealIsNoDamage(t *testing.T) {
 	}
 }
 
-// An unfinished entry whose value holds the next batches of another log is no damage.
+// A torn entry whose value contains valid batches of another log does not count as corruption.
 func TestValueThatLooksLikeABatchIsNone(t *testing.T) {
 	folder := scratch(t)
 	log, tail, _ := filled(folder)
@@ -176,7 +177,7 @@ func TestValueThatLooksLikeABatchIsNone(t *testing.T) {
 	}
 }
 
-// Metadata that needs branch and overflow pages is no damage.
+// Metadata that needs branch and overflow pages does not count as corruption.
 func TestLargeMetadataIsNoDamage(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)

@@ -129,7 +129,7 @@ func TestLateProposalBecomesANoop(t *testing.T) {
 	}
 }
 
-// A failed write ends the process: nothing is retried or acknowledged.
+// A failed write terminates the process: nothing is retried or acknowledged.
 func TestFailingDisk(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := open(t, t.TempDir(), faults, 0)
@@ -163,7 +163,7 @@ func TestReadAfterClose(t *testing.T) {
 	}
 }
 
-// A write that takes too long ends the process while it is still blocked.
+// A write that takes too long terminates the process while it is still blocked.
 func TestStallingDisk(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := openWithin(t, 300*time.Millisecond, t.TempDir(), faults, 0)
@@ -213,7 +213,7 @@ func TestDeleteRange(t *testing.T) {
 	if err := s.GetLog(5, &found); !errors.Is(err, raft.ErrLogNotFound) {
 		t.Fatal(err)
 	}
-	s.AllowAll() // a stream was installed
+	s.AllowAll() // a snapshot was installed
 	remove(6, 16, "0..0")
 	store(t, s, entries(100, 101, 3))
 	if found := bounds(t, s); found != "100..101" {
@@ -386,7 +386,7 @@ func TestWhatWasLetGoIsNotFound(t *testing.T) {
 	}
 }
 
-// A running sync shows its age, and one above a second is reported with its duration.
+// The metrics include the age of a sync in progress, and a sync of over a second is reported with its duration.
 func TestSlowSyncIsReported(t *testing.T) {
 	s, d := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	var reported time.Duration

@@ -12,7 +12,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// suspendingDisk stops this process for three seconds during a write, and answers when the process runs again.
+// suspendingDisk stops this process for three seconds during a write, and returns when the process runs again.
 type suspendingDisk struct{ logstore.Disk }
 
 func (suspendingDisk) StoreLogs([]*raft.Log) error {

@@ -34,8 +34,8 @@ type setting struct {
 	feeder  *node.Feeder
 }
 
-// begin makes a log with entries of term 1. Every fifth is a leader's first entry, which Raft shows to no state
-// machine.
+// begin makes a log with entries of term 1. Every fifth is a leader's first entry, which Raft does not pass to the
+// state machine.
 func begin(t *testing.T, count uint64) *setting {
 	t.Helper()
 	s := &setting{t: t, node: testnode.New(t), log: raft.NewInmemStore(), faults: testnode.NewFaults()}
@@ -104,7 +104,7 @@ func (s *setting) mustHave(count uint64) {
 	}
 }
 
-// The node receives every index, including entries that Raft does not show to its state machine.
+// The node receives every index, including entries that Raft does not pass to its state machine.
 func TestEveryIndexReachesTheNode(t *testing.T) {
 	s := begin(t, 13)
 	s.mustFeed(7)
@@ -133,7 +133,7 @@ func TestRepeatedAndLateCalls(t *testing.T) {
 	s.mustHave(20)
 }
 
-// If an answer is lost after the node applied the entries, it does not apply them again.
+// If a response is lost after the node applied the entries, it does not apply them again.
 func TestLostAnswer(t *testing.T) {
 	s := begin(t, 12)
 	lost := 0
@@ -150,7 +150,7 @@ func TestLostAnswer(t *testing.T) {
 	}
 }
 
-// A call that fails before the node applied the entries is repeated, and nothing is left out.
+// A call that fails before the node applied the entries is retried, and no entry is skipped.
 func TestFailedCall(t *testing.T) {
 	s := begin(t, 12)
 	failed := 0
@@ -175,7 +175,7 @@ func TestNodeComesBackBehind(t *testing.T) {
 	s.mustHave(20)
 }
 
-// The same, if the node loses them during a call and the connection stays open.
+// Entries are also resent if the node loses them during a call and the connection stays open.
 func TestNodeFallsBackWithinACall(t *testing.T) {
 	s := begin(t, 20)
 	s.mustFeed(14)
@@ -192,7 +192,7 @@ func TestNodeFallsBackWithinACall(t *testing.T) {
 	s.mustHave(20)
 }
 
-// The feeder waits for a node that is away.
+// The feeder waits for a node that is unreachable.
 func TestNodeIsAway(t *testing.T) {
 	s := begin(t, 8)
 	s.mustFeed(4)
@@ -230,7 +230,7 @@ func TestNodeTakesNothing(t *testing.T) {
 	s.mustHave(0)
 }
 
-// Wrong states that no retry can repair end the sidecar.
+// The sidecar exits if its node reports a state that is inconsistent with the log.
 func TestLies(t *testing.T) {
 	for name, lie := range map[string]struct {
 		tell   func(*setting)
@@ -346,7 +346,8 @@ func waitFor(t *testing.T, condition func() bool) {
 	}
 }
 
-// The wait ends with the node's next answer, also if that is not enough, and does not begin if the node has the index.
+// AwaitTaken returns at the node's next response, even below the awaited index, and at once if the node has that
+// index.
 func TestAwaitTaken(t *testing.T) {
 	s := begin(t, 10_000)
 	s.mustFeed(3)

@@ -9,8 +9,8 @@ import (
 	"raftkv/sidecar/internal/node"
 )
 
-// A stream is refused if the log has received its entries meanwhile. Until a stream ends, the store is not marked as
-// newer than the log.
+// A snapshot is refused if the log has received its entries meanwhile. Until a snapshot is complete, the store is not
+// marked as newer than the log.
 func TestStreamOfWhatTheLogHolds(t *testing.T) {
 	s := begin(t, 13)
 	holds := true

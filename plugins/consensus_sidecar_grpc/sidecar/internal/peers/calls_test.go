@@ -10,7 +10,7 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// gRPC would dial a member's former address for ever. If this cluster is a copy, its original runs there.
+// gRPC would dial a member's former address for ever. If this cluster is a clone, the original cluster runs there.
 func TestAFormerAddressWithoutAConnectionIsGivenUp(t *testing.T) {
 	t.Parallel()
 	calls := peers.NewCalls(open(t, "n1", nil, 1_000))

@@ -33,7 +33,8 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// issue writes a new CA and a certificate from it for 127.0.0.1. Both are a year old, and end after the given times.
+// issue writes a new CA and a certificate from it for 127.0.0.1. Both are a year old, and expire after the given
+// times.
 func issue(t *testing.T, folder string, ownLeft, authorityLeft time.Duration, uses ...x509.ExtKeyUsage) *config.TLS {
 	t.Helper()
 	write := func(file, kind string, data []byte) string {
@@ -122,7 +123,7 @@ func connect(t *testing.T, caller, called *peers.Port) error {
 	return nil
 }
 
-// A certificate that is only for clients does not admit a member, although the members' authority has signed it.
+// A certificate that is only for clients does not admit a member, although the members' CA has signed it.
 func TestCertificateOfAClient(t *testing.T) {
 	for _, uses := range [][]x509.ExtKeyUsage{{x509.ExtKeyUsageClientAuth}, {x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}} {
 		caller, called := issue(t, t.TempDir(), day, day, uses...), issue(t, t.TempDir(), day, day)
@@ -134,7 +135,7 @@ func TestCertificateOfAClient(t *testing.T) {
 	}
 }
 
-// With TLS, only a peer with a certificate from the authority gets as far as the handshake.
+// With TLS, only a peer with a certificate from the CA gets as far as the peer handshake.
 func TestTLS(t *testing.T) {
 	ours, theirs := issue(t, t.TempDir(), day, day), issue(t, t.TempDir(), day, day)
 	called := open(t, "n2", ours, 20_000)
@@ -152,7 +153,7 @@ func TestTLS(t *testing.T) {
 	}
 }
 
-// The end of a certificate, or of its authority, is measured and logged once before it comes.
+// The time until a certificate or its CA expires is reported, and an upcoming or past expiry is logged once.
 func TestExpiryIsSeenComing(t *testing.T) {
 	for name, c := range map[string]struct {
 		own, authority time.Duration

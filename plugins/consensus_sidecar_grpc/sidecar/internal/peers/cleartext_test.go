@@ -6,7 +6,8 @@ import (
 	"testing"
 )
 
-// Neighbouring steps of the change to TLS talk to each other, with TLS if both have it; the first and the last do not.
+// Members at adjacent steps of the migration to TLS connect, with TLS if both have it. A cleartext-only member and a
+// TLS-only member do not.
 func TestChangeToTLS(t *testing.T) {
 	files, steps := issue(t, t.TempDir(), day, day), []string{"clear", "both", "tls"}
 	at := func(one end, step string, timeoutMS int) end {
@@ -38,7 +39,7 @@ func TestChangeToTLS(t *testing.T) {
 	}
 }
 
-// Members talk if they share one secret, whichever of their two it is.
+// Members connect if they share a secret, whether it is their current or their previous one.
 func TestChangeOfSecret(t *testing.T) {
 	steps := [][2]string{{"the old secret, long", ""}, {"the new secret, long", "the old secret, long"}, {"the new secret, long", ""}}
 	at := func(one end, step [2]string) end {

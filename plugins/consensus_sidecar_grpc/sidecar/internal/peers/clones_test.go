@@ -29,7 +29,7 @@ func TestACallerWhoseAddressIsSilent(t *testing.T) {
 	checkSilentCaller(t, false, "cannot be called back")
 }
 
-// A stored address that cluster.members overrides is not called, so the reason names that setting.
+// A stored address that cluster.members overrides is not dialled, so the reason names that setting.
 func TestACallerWhoseAddressIsOverridden(t *testing.T) {
 	t.Parallel()
 	checkSilentCaller(t, true, "If the member runs at 127.0.0.1:0, set that in cluster.members")
@@ -68,7 +68,7 @@ func checkSilentCaller(t *testing.T, isOverridden bool, reason string) {
 	}
 }
 
-// leavesAfterGreeting is the connection of a caller whose time ends before the welcome.
+// leavesAfterGreeting is the connection of a caller that times out before the handshake's response.
 type leavesAfterGreeting struct{ net.Conn }
 
 func (c leavesAfterGreeting) Write(data []byte) (int, error) {

@@ -41,7 +41,7 @@ func ends() (caller, called end) {
 	return make("n1", "d1"), make("n2", "d2")
 }
 
-// meet runs a handshake over a real connection, and returns the errors of both ends.
+// meet runs a handshake over an in-memory connection, and returns the errors of both ends.
 func meet(t *testing.T, caller, called end, to string, kind peerpb.Kind) (here, there error) {
 	t.Helper()
 	a, b := net.Pipe()
@@ -109,7 +109,7 @@ func TestGreeting(t *testing.T) {
 	}
 }
 
-// A node answers questions of KIND_ASK before it takes part, but not under another id.
+// A node that is still starting accepts KIND_ASK connections, unless they are addressed to another node id.
 func TestAsking(t *testing.T) {
 	caller, called := ends()
 	called.known.closed = "n2 is starting"
@@ -122,7 +122,7 @@ func TestAsking(t *testing.T) {
 	}
 }
 
-// A node that lost its disk receives the reason itself, from a member that calls it.
+// A node that lost its disk receives the reason itself, from a member that connects to it.
 func TestLostDiskIsToldAtHome(t *testing.T) {
 	caller, called := ends()
 	caller.known.directories = map[string]string{"n2": "old"}
@@ -141,7 +141,7 @@ func TestCalledWithoutTheSecret(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	go func() { // echoes everything: the challenge, then the greeting
+	go func() { // sends a challenge, then echoes the greeting
 		data := make([]byte, 2<<10)
 		_, _ = b.Write(append([]byte{0, 18, 10, 16}, make([]byte, 16)...))
 		n, _ := b.Read(data)

@@ -12,7 +12,7 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// link is a leader and a member that has accepted its entry 7. The test plays Raft on both sides.
+// link is a leader and a member that has accepted its entry 7. The test simulates Raft on both sides.
 type link struct {
 	*testing.T
 	caller, called *peers.Transport
@@ -62,7 +62,7 @@ func (l *link) send(request *raft.AppendEntriesRequest) {
 	}
 }
 
-// hear answers the next message, given its previous index, number of entries and commit index.
+// hear checks the next request's previous index, number of entries and commit index against `wanted`, and responds.
 func (l *link) hear(wanted string, success bool) {
 	message := <-l.called.Consumer()
 	request := message.Command.(*raft.AppendEntriesRequest)
@@ -79,7 +79,7 @@ func (l *link) answered(previous uint64, success bool) {
 	}
 }
 
-// A few slow heartbeats do not make a member distant, and one quick one makes it near.
+// A few slow heartbeats do not enable pipelining for a member, and one fast heartbeat disables it.
 func TestNearMembersHaveNoPipeline(t *testing.T) {
 	l := near(t)
 	l.slowHeartbeats(200)
@@ -90,7 +90,8 @@ func TestNearMembersHaveNoPipeline(t *testing.T) {
 	}
 }
 
-// Entries and commit indexes wait for no answer. A commit index covers only what was sent.
+// Entries and commit indexes are sent without waiting for earlier responses. A commit index covers only what was
+// sent.
 func TestPipelineKeepsTheOrder(t *testing.T) {
 	l := distant(t)
 	l.send(entry(8, 1))
@@ -102,7 +103,7 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 	}
 }
 
-// An entry is sent while the repetition before it is unanswered.
+// An entry is sent while an earlier empty AppendEntries request still awaits its response.
 func TestRepetitionsDelayNoEntry(t *testing.T) {
 	l := distant(t)
 	l.send(&raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 3, LeaderCommitIndex: 7})
@@ -130,7 +131,7 @@ func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 	l.answered(7, true)
 }
 
-// Raft takes no answer after a refusal. Its sender must still return.
+// Raft stops consuming responses after a rejection. Sending on the full pipeline must not block then.
 func TestFullPipelineEndsAtARefusal(t *testing.T) {
 	l := distant(t)
 	for i := range uint64(32) {
@@ -159,7 +160,8 @@ func TestDeposedLeaderPipesNothing(t *testing.T) {
 	}
 }
 
-// Such a message follows the earlier ones. Only a backlog ends the pipeline.
+// A large entry, a full batch or a membership change is sent after the earlier messages. Only a full batch, which
+// indicates a backlog, closes the pipeline.
 func TestUnusualMessagesGoAlone(t *testing.T) {
 	full, change := entry(9, 1), entry(9, 1)
 	full.Entries, change.Entries[0].Type = full.Entries[:1:1], raft.LogConfiguration
@@ -182,7 +184,7 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 	}
 }
 
-// Commit indexes gather at the leader while the member's node takes no entries; entries do not.
+// The leader coalesces commit notifications while the follower's node applies nothing, but still sends entries.
 func TestNoticesWaitForTheNode(t *testing.T) {
 	l := near(t)
 	asked, taken := make(chan uint64, 2), make(chan struct{})
@@ -203,7 +205,7 @@ func TestNoticesWaitForTheNode(t *testing.T) {
 	l.hear("8 0 8", true)
 }
 
-// A member gets no uncommitted entry that takes its vote, even one from an earlier term.
+// A member gets no uncommitted entry that demotes it, even one from an earlier term.
 func TestAnEarlierTermsDemotionWaitsForItsCommit(t *testing.T) {
 	l := near(t)
 	l.caller.Ask(peers.Standing{

@@ -7,7 +7,8 @@ import (
 	"github.com/hashicorp/raft"
 )
 
-// Heartbeats replace a repetition only while they are accepted and recent, and no commit index is on its way.
+// A repeated empty AppendEntries request is skipped only while heartbeats are accepted and recent, and no commit
+// notification is in flight.
 func TestHeartbeatsReplaceRepetitions(t *testing.T) {
 	for _, each := range []struct {
 		told, beat                 time.Duration // hours ago

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-// The last addresses of a name serve while its lookup fails or hangs, and an address that refuses is skipped.
+// A host's cached addresses are used while DNS fails or hangs, and an address that refuses connections is skipped.
 func TestLastAddressServesWhileDNSFails(t *testing.T) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// acceptAppends plays Raft on a follower, and returns the requests that reach it.
+// acceptAppends simulates Raft on a follower, and returns the requests that reach it.
 func acceptAppends(follower *peers.Transport) <-chan *raft.AppendEntriesRequest {
 	received := make(chan *raft.AppendEntriesRequest, 10)
 	go func() {

@@ -13,7 +13,7 @@ import (
 	"raftkv/sidecar/internal/report"
 )
 
-// A long message may take longer than the timeout, as on a thin link; a short one may not.
+// A long message may take longer than the timeout, as on a slow link; a short one may not.
 func TestLongMessagesGetMoreTime(t *testing.T) {
 	_, called, address := pair(t)
 	const timeout = time.Second
@@ -44,7 +44,7 @@ func (z *zeros) Read(into []byte) (int, error) {
 	return len(into), nil
 }
 
-// The leader stops sending a stream that the member has refused.
+// The leader stops sending a snapshot that the member has refused.
 func TestRefusedStreamEnds(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() { // like Raft

@@ -104,7 +104,7 @@ func TestDeposedLeaderAppendsNothing(t *testing.T) {
 	}
 }
 
-// A member keeps its log if the leader sends a stream with entries that the member has.
+// A member keeps its log if the leader sends a snapshot with entries that the member has.
 func TestStreamThatBringsNothing(t *testing.T) {
 	port := open(t, "n2", nil, 20_000)
 	called, caller := transport(t, port), transport(t, open(t, "n1", nil, 20_000))
@@ -128,7 +128,7 @@ func TestStreamThatBringsNothing(t *testing.T) {
 	}
 }
 
-// pair returns the leader of term 3, and a member that it calls.
+// pair returns the transports of the leader of term 3 and of a follower, and the follower's address.
 func pair(t *testing.T) (caller, called *peers.Transport, address raft.ServerAddress) {
 	t.Helper()
 	port := open(t, "n2", nil, 20_000)
@@ -172,7 +172,7 @@ func TestLeaderIsAsGoodAsItsDisk(t *testing.T) {
 	}
 }
 
-// A message without news is repeated only now and then.
+// An empty AppendEntries request with an unchanged commit index is resent only after Patience has passed.
 func TestNoNewsAreNotSent(t *testing.T) {
 	caller, called, address := pair(t)
 	got := make(chan uint64, 10)
@@ -202,7 +202,8 @@ func TestNoNewsAreNotSent(t *testing.T) {
 	}
 }
 
-// A member that has all entries learns of a commit at once; one that lacks some learns of it with those.
+// A member that has all entries learns of a commit at once; one that lacks some learns of it with the missing
+// entries.
 func TestCommitsAreTold(t *testing.T) {
 	caller, called, address := pair(t)
 	leads, last := true, uint64(8)
@@ -239,7 +240,7 @@ func TestCommitsAreTold(t *testing.T) {
 	hear("9 3 0 8")
 	caller.Committed(9)
 	hear("9 3 0 9")
-	send(entry, next) // older news, so no reason to send it again
+	send(entry, next) // an older commit index, which triggers no further notification
 	hear("7 2 2 7")
 	leads = false
 	caller.Committed(10)
@@ -248,7 +249,7 @@ func TestCommitsAreTold(t *testing.T) {
 	}
 }
 
-// A member confirms a term while its Raft thread is blocked; in a member of the first release, Raft itself answers.
+// A member confirms a term while its Raft thread is blocked; in a member of the first release, Raft itself responds.
 func TestConfirm(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() {

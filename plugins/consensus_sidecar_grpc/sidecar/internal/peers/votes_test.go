@@ -12,7 +12,7 @@ import (
 	"raftkv/sidecar/internal/testnode"
 )
 
-// A full pool of connections that the member has closed costs no election.
+// Vote requests succeed even if the peer has closed every pooled connection.
 func TestVotesReachARestartedMember(t *testing.T) {
 	caller, called, direct := pair(t)
 	member, err := peers.Decode(direct)

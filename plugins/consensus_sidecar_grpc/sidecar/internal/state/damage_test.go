@@ -24,7 +24,7 @@ func written(t *testing.T) (folder string, file *File, data []byte) {
 	return folder, file, data
 }
 
-// A flipped bit or a cut never changes what the file says: it is harmless, or refused with the remedy.
+// A flipped bit or a truncation never changes the loaded state: it is harmless, or refused with the remedy.
 func TestDamageIsRefused(t *testing.T) {
 	folder, file, data := written(t)
 	for at := range data {
@@ -43,7 +43,7 @@ func TestDamageIsRefused(t *testing.T) {
 	}
 }
 
-// Whatever a crash leaves of the next version, the last one stays in force and can be changed.
+// Whatever a crash leaves in the temporary file, the previous state still loads and can be changed.
 func TestCrashBeforeTheRenameChangesNothing(t *testing.T) {
 	folder, file, data := written(t)
 	for _, left := range [][]byte{nil, data[:len(data)/2], data, make([]byte, 2*len(data)), nil} {
