@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class RaftNodeStub(object):
-    """------------------------------------------------------------------------------------------------ served by the sidecar
+    """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
 
@@ -114,7 +114,7 @@ class RaftNodeStub(object):
 
 
 class RaftNodeServicer(object):
-    """------------------------------------------------------------------------------------------------ served by the sidecar
+    """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
 
@@ -136,14 +136,14 @@ class RaftNodeServicer(object):
     def AskBeforeBootstrap(self, request, context):
         """Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
         each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
-        cluster without this node, would begin one with other members, or knows this node with another data directory.
+        cluster without this node, would bootstrap one with other members, or knows this node with another data directory.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Bootstrap(self, request, context):
-        """Begins a cluster in an empty log; durable when it returns. Does nothing if the cluster has begun. Only before
+        """Bootstraps a cluster in an empty log; durable when it returns. Does nothing if the cluster exists. Only before
         Start.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -212,9 +212,9 @@ class RaftNodeServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RefuseToLead(self, request, context):
-        """Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-        declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
-        after Start, and may be repeated.
+        """Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never campaigns and
+        declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come
+        before or after Start, and may be repeated.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -323,7 +323,7 @@ def add_RaftNodeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RaftNode(object):
-    """------------------------------------------------------------------------------------------------ served by the sidecar
+    """----------------------------------------------------------------------------------------------- served by the sidecar
 
     """
 
@@ -734,7 +734,7 @@ class RaftNode(object):
 
 
 class StateMachineStub(object):
-    """--------------------------------------------------------------------------------------------------- served by the node
+    """-------------------------------------------------------------------------------------------------- served by the node
 
     """
 
@@ -777,7 +777,7 @@ class StateMachineStub(object):
 
 
 class StateMachineServicer(object):
-    """--------------------------------------------------------------------------------------------------- served by the node
+    """-------------------------------------------------------------------------------------------------- served by the node
 
     """
 
@@ -804,7 +804,7 @@ class StateMachineServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Snapshot(self, request, context):
-        """Streams the store for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
+        """Streams a snapshot for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
         at least as new as the label. Cancelling ends the stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -812,10 +812,10 @@ class StateMachineServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Restore(self, request_iterator, context):
-        """Installs a stream from another node: a header, then chunks, then the end of the client's stream. Returns when the
+        """Installs a snapshot from another node: a header, then chunks, then the end of the client's stream. Returns when the
         node's store is the new one and durable, or was at least as new before; the position shows which. The node
-        installs only a complete stream; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
-        stream is damaged, or from another cluster or history.
+        installs only a complete snapshot; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
+        snapshot is corrupt, or from another cluster or history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -870,7 +870,7 @@ def add_StateMachineServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class StateMachine(object):
-    """--------------------------------------------------------------------------------------------------- served by the node
+    """-------------------------------------------------------------------------------------------------- served by the node
 
     """
 

@@ -1,16 +1,16 @@
 // The boundary between a RaftKV node (Python) and its sidecar (Go, HashiCorp Raft).
 //
-//     node  --RaftNode-->     sidecar     members, life             gRPC
-//     node  <--StateMachine-- sidecar     streams, durability       gRPC
+//     node  --RaftNode-->     sidecar     members, lifecycle        gRPC
+//     node  <--StateMachine-- sidecar     snapshots, durability     gRPC
 //     node  <-----Frame-----> sidecar     entries, read indexes     the sidecar's standard input
 //
-// docs-boundary.md describes the whole contract: how the processes start and end, what is checked when, and what each
+// docs-boundary.md describes the whole contract: how the processes start and exit, what is checked when, and what each
 // outcome means. The comments here bind both sides.
 //
 // General rules
 // - Indexes count from 1, terms from 1; 0 means "none" or "not known".
-// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is due
-//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that a response with a reason arrives first.
+// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is
+//   due within `timeout_ms`. The caller's gRPC deadline is slightly later, so a response with a reason arrives first.
 // - Every gRPC call carries the metadata `raftkv-session`: 32 hex digits that the node chose for this sidecar process
 //   and passed on its standard input. A call with another session or none is refused with UNAUTHENTICATED, so node and
 //   sidecar never talk to an earlier process of the other. Only RaftNode.Propose, from the first version, needs none.
@@ -69,7 +69,7 @@ const (
 	// node soon applies it, without any further write.
 	Frame_FRAME_READ_INDEX Frame = 4
 	// To the node, ApplyEntriesRequest -> NodeState: delivers entries that are committed and synced here, without gaps.
-	// The response comes when they are applied, however long the node waits for room: there is no deadline. The node
+	// The response comes when they are applied, however long the node waits for capacity: there is no deadline. The node
 	// skips entries at or below its position. FAILED_PRECONDITION: a gap (`prev_index` above the position), or another
 	// history. After a failure, the sidecar sends the same entries again.
 	Frame_FRAME_APPLY_ENTRIES Frame = 5
@@ -767,7 +767,7 @@ type NodeState struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Applied       *Position              `protobuf:"bytes,1,opt,name=applied,proto3" json:"applied,omitempty"`
 	Durable       *Position              `protobuf:"bytes,2,opt,name=durable,proto3" json:"durable,omitempty"`
-	HistoryId     []byte                 `protobuf:"bytes,3,opt,name=history_id,json=historyId,proto3" json:"history_id,omitempty"` // 16 bytes; empty until `genesis` was applied or a stream installed
+	HistoryId     []byte                 `protobuf:"bytes,3,opt,name=history_id,json=historyId,proto3" json:"history_id,omitempty"` // 16 bytes; empty until `genesis` was applied or a snapshot installed
 	ClusterId     string                 `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"` // 32 hex digits; "" while history_id is empty
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1021,7 +1021,7 @@ func (x *AskBeforeBootstrapRequest) GetMembers() []*Member {
 
 type AskBeforeBootstrapResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	Bootstrap     bool                   `protobuf:"varint,1,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"` // false: the cluster has begun, here or at another member, so only Start is left to do
+	Bootstrap     bool                   `protobuf:"varint,1,opt,name=bootstrap,proto3" json:"bootstrap,omitempty"` // false: already bootstrapped, here or at another member, so only Start is left to do
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1621,14 +1621,14 @@ func (x *SubmitResponse) GetResults() []*SubmitResult {
 // decides: if it has another term, the submitted one will never be applied.
 // NOT_APPLIED: no log has the entry. `position` is (0, 0).
 // UNKNOWN: the leader did not respond, or its disk failed. If a log has the entry, its term is `position.term` (0: any
-// term); `position.index` is 0. So once this node has applied an entry with a higher term, in order and not by a stream,
-// without this one, it will never be applied.
+// term); `position.index` is 0. So once this node has applied an entry with a higher term, in order and not by a
+// snapshot, without this one, it will never be applied.
 type SubmitResult struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Outcome       Outcome                `protobuf:"varint,1,opt,name=outcome,proto3,enum=consensus.Outcome" json:"outcome,omitempty"`
 	Position      *Position              `protobuf:"bytes,2,opt,name=position,proto3" json:"position,omitempty"`
 	Reason        string                 `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`        // empty exactly if DONE
-	Retryable     bool                   `protobuf:"varint,4,opt,name=retryable,proto3" json:"retryable,omitempty"` // with NOT_APPLIED: the same bytes may be accepted later; false for a damaged entry
+	Retryable     bool                   `protobuf:"varint,4,opt,name=retryable,proto3" json:"retryable,omitempty"` // with NOT_APPLIED: the same bytes may be accepted later; false for a corrupt entry
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1694,7 +1694,7 @@ func (x *SubmitResult) GetRetryable() bool {
 type ReadIndexRequest struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	TimeoutMs uint64                 `protobuf:"varint,1,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	// Only between members: the one that asks, and the highest term that it knew after the read had begun. Its question
+	// Only between members: the requester, and the highest term that it knew after the read had begun. Its request
 	// then counts as its confirmation of the leader. Releases up to 0.1.6 neither send nor read these.
 	Asker         string `protobuf:"bytes,2,opt,name=asker,proto3" json:"asker,omitempty"`
 	AskerTerm     uint64 `protobuf:"varint,3,opt,name=asker_term,json=askerTerm,proto3" json:"asker_term,omitempty"`
@@ -2727,12 +2727,12 @@ func (x *TrimRequest) GetBudget() *LogBudget {
 	return nil
 }
 
-// How long the log may grow for members that need it. Before the first one: nothing, nothing and 1 GiB.
+// How long the log may grow for members that need it. The initial values are 0, 0 and 1 GiB.
 type LogBudget struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
-	AwayEntries   uint64                 `protobuf:"varint,1,opt,name=away_entries,json=awayEntries,proto3" json:"away_entries,omitempty"` // for a member that is away or behind, up to whichever of the two is reached first
+	AwayEntries   uint64                 `protobuf:"varint,1,opt,name=away_entries,json=awayEntries,proto3" json:"away_entries,omitempty"` // for a member that is down or behind, up to whichever of the two is reached first
 	AwayBytes     uint64                 `protobuf:"varint,2,opt,name=away_bytes,json=awayBytes,proto3" json:"away_bytes,omitempty"`
-	CopyBytes     uint64                 `protobuf:"varint,3,opt,name=copy_bytes,json=copyBytes,proto3" json:"copy_bytes,omitempty"` // for a member that is sent a stream, until it has caught up
+	CopyBytes     uint64                 `protobuf:"varint,3,opt,name=copy_bytes,json=copyBytes,proto3" json:"copy_bytes,omitempty"` // for a member that is sent a snapshot, until it has caught up
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }

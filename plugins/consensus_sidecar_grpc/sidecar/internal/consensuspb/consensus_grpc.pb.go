@@ -1,16 +1,16 @@
 // The boundary between a RaftKV node (Python) and its sidecar (Go, HashiCorp Raft).
 //
-//     node  --RaftNode-->     sidecar     members, life             gRPC
-//     node  <--StateMachine-- sidecar     streams, durability       gRPC
+//     node  --RaftNode-->     sidecar     members, lifecycle        gRPC
+//     node  <--StateMachine-- sidecar     snapshots, durability     gRPC
 //     node  <-----Frame-----> sidecar     entries, read indexes     the sidecar's standard input
 //
-// docs-boundary.md describes the whole contract: how the processes start and end, what is checked when, and what each
+// docs-boundary.md describes the whole contract: how the processes start and exit, what is checked when, and what each
 // outcome means. The comments here bind both sides.
 //
 // General rules
 // - Indexes count from 1, terms from 1; 0 means "none" or "not known".
-// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is due
-//   within `timeout_ms`. The caller's gRPC deadline is a little later, so that a response with a reason arrives first.
+// - Times are durations in milliseconds, except `until_ns` of a SubmitRequest, which is a point in time. A response is
+//   due within `timeout_ms`. The caller's gRPC deadline is slightly later, so a response with a reason arrives first.
 // - Every gRPC call carries the metadata `raftkv-session`: 32 hex digits that the node chose for this sidecar process
 //   and passed on its standard input. A call with another session or none is refused with UNAUTHENTICATED, so node and
 //   sidecar never talk to an earlier process of the other. Only RaftNode.Propose, from the first version, needs none.
@@ -71,9 +71,9 @@ type RaftNodeClient interface {
 	Hello(ctx context.Context, in *HelloRequest, opts ...grpc.CallOption) (*HelloResponse, error)
 	// Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
 	// each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
-	// cluster without this node, would begin one with other members, or knows this node with another data directory.
+	// cluster without this node, would bootstrap one with other members, or knows this node with another data directory.
 	AskBeforeBootstrap(ctx context.Context, in *AskBeforeBootstrapRequest, opts ...grpc.CallOption) (*AskBeforeBootstrapResponse, error)
-	// Begins a cluster in an empty log; durable when it returns. Does nothing if the cluster has begun. Only before
+	// Bootstraps a cluster in an empty log; durable when it returns. Does nothing if the cluster exists. Only before
 	// Start.
 	Bootstrap(ctx context.Context, in *BootstrapRequest, opts ...grpc.CallOption) (*BootstrapResponse, error)
 	// Returns every entry from an index on, committed or not, in order; `raftkv recover` applies them all. Only before
@@ -97,9 +97,9 @@ type RaftNodeClient interface {
 	DescribeMember(ctx context.Context, in *DescribeMemberRequest, opts ...grpc.CallOption) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(ctx context.Context, in *ChangeRequest, opts ...grpc.CallOption) (*ChangeResponse, error)
-	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
-	// after Start, and may be repeated.
+	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never campaigns and
+	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come
+	// before or after Start, and may be repeated.
 	RefuseToLead(ctx context.Context, in *RefuseToLeadRequest, opts ...grpc.CallOption) (*RefuseToLeadResponse, error)
 	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
 	// votes. Has no effect on a follower or on the only voter.
@@ -296,9 +296,9 @@ type RaftNodeServer interface {
 	Hello(context.Context, *HelloRequest) (*HelloResponse, error)
 	// Before Bootstrap, on a node without a history: asks every other member whether it belongs to a cluster, until
 	// each has responded. There is no timeout; the caller may give up. FAILED_PRECONDITION: a member belongs to a
-	// cluster without this node, would begin one with other members, or knows this node with another data directory.
+	// cluster without this node, would bootstrap one with other members, or knows this node with another data directory.
 	AskBeforeBootstrap(context.Context, *AskBeforeBootstrapRequest) (*AskBeforeBootstrapResponse, error)
-	// Begins a cluster in an empty log; durable when it returns. Does nothing if the cluster has begun. Only before
+	// Bootstraps a cluster in an empty log; durable when it returns. Does nothing if the cluster exists. Only before
 	// Start.
 	Bootstrap(context.Context, *BootstrapRequest) (*BootstrapResponse, error)
 	// Returns every entry from an index on, committed or not, in order; `raftkv recover` applies them all. Only before
@@ -322,9 +322,9 @@ type RaftNodeServer interface {
 	DescribeMember(context.Context, *DescribeMemberRequest) (*Description, error)
 	// Makes one membership change, or transfers leadership. Any member accepts the request; the leader carries it out.
 	Change(context.Context, *ChangeRequest) (*ChangeResponse, error)
-	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never stands for election and
-	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come before or
-	// after Start, and may be repeated.
+	// Tells the sidecar that this node's data is faulty. Until it exits, the sidecar never campaigns and
+	// declines leadership; if it leads, it transfers leadership at once. It still votes and keeps the log. May come
+	// before or after Start, and may be repeated.
 	RefuseToLead(context.Context, *RefuseToLeadRequest) (*RefuseToLeadResponse, error)
 	// Makes a leader give up leadership without a successor, and keeps it from campaigning for a limited time. It still
 	// votes. Has no effect on a follower or on the only voter.
@@ -759,13 +759,13 @@ type StateMachineClient interface {
 	Handshake(ctx context.Context, in *HandshakeRequest, opts ...grpc.CallOption) (*NodeState, error)
 	// Returns when the store survives a power loss up to `index` (Machine.make_durable).
 	MakeDurable(ctx context.Context, in *MakeDurableRequest, opts ...grpc.CallOption) (*NodeState, error)
-	// Streams the store for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
+	// Streams a snapshot for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
 	// at least as new as the label. Cancelling ends the stream.
 	Snapshot(ctx context.Context, in *SnapshotRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[SnapshotResponse], error)
-	// Installs a stream from another node: a header, then chunks, then the end of the client's stream. Returns when the
+	// Installs a snapshot from another node: a header, then chunks, then the end of the client's stream. Returns when the
 	// node's store is the new one and durable, or was at least as new before; the position shows which. The node
-	// installs only a complete stream; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
-	// stream is damaged, or from another cluster or history.
+	// installs only a complete snapshot; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
+	// snapshot is corrupt, or from another cluster or history.
 	Restore(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[RestoreRequest, NodeState], error)
 	// Returns the node's description for another member (ConsensusContext.describe).
 	Describe(ctx context.Context, in *DescribeRequest, opts ...grpc.CallOption) (*Description, error)
@@ -862,13 +862,13 @@ type StateMachineServer interface {
 	Handshake(context.Context, *HandshakeRequest) (*NodeState, error)
 	// Returns when the store survives a power loss up to `index` (Machine.make_durable).
 	MakeDurable(context.Context, *MakeDurableRequest) (*NodeState, error)
-	// Streams the store for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
+	// Streams a snapshot for a follower: a header, then exactly `length_bytes` in chunks of at most 1 MiB. The data is
 	// at least as new as the label. Cancelling ends the stream.
 	Snapshot(*SnapshotRequest, grpc.ServerStreamingServer[SnapshotResponse]) error
-	// Installs a stream from another node: a header, then chunks, then the end of the client's stream. Returns when the
+	// Installs a snapshot from another node: a header, then chunks, then the end of the client's stream. Returns when the
 	// node's store is the new one and durable, or was at least as new before; the position shows which. The node
-	// installs only a complete stream; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
-	// stream is damaged, or from another cluster or history.
+	// installs only a complete snapshot; if the client cancels, the store stays as it was. FAILED_PRECONDITION: the
+	// snapshot is corrupt, or from another cluster or history.
 	Restore(grpc.ClientStreamingServer[RestoreRequest, NodeState]) error
 	// Returns the node's description for another member (ConsensusContext.describe).
 	Describe(context.Context, *DescribeRequest) (*Description, error)
