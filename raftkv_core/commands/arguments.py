@@ -64,8 +64,7 @@ def check_key(key: bytes) -> None:
 
 
 def check_range(key: bytes, end: bytes | None) -> None:
-    """Raise InvalidRequest unless the bounds form a range. b"" as the start means the first key, b"" as the end the
-    last one."""
+    """Raise InvalidRequest unless the bounds form a range. A bound of b"" leaves that side of the range open."""
     for bound in (key, b"" if end is None else end):
         if type(bound) is not bytes:
             raise _not_bytes("a range bound", bound)

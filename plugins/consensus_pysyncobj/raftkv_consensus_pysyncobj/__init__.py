@@ -28,4 +28,4 @@ and then as needed:
     statuses                         status of the members
 """
 
-import raftkv_core  # noqa: F401 - serves the old paths of this package
+import raftkv_core  # noqa: F401 - installs the import hook for this package's old module paths

@@ -96,7 +96,10 @@ class Clones:
         self._refusals[hello.process] = _Refusal(hello.node_id, address, self._now(), is_repeated)
 
     async def _locate(self, node_id: str, directory_id: str, addresses: Sequence[str]) -> tuple[str, bytes | None]:
-        """Return the first address at which the member responds, and its process id (None if it responds nowhere)."""
+        """Return the first address at which the member responds, and the random id of its process.
+
+        If the member responds nowhere, returns the first address and None.
+        """
         for address in addresses:
             try:
                 connection = await self._wire.connect(node_id, address, "ask")

@@ -50,9 +50,10 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 __all__ = ["PySyncObjConsensus"]
 
 APPLY_BATCH_BYTES: Final = 16 << 10
-"""Size of entries applied in one go; the event loop serves other tasks between two runs. That is about two hundred
-small entries. Applying thousands at once would silence the leader for longer than an election timeout when all nodes
-replay at the same time, as after a start with storage in memory.
+"""Bytes of entries applied per batch; the event loop serves other tasks between batches.
+
+That is about two hundred small entries. Applying thousands at once would silence the leader for longer than an
+election timeout when all nodes replay at the same time, as after a start with storage in memory.
 """
 SCAN_BYTES: Final = 1 << 20
 TIMER_S: Final = 0.001
@@ -96,11 +97,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._applied = 0
         """Committed entries up to this index have been applied."""
         self._applies = False
-        """Whether a task is applying the entries that one run did not cover."""
+        """Whether a background task is applying the entries that did not fit the first batch."""
         self._trim_to = 0
-        """The index of the last `trim`, unless the log has dropped all up to it."""
+        """The index of the last `trim` while lagging members still need some of its entries; otherwise 0."""
         self._leaving = False
-        """Whether this node is handing over leadership because it may not lead."""
+        """Whether this node is transferring leadership because it may not lead."""
 
     # ---------------------------------------------------------------- lifecycle
 
@@ -177,7 +178,8 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wire.on_known = self._known
         self.wire.on_snapshot = self.snapshots.receive
         self._role = "follower"
-        if self.others() and self.log.last_index > 1:  # a lone member may run anywhere, and a new one has no copy
+        # a sole member may use any address, and a new member has no clone
+        if self.others() and self.log.last_index > 1:
             self.places.check_own_address()
         await self.wire.listen()  # peers connect back when they are called, perhaps only once
         if self.places.displaced_from:

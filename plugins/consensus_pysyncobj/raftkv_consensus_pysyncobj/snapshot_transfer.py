@@ -120,7 +120,7 @@ class SnapshotTransfer:
             self._labels[peer] = snapshot.label.index
             try:
                 if engine.started:
-                    engine.resume_trim()  # the entries after an earlier snapshot that did not arrive
+                    engine.resume_trim()  # release the entries retained for an earlier snapshot that failed
                 engine.context.logger.info("a peer gets a stream", peer=peer, bytes=snapshot.length_bytes)
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
                 counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)

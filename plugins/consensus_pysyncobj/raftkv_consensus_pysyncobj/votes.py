@@ -50,7 +50,7 @@ class Votes(ABC):
         self._send = send
         self._election_min_s = settings.election_min_ms / 1_000
         self.installing = False
-        """Whether a store is being installed; no entries are accepted meanwhile."""
+        """Whether a snapshot is being installed; no entries are accepted meanwhile."""
         self.may_lead = True
         """Whether this node may campaign."""
         self.abstains_until = -inf

@@ -64,7 +64,7 @@ class Link:
         self.directory_id = ""
         """Data directory id of the peer, once it has connected."""
         self.process = b""
-        """Process id of the peer, once it has connected."""
+        """Random id of the peer's process (`Greeting.process`), once it has connected."""
         self.lost_disk = False
         """Whether the node there has another data directory than the member."""
         self._wire = wire

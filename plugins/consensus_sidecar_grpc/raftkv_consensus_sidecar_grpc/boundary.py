@@ -66,7 +66,7 @@ class Boundary(StateMachineServicer):
         self.session_id = ""
         """Session of the current sidecar; calls from earlier ones are refused."""
         self.runs = 0
-        """Calls that brought new entries, since the start."""
+        """Number of apply requests with new entries since startup."""
         self.restores = 0
         """Snapshots installed since the start."""
 
@@ -112,7 +112,10 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, shake)
 
     async def answer(self, kind: int, message: bytes) -> pb.NodeState:
-        """Handle a request to apply entries, received on the frame socket. Raises CallFailed."""
+        """Apply the committed entries in a request from the sidecar, and return the store's new position.
+
+        `kind` and `message` are the type and payload of a frame (see frames.py). Raises CallFailed.
+        """
         if kind != pb.FRAME_APPLY_ENTRIES:
             raise CallFailed(f"the node does not accept frames of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
         machine = self.machine

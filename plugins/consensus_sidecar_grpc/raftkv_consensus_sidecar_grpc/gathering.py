@@ -46,7 +46,7 @@ class Gathering:
         """Wait briefly after applying `index`, the last committed entry, unless a client needs newer entries."""
         if not self._is_allowed or self._requests or index < self._awaited_index:
             return
-        self._end_pause()  # of a call that the sidecar has given up
+        self._end_pause()  # an abandoned request may still be waiting
         loop = asyncio.get_running_loop()
         self._pausing = loop.create_future()
         timer = loop.call_later(PAUSE_S, self._end_pause)

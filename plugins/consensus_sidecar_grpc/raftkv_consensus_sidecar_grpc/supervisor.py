@@ -38,14 +38,14 @@ BACKOFF_MAX_S: Final = 5.0
 HEALTHY_AFTER_S: Final = 30.0
 """A sidecar that ran this long was healthy: its successor starts after the shortest backoff."""
 FIRST_START_ATTEMPTS: Final = 4
-"""Attempts before the first start: the sidecar of the last run may still be exiting."""
+"""Maximum attempts to start the first sidecar: the sidecar of the node's previous run may still be exiting."""
 
 REFUSE_TIMEOUT_S: Final = 5.0
 """Timeout for telling a sidecar that it must not lead. Normally that takes no time."""
 
 HAND_OVER_SHARE: Final = 0.5
 EXIT_SHARE: Final = 0.75
-"""Shares of the time for a stop: to transfer leadership, and to exit. After that the sidecar is killed."""
+"""Fractions of the shutdown timeout by which the sidecar must transfer leadership, and exit. Then it is killed."""
 
 
 class Supervisor:
@@ -321,7 +321,10 @@ class Supervisor:
             self._context.logger.error("the sidecar did not stop well", status=ending.status, reason=ending.reason)
 
     async def _close(self) -> None:
-        """Release the remaining resources after the sidecar has exited for the last time."""
+        """Kill the current sidecar if it still runs, and close its connections.
+
+        Called before each spawn, and at stop.
+        """
         session, self._session = self._session, None
         if session is not None:
             if not session.is_over:

@@ -33,7 +33,8 @@ class Counters:
         """Allocate request counters for each worker and each of `routes`. Index 0 counts unrouted requests."""
         self.routes = tuple(routes)
         size = _FIXED + len(self.routes) * _PER_ROUTE
-        # The age of the worker that owns each array. A worker that is being replaced still owns its array.
+        # The owner of each array, as gunicorn's serial number `worker.age`. A worker that is being replaced still
+        # owns its array.
         self._owners: list[int | None] = [None] * (2 * workers)
         self._rows = SharedRows(size, len(self._owners))
 

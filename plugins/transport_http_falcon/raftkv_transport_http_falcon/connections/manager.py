@@ -67,5 +67,5 @@ class ConnectionManager(WorkerState):
         self.metrics.set_connections(len(self.connections) + len(self.acceptor.opening))
         limits = self.limits
         shortest = min(limits.header_timeout_s, limits.body_timeout_s, limits.write_timeout_s, limits.keepalive_s)
-        late_s = min(1.0, max(0.05, shortest / 4))  # the longest delay of a deadline
+        late_s = min(1.0, max(0.05, shortest / 4))  # the longest time by which a timeout may fire late
         loop.call_later(late_s, self._sweep, loop)

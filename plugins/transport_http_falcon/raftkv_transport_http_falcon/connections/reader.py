@@ -370,7 +370,7 @@ class Reader:
             self._receiver.send_continue()
 
     def _check_head(self) -> None:
-        """Enforce the exact header size and count limits. Only needed if the headers arrived with much other data."""
+        """Enforce the exact header size and count limits. Called only if a cheap estimate exceeds them."""
         size = len(self._target) + sum(len(name) + len(value) + 4 for name, value in self._fields)
         if len(self._fields) > self._limits.headers_max or size > self._limits.header_bytes_max:
             raise self._header_too_large()
@@ -432,7 +432,8 @@ class Reader:
         self.deadline = 0.0
         body, self._body = self._body, b""
         reserved, self.reserved = self.reserved, 0
-        scope, self._scope = self._scope, self._base_scope  # it gets the body, which must end with its request
+        # drop the scope, so that its body is freed with the request
+        scope, self._scope = self._scope, self._base_scope
         self._receiver.take(scope, bytes(body), keep_alive=self._keep_alive, reserved=reserved)
 
     def _header_too_large(self) -> Problem:

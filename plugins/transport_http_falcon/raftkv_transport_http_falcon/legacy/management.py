@@ -81,13 +81,13 @@ class JoinResource(_ChangeResource):
             raise InvalidRequest("Missing peerAddress or peerID")
         check_member("peerID", node_id, "peerAddress", address)
         cluster_id = await self._check_cluster(req.store, query.text("clusterID"))
-        # a node always sends it; a script that joins on a node's behalf cannot know its storage
+        # Nodes always send clusterID. A script that joins on a node's behalf cannot know the node's storage limits.
         if "clusterID" in query:
             await _check_sizes(req, node_id)
         role = "observer" if observer_id else ""
         for each in await req.store.members() if role else ():
             if each.role != "learner" and (each.node_id == node_id or each.address == address):
-                role = ""  # it or its predecessor may have been promoted since its file was written
+                role = ""  # this member or its predecessor may have been promoted since it was configured
         admit = take_address if query.flag("replace") else add_member
         await admit(req.store, node_id, address, role, timeout_s=ADD_S)
         resp.data = b"Joined successfully"

@@ -56,7 +56,7 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
         manager = self._manager(site)
         manager.start([getattr(each, "sock", each) for each in self.sockets])  # gunicorn wraps those it made
         announcing = asyncio.ensure_future(announce(site.service.node, manager))
-        if self.alive:  # gunicorn's own handler took a signal that came before ours
+        if self.alive:  # false if gunicorn's handler received a stop signal before ours was installed
             await stop.wait()
         await manager.stop(max(1, math.ceil(self.app.settings.graceful_timeout_s) - 1))  # before gunicorn kills it
         announcing.cancel()

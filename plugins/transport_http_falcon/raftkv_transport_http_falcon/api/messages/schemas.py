@@ -461,7 +461,7 @@ class LimitChanges(Struct, kw_only=True, forbid_unknown_fields=True):
 
 
 class Limited(Struct, kw_only=True):
-    """All limits of a user. None applies to an `admin`. Members in `unconfirmed` may not enforce them yet."""
+    """A user's limits, which are ignored for an `admin`. Members in `unconfirmed` may not enforce them yet."""
 
     name: str
     limits: Limits
