@@ -82,7 +82,10 @@ def from_plain(plain: Any, kind: Any, place: str = "the value") -> Any:
 
 
 def _to_union_member(plain: Any, union: Any, place: str) -> Any:
-    """Convert JSON to the union member that preserves the most fields."""
+    """Convert decoded JSON to one of the types in `union`.
+
+    If several fit, choose the one that drops fewest fields.
+    """
     kinds, fitting = get_args(union), []
     for kind in kinds:
         try:

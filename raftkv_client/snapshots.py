@@ -50,7 +50,7 @@ class Draft(Generic[V]):
         self._errors = dict(base.errors)
         self.stored = cast("dict[str, bytes]", base._stored) if in_place else dict(base._stored)
         self.changed: set[str] = set()
-        """The names that got another value, or lost theirs."""
+        """The keys, without their prefix, that were added, changed or deleted."""
 
     def put(self, name: str, value: bytes) -> None:
         """Set a key. If the new value cannot be decoded, record the error and keep the last valid value."""

@@ -298,7 +298,7 @@ class _RetryState:
     def abandon(self) -> None:
         """Record a cancelled write that may still be applied, so that it cannot overtake the client's next write.
 
-        `settle` consumes its sequence number before that write is sent.
+        Before the next write is sent, `settle` uses up the cancelled write's sequence number.
         """
         if self.sequence and (self._is_in_flight or self._may_be_applied):
             self._nodes.sequence_numbers.abandoned.add(self.sequence)

@@ -40,7 +40,7 @@ WAIT_MAX_S: Final = 3_600.0
 UNRENEWED_MIN: Final = 2 / 3
 """A claim is renewed before work starts if less than this part of its time to live is left."""
 GIVE_UP_S: Final = 1.0
-"""Seconds that a caller who gives up, or a program that ends, waits for the release of a claim."""
+"""Seconds that a cancelled caller, or an exiting program, waits for its lock to be released."""
 INHERITED_POLL_S: Final = 0.1
 """Seconds between the checks of a child process that waits for the loss of its parent's lease."""
 _PROBE_CLAIMS_MAX: Final = 32

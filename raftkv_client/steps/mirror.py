@@ -180,7 +180,10 @@ class Follower(Generic[V]):
             raise _Diverged
 
     def _read_revision(self) -> Steps[_Page]:
-        """Fetch the store's revision. The read is linearizable, and within the prefix that the caller may read."""
+        """Fetch a one-key page with a linearizable read, to learn the store's current revision.
+
+        The read stays within the mirrored range, because the user may lack permission for other keys.
+        """
         return self._fetch_page(f"/v1/kv{query(**self._bounds, limit=1, keys_only='true')}", 0.0)
 
     def _read_changes(self, wait: float | None) -> Steps[_Page]:

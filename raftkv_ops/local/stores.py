@@ -209,7 +209,7 @@ class FileStore:
     def _wait_for_successor(self, until: float) -> bool:
         """Wait briefly for a server launched by another program, and return whether it responds.
 
-        A deploy may have removed this program's environment.
+        Used when this program cannot launch the server itself, as after a deploy removed its Python environment.
         """
         until = min(until, boottime() + _SUCCESSOR_TIMEOUT_S)
         while not is_served(self._folder):

@@ -200,7 +200,7 @@ class Authenticator:
             self._callers.pop(credential, None)
             self._users.refused(error, "", address=address)
             raise
-        if (now := boottime()) >= self._sweep_at:  # tokens that were removed or have expired never come again
+        if (now := boottime()) >= self._sweep_at:  # evict stale entries, such as those of removed or expired tokens
             self._sweep_at = now + SWEEP_INTERVAL_S
             self._callers = {each: its for each, its in self._callers.items() if now <= its.trust.until}
         if len(self._callers) >= CACHED_CALLERS_MAX:

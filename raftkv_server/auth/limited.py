@@ -114,7 +114,10 @@ class LimitedStore:
         self._by_address: dict[str, LimitedStore] = {}
         self._addresses_until = 0.0
         self.common = self
-        """The store of this credential, whatever the address. Callers with the same one may share a watch."""
+        """The credential's store, shared by all client addresses.
+
+        Callers with the same `common` may share a watch.
+        """
         self._store = store
         self._checks = checks_of(store)
         self._users = users
@@ -423,7 +426,7 @@ class LimitedStore:
                     command.startswith(_PUT_HEADS)
                     if caller.is_admin
                     else (key := key_of_put(command)) and bisect_right(caller.writable.bounds, key) & 1
-                ):  # an allowed put without a rate is decoded only if a write check concerns it
+                ):  # fast path: a permitted put without rate limits is decoded only if a write check covers it
                     tally.puts += 1
                     tally.put_bytes += len(command)
                     if tally.puts >= tally.gap:

@@ -16,7 +16,7 @@ from raftkv_server.fsm.user_records import LOGIN, Token
 __all__ = ["find_login", "store_login"]
 
 LOGIN_S: Final = 10 * 365 * 86_400
-"""The random tokens of release 0.1.6 last exactly this long, and derived tokens a little longer."""
+"""Lifetime of the random session tokens of release 0.1.6. Derived tokens last longer, which tells them apart."""
 _EXTRA_S_MAX: Final = 86_400
 """Bound on the extra lifetime, which varies with the user list's version so that a revoked token never recurs."""
 

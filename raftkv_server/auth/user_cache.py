@@ -28,7 +28,7 @@ __all__ = ["UserCache", "VisibleRoles"]
 RETRY_INTERVAL_S: Final = 0.1
 """Delay before retrying a node that did not respond."""
 CHECK_INTERVAL_S: Final = 1.0
-"""Interval between checks of running watches and waits against token files, expiry and unconfirmed users."""
+"""How often running watches and waits are re-authorized, to notice removed or expired tokens and a stale cache."""
 SIGN_IN_KEEP_S: Final = 10.0
 """How long an authentication plugin's result is cached; the issuer may revoke a signing key."""
 REFUSALS_PER_S_MAX: Final = 10

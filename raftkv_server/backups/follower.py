@@ -87,7 +87,7 @@ class Follower:
         If the set is empty, the next increment includes all such rows.
         """
         self._full: BackupPosition | None = None
-        """The newest full backup, until an increment ends after it."""
+        """The position of the newest full backup; None once an increment has ended after it."""
         self._members: list[bytes] | None = None
         self._cutting = asyncio.Lock()
 

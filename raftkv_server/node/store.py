@@ -189,7 +189,7 @@ class LocalStore(ReadingStore):
         try:
             others = await ask_others(self._engine, members)
             await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
-        finally:  # this member comes last, because it restarts if it finds damage
+        finally:  # this member comes last, because it restarts if it finds corruption
             self._status.repair.scrubber.request()
 
     async def raise_floor(self, revision: int) -> int:

@@ -35,7 +35,7 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
     """Return this node's status as JSON for a peer, or b"" on an error. Implements `ConsensusContext.describe`."""
     try:
         return msgspec.json.encode(status())
-    except Exception:  # an engine would stop the node for it, so one look at the cluster could stop all members
+    except Exception:  # the engine would stop the node, so one status request could stop all members
         logger.exception("the status for another member could not be made")
         return b""
 

@@ -38,7 +38,8 @@ def report_start(config: Config, registry: Registry) -> None:
     """
     if os.environ.get(NOTIFY_SOCKET):
         listeners = [each.address for each in bound(config, registry) if each.transport and each.address.port > 0]
-        if not any(map(bind_error, listeners)):  # else another program would answer, or only this process is new
+        # a port in use belongs to another program, or means that only the node process has restarted
+        if not any(map(bind_error, listeners)):
             Thread(target=asyncio.run, args=(_report(config, listeners),), name="systemd", daemon=True).start()
 
 

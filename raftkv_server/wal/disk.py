@@ -185,7 +185,7 @@ class SyncExecutor(Protocol):
     """
 
     def submit(self, job: Callable[[], None], /) -> None:
-        """Run the job after all earlier ones. May be called on the loop and by jobs."""
+        """Queue `job` to run after all earlier jobs. May be called from the event loop, or from a running job."""
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run a callback on the loop, in order. Called by jobs."""

@@ -57,12 +57,15 @@ def recover(
     min_revision: int | None = None,
     short: bool = False,
 ) -> Survivor | None:
-    """Make the stopped node of `config` the only member of a new cluster with its data.
+    """Turn the stopped node of `config` into a new single-member cluster that keeps the node's data.
 
-    `confirm` is called before anything changes, and raises an exception to refuse. Returns the recovered data, or
-    None if this completed an interrupted recovery, which was confirmed before. New revisions start above
-    `min_revision`. Without it, they are derived from the clock, which must not be behind the data. `short` keeps them
-    below 10^14. Raises ConfigError, DataDirectoryError or StorageError.
+    `confirm` is called before anything changes, and aborts the recovery by raising. Returns a description of the
+    recovered data, or None if the call only completed an interrupted recovery.
+
+    New revisions start above `min_revision`. By default they are derived from the clock, which must not be behind the
+    data. `short` keeps revisions below 10^14, for Lua clients.
+
+    Raises ConfigError, DataDirectoryError or StorageError.
     """
     if "replicated" not in capabilities(config, registry):
         raise ConfigError(

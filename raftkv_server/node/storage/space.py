@@ -124,7 +124,7 @@ class Reserves:
         self._snapshot_file = snapshot_file
         self._free = free
         self.log: DurableLog | None = None
-        """Set once an engine has opened it."""
+        """The write-ahead log; None until a consensus engine has opened it."""
 
     def free_bytes(self, directory: Path) -> int:
         """Return the free space that growth may use outside of storage.
@@ -210,7 +210,10 @@ class SpaceMonitor:
         self._polled: deque[int] = deque(maxlen=KEPT_POLLS + 1)
         """The revisions at the newest polls."""
         self._sizes_before: tuple[int, int] | None = None
-        """`history_total` and `live_bytes` at the last poll, or the later refusal of growth or full compaction."""
+        """The baseline (`history_total`, `live_bytes`) of `_has_history_outgrown`.
+
+        Polls and full compactions reset it.
+        """
         self.low = False
         """This member is below its threshold."""
         self.may_refuse = False
@@ -350,7 +353,7 @@ class SpaceMonitor:
         report is pending.
         """
         machine = self._machine
-        if not self._is_low_reported:  # until then, a replay may bring what was added before space ran low
+        if not self._is_low_reported:  # until then, log replay may still apply writes from before space ran low
             self._leases_max = machine.state.leases + EXTRA_LEASES_MAX
             self._live_bytes_max = machine.state.live_bytes + max(self.store_low_bytes, LOW_BYTES_MIN) // 2
         self._is_low_reported = any(report.low_space for report in machine.members.values())

@@ -49,7 +49,9 @@ class DataDirectory(Layout):
         migrating: bool = False,
         restoring: bool = False,
     ) -> DataDirectory:
-        """Take the lock (or the supervisor's), check the directory's identity, and create its subdirectories.
+        """Lock the data directory, check that it belongs to this node, and create its subdirectories.
+
+        A child of the supervisor inherits the supervisor's lock through `environ`.
 
         `recovering` and `migrating` also open a directory in which that operation was interrupted. `restoring` marks
         a new directory as awaiting a restore (the file `unrestored`) before anything else is written.
