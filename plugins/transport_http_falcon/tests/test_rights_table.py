@@ -85,6 +85,14 @@ def test_the_right_is_enough(fresh: Teams, name: str) -> None:
     assert answer.body != b"error"
 
 
+def test_unsupported_accept_header_is_refused_before_a_write(teams: Teams) -> None:
+    """Every write that returns a document responds with 406 and changes nothing, as its outcome claims."""
+    for name, operation in DESCRIBED.items():
+        if operation.changes and "application/msgpack" in operation.answers[0].content:
+            response = teams.ask(name, ROWS[name], {**teams.tokens["boss"], "Accept": "application/xml"})
+            response.assert_problem(406, "not_acceptable", "not_applied")
+
+
 @pytest.mark.parametrize("header", [None, "Bearer rkv_guessed", "Bearer ", "Basic cmVkOg=="])
 def test_no_token(teams: Teams, header: str | None) -> None:
     """Every guarded route answers 401 to a missing, unknown or malformed token."""

@@ -35,6 +35,7 @@ from raftkv_transport_http_falcon.api.keyspace import (
     watch,
 )
 from raftkv_transport_http_falcon.api.management import cluster, maintenance, monitoring, users
+from raftkv_transport_http_falcon.api.messages.answers import MSGPACK, wants_msgpack
 from raftkv_transport_http_falcon.api.messages.parameters import Limits
 from raftkv_transport_http_falcon.api.messages.requests import Request, decode_key
 from raftkv_transport_http_falcon.api.service import Service
@@ -186,6 +187,16 @@ def _without_conditions(responder: Responder) -> Responder:
     return respond
 
 
+def _checking_accept_first(responder: Responder) -> Responder:
+    """Wrap a write's `responder` so that Problem 406, which means "not applied", is raised before the write."""
+
+    async def respond(req: Request, resp: Response, **parameters: Any) -> None:
+        wants_msgpack(req)
+        await responder(req, resp, **parameters)
+
+    return respond
+
+
 class Router:
     """Routes the requests of one listener to their handlers, and enforces access control."""
 
@@ -225,6 +236,8 @@ class Router:
         is_own = route in ROUTES
         for method, operation in operations.items():
             responder = responders[method]
+            if is_own and operation.changes and any(MSGPACK in answer.content for answer in operation.answers):
+                responder = _checking_accept_first(responder)
             if is_own and operation.changes and "If-Match" not in operation.parameters:
                 responder = _without_conditions(responder)
             methods[method] = Handler(

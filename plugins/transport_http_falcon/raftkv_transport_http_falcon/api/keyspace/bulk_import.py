@@ -30,7 +30,7 @@ from raftkv_server.auth import LimitedStore
 from raftkv_transport_http_falcon.api.description import document, writes
 from raftkv_transport_http_falcon.api.keyspace.transactions import put_of_row
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, NDJSON, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, NDJSON, respond
 from raftkv_transport_http_falcon.api.messages.documents import decode_json
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource, Service
@@ -79,7 +79,6 @@ class ImportResource(Resource):
         if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:
             raise Problem(415, "content_type", f"send one line per key, with Content-Type {NDJSON}")
         req.check_encoding()
-        wants_msgpack(req)  # raises 406 before anything is written
         if b"idempotency-key" in req.fields:
             detail = "an import takes no Idempotency-Key; repeating it writes the same values again"
             raise Problem(400, "bad_precondition", detail)

@@ -78,7 +78,6 @@ class RevisionResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        wants_msgpack(req)  # raises 406 before anything is changed
         if (revision := req.query().number("revision")) is None:
             raise Problem(400, "bad_parameter", "give the revision at which to continue: revision=…")
         outcome = await req.store.propose(commands.skip_revisions(revision), timeout_s=req.timeout_s)

@@ -94,7 +94,6 @@ class RangeResource(Resource):
         errors={410},
     )
     async def on_delete(self, req: Request, resp: Response) -> None:
-        wants_msgpack(req)  # raises 406 before anything is removed
         query = req.query()
         start, end = read_range(query)
         if not start and end is None and not query.flag("all"):

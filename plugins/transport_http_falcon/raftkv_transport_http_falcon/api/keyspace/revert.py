@@ -71,7 +71,6 @@ class RevertResource(Resource):
         errors={410, 412},
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        wants_msgpack(req)  # raises 406 before anything is written
         query = req.query()
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)

@@ -15,7 +15,7 @@ from raftkv_server.frontend import raise_for_status
 from raftkv_server.frontend.requests import open_backup
 from raftkv_transport_http_falcon.api.description import Answer, document, reads, writes
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import OCTETS, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.answers import OCTETS, respond
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.service import Resource
 from raftkv_transport_http_falcon.connections.exchange import FINITE
@@ -61,7 +61,6 @@ class CompactResource(Resource):
         right="admin",
     )
     async def on_post(self, req: Request, resp: Response) -> None:
-        wants_msgpack(req)  # raises 406 before anything is dropped
         revision, timeout_s = req.query().number("revision"), req.timeout_s
         if revision is None:
             revision = (await req.store.get_many([], timeout_s=timeout_s))[1].revision

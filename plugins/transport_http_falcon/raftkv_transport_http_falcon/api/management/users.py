@@ -13,7 +13,7 @@ from falcon.asgi import Response
 from raftkv_server.auth import Administration
 from raftkv_transport_http_falcon.api.description import document, reads, reports, writes
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond
 from raftkv_transport_http_falcon.api.messages.documents import read_document
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
 from raftkv_transport_http_falcon.api.service import Resource
@@ -58,7 +58,6 @@ class UserResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
-        wants_msgpack(req)  # raises 406 before creating a token that could not be returned
         grant = await _read_fields(req, schemas.Grant)
         respond(req, resp, await Administration(req.store).add(_text(caller), **grant))
 
@@ -66,7 +65,6 @@ class UserResource(Resource):
         "remove a user, or parts of it", document(schemas.NameChanged), "id", "read", "write", *_FLAGS, right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
-        wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove(_text(caller), **_parts(req)))
 
 
@@ -96,7 +94,6 @@ class RoleResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response, role_name: bytes) -> None:
         req.query()
-        wants_msgpack(req)  # raises 406 before anything is changed
         rules = await _read_fields(req, schemas.RoleRules)
         respond(req, resp, await Administration(req.store).add_role(_text(role_name), **rules))
 
@@ -104,7 +101,6 @@ class RoleResource(Resource):
         "remove a role, or some of its permissions", document(schemas.RoleChanged), "read", "write", right="admin"
     )
     async def on_delete(self, req: Request, resp: Response, role_name: bytes) -> None:
-        wants_msgpack(req)  # raises 406 before anything is removed
         respond(req, resp, await Administration(req.store).remove_role(_text(role_name), **_parts(req)))
 
 
@@ -113,12 +109,10 @@ class GrantsResource(Resource):
 
     @writes("give a role to a user", document(schemas.RoleChanged), "role.granted", right="admin")
     async def on_post(self, req: Request, resp: Response, caller: bytes) -> None:
-        wants_msgpack(req)  # raises 406 before anything is changed
         respond(req, resp, await Administration(req.store).grant_role(_role_in_query(req), _text(caller)))
 
     @writes("take a role from a user", document(schemas.RoleChanged), "role.granted", right="admin")
     async def on_delete(self, req: Request, resp: Response, caller: bytes) -> None:
-        wants_msgpack(req)  # raises 406 before anything is changed
         respond(req, resp, await Administration(req.store).revoke_role(_role_in_query(req), _text(caller)))
 
 
@@ -133,7 +127,6 @@ class TokensResource(Resource):
         right="admin",
     )
     async def on_delete(self, req: Request, resp: Response) -> None:
-        wants_msgpack(req)  # raises 406 before anything is removed
         req.query()
         origin = {name: given for name, given in _parts(req).items() if name in ("issuer", "person")}
         respond(req, resp, await Administration(req.store).revoke(**origin))
@@ -150,7 +143,6 @@ class LimitsResource(Resource):
     )
     async def on_patch(self, req: Request, resp: Response, caller: bytes) -> None:
         req.query()
-        wants_msgpack(req)  # raises 406 before anything is changed
         changes = await read_document(req)
         if not isinstance(changes, dict):
             raise Problem(400, "malformed_body", 'the body must name limits, as in {"writes": 200, "leases": null}')
