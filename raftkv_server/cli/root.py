@@ -20,7 +20,7 @@ app = typer.Typer(
     cls=LazyGroup,
     help="A strongly consistent, durable, replicated key-value store.",
     epilog="Exit codes: 0 done, 1 error, 2 configuration or usage, 3 data directory, 4 not applied (safe to retry), "
-    "5 outcome unknown, 6 node stopped itself, 7 lock held by another client, 130 interrupted.",
+    "5 outcome unknown, 6 node stopped itself, 7 lock held by another client, 8 quota full, 130 interrupted.",
     context_settings=_SETTINGS,
     rich_markup_mode=None,
 )

@@ -165,6 +165,7 @@ def test_help_lists_every_command_without_importing_it(outside: Outside) -> None
     assert "Greet somebody." in result.stdout
     assert "Cannot be imported." in result.stdout
     assert "Exit codes: 0 done" in result.stdout
+    assert [int(code) for code in re.findall(r"\d+", result.stdout.partition("Exit codes:")[2])] == [*ExitCode]
     assert outside.run().stdout == result.stdout
 
 
