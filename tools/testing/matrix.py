@@ -225,7 +225,9 @@ def set_up(tox: Tox, environments: Sequence[str]) -> None:
 
 
 def runs_in_parallel(environment: str) -> bool:
-    """Whether the environment may run in parallel with another one. Only `CHECKS` and `SHORT_SUITES` may."""
+    """Whether the environment may run in parallel with another one."""
+    if environment == "robustness":  # it keeps two clusters under load; a third starves its checkers of CPU time
+        return False
     return environment in CHECKS or environment.partition("-")[2] in SHORT_SUITES
 
 
