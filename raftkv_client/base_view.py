@@ -87,7 +87,7 @@ class BaseView(Mapping[str, V]):
 
     @property
     def errors(self) -> Mapping[str, Exception]:
-        """For each name whose stored value cannot be decoded, the exception that `decode` raised."""
+        """For each key whose stored value cannot be decoded, the exception that `decode` raised."""
         return self.snapshot().errors
 
     @property

@@ -107,10 +107,13 @@ class Acquisition(Generic[F]):
         self.renewer: Renewer | None = None
         self.caller = _identify_caller()
         self.runner = self.caller
-        """Differs from `caller` if a subtask or a thread runs the call, as in `asyncio.gather` and `to_thread`."""
+        """The thread or task that runs the call. It differs from `caller` with `asyncio.gather` or `to_thread`."""
         self.is_for_block = hold.block is not None
         self.was_released_for_task = False
-        """Whether a thread released it for its task. That thread cannot remove it from the task's context."""
+        """Whether a helper thread released the lock on behalf of the owning task.
+
+        That thread cannot remove this acquisition from the task's context.
+        """
         self.is_discarded = False
         """Whether this is the placeholder of a stored `acquire` method, which belongs to no particular task."""
         self.replaced_by: Acquisition[F] | None = None

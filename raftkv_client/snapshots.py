@@ -19,7 +19,7 @@ class Snapshot(Mapping[str, V]):
     ) -> None:
         self.revision = revision
         self.errors = errors
-        """For each name whose stored value cannot be decoded, the exception that `decode` raised."""
+        """For each key whose stored value cannot be decoded, the exception that `decode` raised."""
         self._values = values
         self._stored = stored
 

@@ -16,7 +16,7 @@ __all__ = ["THREAD_LIFE_MIN_S", "renew_on_thread"]
 THREAD_LIFE_MIN_S: Final = 0.05
 """Minimum lifetime of a renewal thread, so that consecutive short locks share it.
 
-A thread for each lock would take 40 % of the client's time.
+Starting a thread for each lock would take 40 % of the client's time.
 """
 
 

@@ -63,11 +63,14 @@ class Rivals(NamedTuple):
     """The nodes to try too if one does not accept a connection for `after_s`, like a machine without power."""
     after_s: float = 0.25
     silence_s: float = math.inf
-    """If no response has begun after this long, the driver raises `Silent`, so that another connection is tried."""
+    """If no response has begun after this long, the pool raises `Silent`, so that another connection is tried."""
     overdue: Overdue | None = None
-    """An earlier attempt. If its result arrives first, the driver returns that."""
+    """An earlier attempt that is still open.
+
+    If its response arrives first, the connection pool returns that response.
+    """
     resumed: OpenConnection | None = None
-    """The open connection from a `Silent` error. The driver then sends nothing, and continues to wait on it."""
+    """The open connection from a `Silent` error. The pool then sends nothing, and keeps waiting for its response."""
 
     def without(self, node: Node) -> Rivals:
         return Rivals([each for each in self.nodes if each is not node], self.after_s)

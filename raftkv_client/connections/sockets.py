@@ -302,7 +302,7 @@ class BlockingPool:
         for connection in list(self._used):  # a greenlet survives a fork, and would read the parent's response
             connection.close_if_inherited()
         self._idle, self._used = defaultdict(deque), set()
-        self._process = os.getpid()  # last, so that no other thread takes one meanwhile
+        self._process = os.getpid()  # last, so that no other thread takes an inherited connection meanwhile
 
     def _take(self, node: Node) -> BlockingConnection | None:
         if self._process != os.getpid():

@@ -27,7 +27,7 @@ __all__ = ["Scheduler"]
 _BROKER_TRUSTED_S: Final = 0.5
 """How long a successful check of the broker is cached, so that tasks that are due together share one check."""
 _RETRY_INTERVAL_S: Final = 60.0
-"""How long a task waits whose schedule has raised."""
+"""The delay before a task's schedule is evaluated again after it raised an exception."""
 
 
 class _CannotLead(ClientError):

@@ -151,7 +151,7 @@ class WatchBatches:
                 try:
                     return (yield from self._changes(left))
                 except Compacted:
-                    if self._keys is None:  # without them, deletions cannot be found
+                    if self._keys is None:  # without the earlier keys, deletions cannot be found
                         raise
                     return (yield from self._difference(attempt_timeout))
             except RequestError as error:

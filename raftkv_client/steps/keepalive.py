@@ -51,7 +51,7 @@ class Renewer:
 
     def accept(self, home: object, hold: Hold, lost: LostFlag[Any]) -> bool:
         """Add a lease and return True, unless this renewer is unusable or its next renewal might be too late."""
-        if self._owner != home:  # after a fork, the thread is gone and the lock may be stuck
+        if self._owner != home:  # after a fork, the thread is gone and the mutex may stay locked
             return False
         with self._lock:
             if self.has_ended or hold.until < self._next + self._interval_s:

@@ -46,7 +46,7 @@ class State(NamedTuple):
     fresh_at: float
     """The snapshot has every write that was acknowledged before this time, by `clock`."""
     changed: frozenset[str]
-    """The names that differ from the previous state."""
+    """The keys, without their prefix, that differ from the previous state."""
 
 
 class _Page(NamedTuple):

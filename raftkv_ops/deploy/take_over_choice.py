@@ -49,7 +49,10 @@ class Records(NamedTuple):
 
 
 class Progress(Enum):
-    """How far an earlier take-over attempt got, judging by the cluster folder and the running nodes."""
+    """How far an earlier failover to the standby site (`raftkv deploy --take-over`) got.
+
+    It is derived from the deployment folder and the running nodes.
+    """
 
     FOLDER_REWRITTEN = auto()
     """A run from this folder has given up the old site. Its node may still have to be recovered."""

@@ -122,7 +122,7 @@ class CheckRules:
             _logger.exception("the check %r cannot use its rules", name)
             self.broken.add(name)
             guarded = {*self.keys[name]}
-            for each in rules:  # a new worker has never seen whole rules, and must still know which keys to refuse
+            for each in rules:  # a new worker has no earlier valid rules, and must still know which keys to refuse
                 with suppress(Exception):  # logged above
                     check.use_rules({each: rules[each]})
                     guarded.update(_prefixes_of(name, check))

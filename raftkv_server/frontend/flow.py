@@ -16,7 +16,10 @@ STEP_BYTES: Final = 32 << 10
 """Maximum bytes parsed or written in one step."""
 LARGE_BUFFERS_MAX: Final = 1_000
 SMALL_BUFFER_BYTES: Final = 4 << 10
-"""A transport's buffer counts as unread only once it is full, so a worker's further connections get a small one."""
+"""The write buffer size of a worker's connections beyond the first `LARGE_BUFFERS_MAX`.
+
+It is small because a buffer counts towards the limit on unread responses only once it is full.
+"""
 TIME_SLICE_S: Final = 0.005
 """How long one client's work may run before it yields to the event loop."""
 
@@ -90,7 +93,7 @@ class Output(Account):
         self._closes_when_read = False
         if len(unread.large_buffers) < LARGE_BUFFERS_MAX:
             unread.large_buffers.add(self)
-            transport.set_write_buffer_limits(2 * STEP_BYTES)  # that of TLS is eight times as high
+            transport.set_write_buffer_limits(2 * STEP_BYTES)  # the default for TLS is eight times as high
         else:
             transport.set_write_buffer_limits(SMALL_BUFFER_BYTES)
 

@@ -198,7 +198,8 @@ async def _is_skipped_for_lease(store: DataStore, change: Change, to: int) -> bo
         return False
     if change.previous and change.record:
         return True
-    old, _info = await store.get(change.key, level="stale", revision=to)  # it would replace the missing key
+    # a revert would recreate a missing key from this record
+    old, _info = await store.get(change.key, level="stale", revision=to)
     return old is None or bool(old.lease)
 
 

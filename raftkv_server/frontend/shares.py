@@ -44,7 +44,10 @@ ConnectionT = TypeVar("ConnectionT", bound=_Connection)
 
 
 class Shares(Generic[ConnectionT]):
-    """Tracks which user owns each connection, by its last request, to share a full worker fairly."""
+    """Divides a worker's connection limit fairly among users.
+
+    A connection counts for the user who sent its last request.
+    """
 
     def __init__(self, connections: Sized) -> None:
         """Start tracking, with no connection attributed to a user yet.

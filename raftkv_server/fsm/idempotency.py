@@ -36,7 +36,7 @@ _SEQUENCE_HEAD: Final = b"\x93\xcf"
 _NIL: Final = b"\xc0"
 _pack: Final = msgpack.Packer(autoreset=True).pack
 EXPIRED_KEYS_MAX: Final = 256
-"""Number of expired keys that one tick removes."""
+"""The maximum number of expired idempotency keys that one clock tick removes."""
 
 
 _LastWrite = tuple[int, int, bytes, bytes]

@@ -108,7 +108,7 @@ class User(NamedTuple):
         return self._replace(token_rows=tuple(rows))
 
     def without_stale_logins(self) -> User:
-        """Return the user without password session tokens if the password has been removed."""
+        """Return the user, with its session tokens dropped if it no longer has a password."""
         if self.password_hash:
             return self
         return self._replace(token_rows=tuple(row for row in self.token_rows if not Token(*row).is_login))

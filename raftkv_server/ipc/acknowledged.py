@@ -39,7 +39,10 @@ EARLIER_FLOOR_S: Final = 10.0
 """How long a restarted node has to reach the minimum stale-read revision of its previous process."""
 SLOTS: Final = 4_096
 _INDEX, _FLOOR, _MARKED_AFTER, _MARKED_UNTIL = range(SLOTS, SLOTS + 4)
-"""Indexes of the words after the hash slots. The slots cover every change between the last two revisions."""
+"""Indexes of the words after the hash slots.
+
+The slots cover every change above the revision in `_MARKED_AFTER`, up to the revision in `_MARKED_UNTIL`.
+"""
 _WORDS_BYTES: Final = 8 * (SLOTS + 4)
 _NOTHING: Final = memoryview(bytes(_WORDS_BYTES)).cast("Q")
 

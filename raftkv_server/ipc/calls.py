@@ -33,7 +33,7 @@ class MethodCall(msgspec.Struct, Generic[ResultT], array_like=True):
 
     method: ClassVar[str]
     is_change: ClassVar[bool] = False
-    """Whether the call modifies state. If such a call fails, its outcome is unknown."""
+    """Whether the call modifies state. If such a call times out or loses its connection, its outcome is unknown."""
 
     def decode_result(self, result: msgspec.Raw) -> ResultT:
         decoder: msgspec.msgpack.Decoder[ResultT] = _result_decoder(self.method)

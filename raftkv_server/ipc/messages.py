@@ -5,7 +5,7 @@ messages. A frame to a worker begins with the position of the node's store, so t
 when it must reopen storage because the store was replaced (a new *generation*):
 
     worker → node   [message, …]
-    node → worker   [index, term, generation, [message, …], standing if it has changed, leader state]
+    node → worker   [index, term, generation, [message, …], the remaining fields of `NodeFrame`]
 
 The first frame of a connection is a single `Hello`, whose shape never changes. Everything else may change with
 `PROTOCOL`. The worker chooses the ids; a batch of commands takes consecutive ones.

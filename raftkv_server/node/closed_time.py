@@ -103,7 +103,7 @@ class ClosedTime:
         except OSError as error:
             self._has_failed = True
             self._env.logger.warning("leases will not age while the store is closed", reason=str(error))
-            with suppress(OSError):  # if the file cannot be changed, it is of an earlier term
+            with suppress(OSError):  # a checkpoint that remains has an earlier term, and is ignored
                 os.truncate(path, 0)
 
     def _read_note(self) -> _Reading | None:

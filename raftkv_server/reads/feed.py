@@ -81,7 +81,10 @@ class _Subscription:
         self.is_confirmed = False
         """Whether the node has confirmed the subscription on the current connection."""
         self.last: int | None = None
-        """The range has no change above this revision, up to the feed's. None until the first confirmation."""
+        """The range has no change between this revision and the last revision that the feed has delivered.
+
+        None until the node first confirms the subscription.
+        """
         self.lingering: asyncio.TimerHandle | None = None
         """Ends the subscription. Set while it has no watches."""
 
@@ -114,7 +117,7 @@ class Feed:
         self._check = check
         self._subscriptions: dict[KeyRange, _Subscription] = {}
         self._ranges = Ranges()
-        """Finds the keys of `_subscriptions` that contain a key."""
+        """Finds the subscribed ranges that contain a key."""
         self._begin: list[KeyRange] = []
         self._end: list[KeyRange] = []
         self._progress_requests: list[asyncio.Future[int]] = []
@@ -408,7 +411,8 @@ class Feed:
                     for span in spans:
                         self._due.add(span)
                     return
-                if connections == self._connections:  # a restarted node may be behind, and report more up to there
+                # a restarted node may lag, and report further changes up to `revision`
+                if connections == self._connections:
                     self._delivered.announce(revision)
             self._delivered.announce(self._reported)
         finally:
@@ -484,10 +488,10 @@ class Feed:
         return True
 
     async def _skip(self, spans: Sequence[RevisionSpan], after: int, revision: int, pacer: Pacer) -> None:
-        """Skip the revisions above `after` up to `revision`.
+        """Give up delivering the changes in the revisions (`after`, `revision`], which were unreadable or too many.
 
-        Watches that need a change from those revisions must then read it from storage themselves. Other watches are
-        unaffected.
+        `spans` lists when each watched range changed. Watches that need one of those changes fall back to reading
+        storage themselves; other watches are unaffected.
         """
         for wanted, before, last in spans:
             low, high = max(before, after), min(last, revision)

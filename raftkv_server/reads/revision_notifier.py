@@ -17,7 +17,7 @@ from typing import Final
 __all__ = ["RevisionNotifier"]
 
 LINGER_S: Final = 1.0
-"""Delay before `watched` ends, for clients that read one revision after another."""
+"""How long `watched` stays true after the last eager listener, for clients that read one revision after another."""
 
 
 class RevisionNotifier:

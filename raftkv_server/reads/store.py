@@ -127,7 +127,7 @@ class ReadingStore:
     ) -> Range:
         _check_bounds(start, end)
         _check_limit(limit)
-        counts = count and (revision is not None or start != b"" or end is not None)  # for all keys it is stored
+        counts = count and (revision is not None or start != b"" or end is not None)  # the total key count is stored
         (rows, more, total), info = await self._reading.run(
             lambda txn: reads.range_rows(
                 txn,

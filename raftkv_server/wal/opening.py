@@ -53,9 +53,10 @@ def open_directory(
 
 
 def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Callable[[int], bytes]) -> PointerFile:
-    """Create the first segment and the pointer. Leftovers of an interrupted attempt are replaced.
+    """Create an empty log: its first segment file, and then the pointer file that names that segment.
 
-    Raises LogDamaged if there are segments that were in use.
+    Leftovers of an interrupted creation are replaced. Raises LogDamaged if the directory has segments that were
+    written to later, which means that an existing log has lost its pointer file.
     """
     for number in segment_numbers(disk.names(directory)):
         if number != _FIRST or _was_used(disk, directory / segment_name(number)):

@@ -1,4 +1,4 @@
-"""Handlers that change users, tokens and passwords. Each returns the new version of the user list."""
+"""Handlers that change users, tokens and passwords. Each change returns the new version of the user list."""
 
 from __future__ import annotations
 

@@ -105,7 +105,10 @@ class WatchRegistry:
         self.on_floor: Callable[[int], None] = lambda _floor: None
         """Called with each new `floor`, before any client can learn of it."""
         self.on_changes: Callable[[int, Sequence[tuple[int, bytes]]], None] = lambda _after, _changes: None
-        """Called with the changes above a revision, before `floor` covers them. Some calls are left out."""
+        """Called with a revision and the changes above it, before `floor` is raised to include them.
+
+        It is not called for every change: large batches, for example, are skipped.
+        """
 
     def raise_floor(self, revision: int) -> int:
         """Raise the minimum revision that stale reads must see, and return it. Implements `Store.raise_floor`."""

@@ -37,7 +37,10 @@ _HEADERS_BYTES: Final = 100
 """The headers of a change and of its tombstone."""
 _SCANNED_ROWS_MAX: Final = 16
 _BUDGET_OFFSET: Final = 1 << 40
-"""A budget travels among the formats of a member's report, as released members would refuse a further field."""
+"""Marks a number as a budget within the list of data format versions that a member reports.
+
+Older releases would reject a separate field.
+"""
 _BUDGET_BITS: Final = 4
 """The precision of a budget. Each change costs a report in the log."""
 

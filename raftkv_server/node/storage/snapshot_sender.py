@@ -36,7 +36,10 @@ SPOOL_CHUNK_BYTES: Final = 1 << 20
 CHECK_INTERVAL_S: Final = 0.1
 GROWTH_BYTES_MIN: Final = 1 << 20
 GROWTH_SHARE: Final = 64
-"""The pin may grow the store's files by this fraction of the snapshot, or by `GROWTH_BYTES_MIN`."""
+"""The store's files may grow by 1/GROWTH_SHARE of the snapshot's size before the rest is spooled to a file.
+
+They may always grow by `GROWTH_BYTES_MIN`.
+"""
 RATE_BYTES_MIN: Final = 16 << 10
 RATE_WINDOW_S: Final = 300.0
 SENDERS_MAX: Final = 8

@@ -327,7 +327,8 @@ class SpaceMonitor:
         self.free_bytes = min(free for free, _low in places)
         self._lacking_bytes = max(int(low * _RECOVERED) - free for free, low in places)
         in_storage, *on_disks = (free - low for free, low in places)
-        for_files = [] if self._is_durable else [room // 2 for room in on_disks]  # a snapshot file, and the next
+        # the old and the new snapshot file exist at once
+        for_files = [] if self._is_durable else [room // 2 for room in on_disks]
         self._room_bytes = min([in_storage, *for_files])
         if self._is_durable and self.store_low_bytes:
             usable_bytes = space.free_bytes + space.reserve_bytes

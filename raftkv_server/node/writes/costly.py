@@ -60,7 +60,7 @@ def cost_of(
 
     `count_few` returns the number of keys in a range, or None if they are many.
     """
-    if not isinstance(operation, WideTxn):  # apply holds all others to `COMMAND_KEYS_MAX`
+    if not isinstance(operation, WideTxn):  # other operations touch at most `COMMAND_KEYS_MAX` keys
         return 0
     if isinstance(operation, StrictTxn):  # it steps over any number of deleted keys
         return COST_MAX
@@ -119,7 +119,8 @@ class Pricing:
         def measure_growth() -> int:
             state = machine.state
             rows = (state.history_total - seen_history_bytes) // _CHANGE_BYTES_MIN
-            rows += max(0, state.live_bytes - seen_live_bytes) // ROW_BYTES  # the history has only the older values
+            # the history's size excludes current values
+            rows += max(0, state.live_bytes - seen_live_bytes) // ROW_BYTES
             return max(0, min(ranges * rows, ranges * _cost_of_store(state) - ranges_cost))
 
         return measure_growth

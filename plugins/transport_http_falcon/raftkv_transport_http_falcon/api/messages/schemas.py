@@ -303,7 +303,7 @@ class Claims(Struct, kw_only=True):
 
 
 class ClaimedName(Claims, kw_only=True):
-    """A lock, election or semaphore in a list. `problem` says why its queue cannot be read."""
+    """One lock, election or semaphore in a listing. `problem` is set if its holders and waiters cannot be read."""
 
     problem: str | UnsetType = UNSET
 
