@@ -6,12 +6,12 @@ Each part is a transaction with an idempotency key: it is applied entirely or no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from raftkv_client import transactions
 from raftkv_client.connections.attempts import Steps
-from raftkv_client.errors import InvalidRequest
+from raftkv_client.errors import InvalidRequest, RequestError
 from raftkv_client.steps.batches import PAGE, Pages, bounds
 from raftkv_client.steps.operations import Operations
 from raftkv_client.transactions import Operation
@@ -57,13 +57,20 @@ def delete_range(
         raise ValueError("this would remove every key; pass start='' if you mean that")
     options = {**bounds(prefix, start, end), "keys_only": "true"}
     removed, after = 0, None
-    while True:
-        pages = Pages(operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after))
-        if not (page := (yield from pages.next_batch())):
-            return removed
-        deletions = (transactions.delete(entry.key) for entry in page)
-        removed += sum((yield from batch(operations, deletions, timeout=timeout)))
-        after = octets(page[-1].key)
+    try:
+        while True:
+            pages = Pages(
+                operations, {**options, "after": after}, limit=PAGE, timeout=timeout, is_patient=bool(after)
+            )
+            if not (page := (yield from pages.next_batch())):
+                return removed
+            deletions = (transactions.delete(entry.key) for entry in page)
+            removed += sum((yield from batch(operations, deletions, timeout=timeout)))
+            after = octets(page[-1].key)
+    except RequestError as error:
+        if removed:
+            error.outcome = "unknown"  # "not applied" is true only of the last page
+        raise
 
 
 def in_parts(
@@ -71,9 +78,34 @@ def in_parts(
 ) -> Steps[int]:
     """Execute any number of `changes` in size-limited transactions, appending their results to `results`.
 
-    Returns the last revision, or 0 without changes.
+    A transaction that the server rejects as too large is halved. Returns the last revision, or 0 without changes.
     """
-    revision, waiting, size = 0, list[Operation](), 0
+    revision, has_written = 0, False
+    try:
+        for waiting in _split(changes):
+            maximum = PART
+            while part := waiting[:maximum]:
+                try:
+                    done = yield from operations.txn(then=part, timeout=timeout, is_patient=timeout is None)
+                except InvalidRequest as error:
+                    if error.code not in TOO_LARGE or len(part) == 1:
+                        raise
+                    maximum = len(part) // 2
+                    continue
+                revision = done.revision
+                has_written = has_written or not transactions.only_reads({"then": part})
+                results.extend(done.results)
+                del waiting[:maximum]
+    except RequestError as error:
+        if has_written:
+            error.outcome = "unknown"  # "not applied" is true only of the last part
+        raise
+    return revision
+
+
+def _split(changes: Iterable[Operation]) -> Iterator[list[Operation]]:
+    """Group `changes` into lists, each of which ends at `PART` operations or `PART_BYTES`."""
+    waiting, size = list[Operation](), 0
     for change in changes:
         if not isinstance(change, Mapping) or "op" not in change:
             raise TypeError(
@@ -82,27 +114,7 @@ def in_parts(
         waiting.append(change)
         size += sum(len(field) for field in change.values() if isinstance(field, str))
         if len(waiting) == PART or size >= PART_BYTES:
-            revision = yield from _execute(operations, waiting, results, timeout)
+            yield waiting
             waiting, size = [], 0
     if waiting:
-        revision = yield from _execute(operations, waiting, results, timeout)
-    return revision
-
-
-def _execute(
-    operations: Operations, waiting: Sequence[Operation], results: list[Any] | deque[Any], timeout: float | None
-) -> Steps[int]:
-    """Send a batch of operations as one transaction, splitting it if the server rejects it as too large."""
-    revision, maximum = 0, PART
-    while waiting:
-        try:
-            done = yield from operations.txn(then=waiting[:maximum], timeout=timeout, is_patient=timeout is None)
-        except InvalidRequest as error:
-            if error.code not in TOO_LARGE or min(maximum, len(waiting)) == 1:
-                raise
-            maximum = min(maximum, len(waiting)) // 2
-            continue
-        revision = done.revision
-        results.extend(done.results)
-        waiting = waiting[maximum:]
-    return revision
+        yield waiting

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 
 from raftkv_client import Client, Conflict
+from raftkv_client.steps import bulk
 from raftkv_client.transactions import add, compare, delete, get, put
-from raftkv_core.errors import OutcomeUnknown
+from raftkv_core.errors import OutcomeUnknown, Refused
 from raftkv_core.limits import LARGE_VALUE_BYTES_MAX
 
 LARGE = b"x" * LARGE_VALUE_BYTES_MAX
@@ -116,3 +117,35 @@ def test_what_was_put_before_a_failure_stays(db: Client) -> None:
     assert len(list(db.range("a/"))) == 256
     with pytest.raises(Conflict):
         db.put_many({"b": "x"}, lease="1")
+
+
+@pytest.mark.parametrize(
+    ("earlier", "outcome"),
+    [([add("n")], "not_applied"), ([get("n")] * bulk.PART, "not_applied"), ([add("n")] * bulk.PART, "unknown")],
+    ids=["same transaction", "after reads", "after writes"],
+)
+def test_failed_batch_is_not_applied_only_if_nothing_was_written(db: Client, earlier: Any, outcome: str) -> None:
+    db.put("text", "x")
+    with pytest.raises(Conflict) as raised:
+        db.batch([*earlier, add("text")])
+    assert raised.value.outcome == outcome
+    assert (db.get("n") is None) == (outcome == "not_applied")
+
+
+@pytest.mark.parametrize(("pages", "outcome"), [(0, "not_applied"), (1, "unknown")])
+def test_failed_range_delete_is_not_applied_only_if_nothing_was_removed(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, pages: int, outcome: str
+) -> None:
+    db.put_many({"a/0": "x", "a/1": "x"})
+
+    def delete_until_sealed(key: str) -> Any:
+        if key == f"a/{pages}":
+            served.store.error = Refused("sealed", code="sealed")
+        return delete(key)
+
+    monkeypatch.setattr(bulk, "PAGE", 1)
+    monkeypatch.setattr(bulk.transactions, "delete", delete_until_sealed)
+    with pytest.raises(Conflict) as raised:
+        db.delete_range("a/")
+    served.store.error = None
+    assert (raised.value.outcome, len(list(db.range("a/")))) == (outcome, 2 - pages)
