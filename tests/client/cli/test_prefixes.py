@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
-from raftkv_client import Client
+from raftkv_client import Client, transactions
+from raftkv_client.steps import bulk
+from raftkv_core.errors import Refused
 
 
 @pytest.fixture(autouse=True)
@@ -40,3 +43,21 @@ def test_a_dry_run_of_delete_lists_keys_and_removes_none(run: Run, db: Client) -
     assert run("delete", "c", "--dry-run").stdout.startswith(b"0 keys ")
     assert run("delete", "app", "--dry-run", "--if-revision", "1").returncode == 1
     assert db.range().revision == 2
+
+
+@pytest.mark.parametrize(("refused", "exit_code", "left"), [("app", 1, ["app", "app/a"]), ("app/a", 5, ["app/a"])])
+def test_exit_code_of_a_refused_delete_shows_whether_keys_were_removed(
+    run: Run, db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, refused: str, exit_code: int, left: list[str]
+) -> None:
+    delete = transactions.delete
+
+    def delete_until_sealed(key: str) -> Any:
+        if key == refused:
+            served.store.error = Refused("sealed", code="sealed")
+        return delete(key)
+
+    monkeypatch.setattr(bulk, "PART", 1)
+    monkeypatch.setattr(transactions, "delete", delete_until_sealed)
+    assert run("delete", "--prefix", "app").returncode == exit_code
+    served.store.error = None
+    assert [entry.key for entry in db.range("app")] == left
