@@ -162,6 +162,14 @@ def test_nobody_goes_who_is_needed(served: Any) -> None:
     assert calls == ["add node4 node4:1"]
 
 
+@pytest.mark.parametrize("replaces", ["", "&replaces=node3"])
+def test_demotion_that_would_lose_the_quorum_is_refused(served: Any, replaces: str) -> None:
+    calls = _changeable(served, "node1 node2 node3", away="node3")
+    response = served.management.request("POST", f"/v1/members?node_id=node2&role=observer{replaces}")
+    assert "without node2, 1 of 2 members would be reached" in response.assert_problem(400, "too_few_left")["detail"]
+    assert calls == []
+
+
 def test_removing_who_is_needed(served: Any) -> None:
     """Both APIs refuse this without `force`. A member that is down can be removed."""
     calls = _changeable(served, "node1 node2 node3", away="node3")

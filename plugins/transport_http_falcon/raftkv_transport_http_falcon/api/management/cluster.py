@@ -107,6 +107,7 @@ class MembersAdminResource(MembersResource):
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
         successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
+        await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
             if too_few := await _quorum_error_without(old, store):
@@ -178,8 +179,7 @@ async def add_member(store: Store, node_id: str, address: str, role: str, *, tim
     them could run, or if too few voters would be left."""
     found = await _members(store)
     member = Member(node_id, address, is_observer=is_observer(found, node_id, role))
-    if member.is_observer and (too_few := await _quorum_error_without(node_id, store)):
-        raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
+    await _check_demotion(store, member)
     for each in found:
         if each["address"] == member.address and each["node_id"] != member.node_id:
             raise InvalidRequest(
@@ -249,6 +249,12 @@ def _addresses(found: Members) -> dict[str, str]:
 
 def _timeout_s(query: Query, default_s: float) -> float:
     return query.seconds("timeout_s") or default_s
+
+
+async def _check_demotion(store: Store, member: Member) -> None:
+    """Raise InvalidRequest if `member` is to become an observer, and the other voters have no reachable quorum."""
+    if member.is_observer and (too_few := await _quorum_error_without(member.node_id, store)):
+        raise InvalidRequest(f"nothing was changed: {too_few}. Restart or remove them first", code="too_few_left")
 
 
 async def _quorum_error_without(node_id: str, store: Store) -> str:
