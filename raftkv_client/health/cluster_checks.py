@@ -99,7 +99,7 @@ def _has_other_directory(survey: Survey, node_id: str) -> bool:
 
 def _absent_observer(survey: Survey, node_id: str, address: str) -> Finding:
     if other := _other_nodes(survey).get(node_id):
-        summary = f"the observer {node_id} is away: {other['summary']}"
+        summary = f"the observer {node_id} is unavailable: {other['summary']}"
         return Finding("observer_away", "warning", node_id, summary, other["remedy"], other["command"])
     summary = f"the observer {node_id} cannot be reached at {address}; the voters do not need it"
     remedy = "Start it, or check its machine and the network. If it is gone for good, remove it"
@@ -139,17 +139,17 @@ def _absences(survey: Survey) -> Iterator[Finding]:
                 remedy = "Another finding names the cause"
             yield Finding("member_away", "warning", node_id, summary, remedy)
         elif node_id in survey.away and (other := _other_nodes(survey).get(node_id)):
-            summary = f"{node_id} is away: {other['summary']}"
+            summary = f"{node_id} is unavailable: {other['summary']}"
             yield Finding("member_away", "warning", node_id, summary, other["remedy"], other["command"])
         elif node_id in survey.away and _has_other_directory(survey, node_id):
-            summary = f"{node_id} is away: it last answered {survey.asked} with another data directory"
+            summary = f"{node_id} is unavailable: it last answered {survey.asked} with another data directory"
             remedy = (
                 "Keep all data, and start all members, each on its newest volume. "
                 f"If {node_id} has lost its disk and was not added again, replace it once there is a leader"
             )
             yield Finding("member_away", "warning", node_id, summary, remedy)
         elif node_id in survey.away:
-            summary = f"{node_id} is away: it cannot be reached at {address}"
+            summary = f"{node_id} is unavailable: it cannot be reached at {address}"
             remedy, command = "Start it, or check its machine, the network and cluster.members", ""
             if survey.leader:
                 remedy += ". If its disk is lost, start a new node and replace it (node.auto_join does that itself)"

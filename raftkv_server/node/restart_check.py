@@ -164,7 +164,7 @@ class RestartCheck:
     def _member_findings(self) -> Iterator[Finding]:
         voters = {member.node_id for member in self._engine.members()}
         if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
-            summary = "it would begin a second cluster if it lost its data while the other members are away"
+            summary = "it would begin a second cluster if it lost its data while the other members are down"
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
         for member in sorted(self._unreached.keys() & member_ids(self._engine)):
             reason = self._unreached[member]

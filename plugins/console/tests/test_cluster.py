@@ -113,7 +113,7 @@ def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> No
     banner = tab.page.locator("#banner")
     other.kill()
     expect(tab.row("node3")).to_contain_text("unreachable")
-    tab.shows("2 of 3 members up", "node3 is away")
+    tab.shows("2 of 3 members up", "node3 is unavailable")
     tab.inspect("member-away")
     tab.main.get_by_role("button", name="Copy raftkv members").click()
     assert tab.clipboard() == "raftkv members replace node3 NEW_ID"

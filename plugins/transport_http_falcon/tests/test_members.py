@@ -201,7 +201,7 @@ def test_without_a_majority_the_way_out_is_named(
     calls = _changeable(served, "node1 node2 node3", away="node3")
     served.store.facts["leader"] = None
     problem = served.management.request(method, path).assert_problem(503, "unavailable", "not_applied")
-    assert "node3 away" in problem["detail"]
+    assert "node3 unreachable" in problem["detail"]
     assert "`raftkv recover`" in problem["detail"]
     assert calls == []
 

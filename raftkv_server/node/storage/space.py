@@ -420,7 +420,9 @@ class SpaceMonitor:
         self._missed = {each: self._missed.get(each, 0) + 1 for each in self._low_members() if each in away}
         for node_id, polls in self._missed.items():
             if polls % AWAY_POLLS == 0:  # repeated in case it fails
-                self._logger.warning("a member that was low on space is away: growth goes on", member=node_id)
+                self._logger.warning(
+                    "a member that was low on space is unreachable; the store may grow", member=node_id
+                )
                 formats = without_budget(self._machine.members[node_id].formats)
                 self._withdrawals.send(commands.report(node_id, formats, low_space=False))
 

@@ -232,8 +232,9 @@ async def _wait_for_leader(store: Store) -> None:
         if clock() >= end:
             unreachable = [each["node_id"] for each in await _members(store) if each["reachable"] is False]
             raise Unavailable(
-                f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} away. A change needs "
-                "a majority: restart these nodes or, if they are lost for good, run `raftkv recover` on a survivor"
+                f"nothing was changed: no leader, with {', '.join(unreachable) or 'no member'} unreachable. "
+                "A change needs a majority: restart these nodes or, if they are lost for good, run `raftkv recover` "
+                "on a survivor"
             )
         await asyncio.sleep(_POLL_INTERVAL_S)
 
