@@ -206,7 +206,8 @@ class Client:
         """Execute any number of transaction operations, in order. Returns their results.
 
         This is not atomic: it sends transactions of up to 256 operations. If it fails, the first ones may be applied
-        and the rest not. `timeout` is for each transaction.
+        and the rest not; if they wrote, the error's `outcome` is `unknown`, whatever its class. `timeout` is for each
+        transaction.
         """
         return self._pool.run(bulk.batch(self._operations, changes, timeout=timeout))
 
