@@ -170,6 +170,20 @@ def test_demotion_that_would_lose_the_quorum_is_refused(served: Any, replaces: s
     assert calls == []
 
 
+@pytest.mark.parametrize("members", ["node1", "node1 node2"])
+def test_replacement_that_would_leave_no_voter_changes_nothing(served: Any, members: str) -> None:
+    calls = _changeable(served, members)
+    response = served.management.request("POST", "/v1/members?node_id=node2&role=observer&replaces=node1")
+    response.assert_problem(400, "last_member", "not_applied")
+    assert calls == []
+
+
+def test_observer_replaces_a_voter_if_another_voter_remains(served: Any) -> None:
+    calls = _changeable(served, "node1 node3")
+    assert served.management.request("POST", "/v1/members?node_id=node2&role=observer&replaces=node3").status == 204
+    assert calls == ["add node2 node3:1", "remove node3"]
+
+
 def test_removing_who_is_needed(served: Any) -> None:
     """Both APIs refuse this without `force`. A member that is down can be removed."""
     calls = _changeable(served, "node1 node2 node3", away="node3")

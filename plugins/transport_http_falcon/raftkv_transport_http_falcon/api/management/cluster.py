@@ -107,6 +107,12 @@ class MembersAdminResource(MembersResource):
         check_member("node_id", node_id, "address", address)
         await _wait_for_leader(store)
         successor = Member(node_id, address, is_observer=is_observer(found, node_id, role, [old]))
+        if successor.is_observer and all(each["node_id"] in (old, node_id) for each in _voters(found)):
+            raise InvalidRequest(
+                f"nothing was changed: with {node_id} as an observer and without {old}, no voter would be left. "
+                "Use role=voter",
+                code="last_member",
+            )
         await _check_demotion(store, successor)
         await store.add_member(successor, timeout_s=timeout_s)
         if old in _addresses(await _members(store)):  # a repeated request may have removed it already
@@ -243,6 +249,10 @@ async def _members(store: Store) -> Members:
     return cast("Members", msgspec.to_builtins(list(await store.members())))
 
 
+def _voters(found: Members) -> Members:
+    return [each for each in found if each["role"] not in ("learner", "observer")]
+
+
 def _addresses(found: Members) -> dict[str, str]:
     """The addresses of voters and observers by node id."""
     return {each["node_id"]: each["address"] for each in found if each["role"] != "learner"}
@@ -263,7 +273,7 @@ async def _quorum_error_without(node_id: str, store: Store) -> str:
 
     Returns "" if a quorum would remain, if no member would remain, or if `node_id` is not a voting member.
     """
-    found = [each for each in await _members(store) if each["role"] not in ("learner", "observer")]
+    found = _voters(await _members(store))
     left = [each for each in found if each["node_id"] != node_id]
     unreachable = [each["node_id"] for each in left if each["reachable"] is False]
     if not left or len(left) == len(found) or len(left) - len(unreachable) > len(left) // 2:
