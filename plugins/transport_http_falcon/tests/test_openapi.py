@@ -92,7 +92,7 @@ def test_random_requests_are_answered_as_described(tmp_path: Path) -> None:
     assert found.returncode == 0, found.stdout + found.stderr
 
 
-GENERATOR = "openapi-python-client==0.29.1"
+GENERATOR = "openapi-python-client==0.29.1" if sys.version_info >= (3, 11) else "openapi-python-client==0.28.4"
 """It needs another typer than RaftKV does, so the test installs it into a folder of its own."""
 PUT_AND_GET = """
 import io, sys
