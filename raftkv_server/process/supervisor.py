@@ -465,13 +465,13 @@ def run(supervisor: NodeSupervisor) -> int:
         while supervisor.state is not Phase.ENDED:
             signals.wait(supervisor.descriptors, until=supervisor.wake_at)
             if signals.stops > handled:
-                if signals.stops == 1:
+                handled = signals.stops  # before acting, so that a signal that arrives meanwhile is not lost
+                if handled == 1:
                     supervisor.log("info", "stopping")
                     supervisor.stop()
                 else:
                     supervisor.log("warning", "stopping at once")
                     supervisor.force()
-                handled = signals.stops
             if signals.reloads:
                 signals.reloads = 0
                 supervisor.log("info", "SIGHUP: new connections use the present TLS files; settings need a restart")

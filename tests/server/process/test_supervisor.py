@@ -609,6 +609,32 @@ def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Pop
     assert "stopping at once" in said
 
 
+SIGNAL_DURING_STOP = """
+import signal
+from raftkv_server.process.supervisor import NodeSupervisor
+
+stop = NodeSupervisor.stop
+
+def stop_and_signal(self):
+    NodeSupervisor.stop = stop
+    stop(self)
+    signal.raise_signal(signal.SIGTERM)
+
+NodeSupervisor.stop = stop_and_signal
+"""
+
+
+def test_second_signal_is_not_lost_while_the_first_is_handled(
+    fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
+) -> None:
+    process = main("good", "deaf", first=SIGNAL_DURING_STOP)
+    wait_for(lambda: len(fakes.notes("start")) == 2)
+    process.send_signal(signal.SIGTERM)
+    _, log = process.communicate(timeout=60)
+    assert process.returncode == 1
+    assert "stopping at once" in log
+
+
 @pytest.mark.long
 def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """kill -9 of the supervisor ends node and transports, even those that ignore SIGTERM."""
