@@ -35,12 +35,16 @@ def listen(name: str, bind: str, count: int = 1) -> list[socket.socket]:
         family, _, _, _, at = socket.getaddrinfo(
             host, address.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
-        # First bind without SO_REUSEPORT: otherwise a second node could share the port unnoticed.
-        alone = socket.create_server(at[:2], family=family, backlog=BACKLOG)
         if count == 1:
-            return [alone]
-        at = alone.getsockname()
-        alone.close()
+            return [socket.create_server(at[:2], family=family, backlog=BACKLOG)]
+        # First bind without SO_REUSEPORT: otherwise a second node could share the port unnoticed. The probe must not
+        # listen, because closing it would reset the clients that have connected.
+        with socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if family == socket.AF_INET6:  # as in `create_server`
+                probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            probe.bind(at[:2])
+            at = probe.getsockname()
         with ExitStack() as undo:
             sockets = [undo.enter_context(_shared(family, at)) for _ in range(count)]
             undo.pop_all()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import socket
 
 import pytest
 
@@ -48,3 +49,20 @@ def test_sockets_share_a_port_with_each_other_alone() -> None:
     finally:
         for each in sockets:
             each.close()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_no_temporary_socket_listens(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Closing a listening socket would reset the clients that connect while a node starts."""
+    listening = []
+    original = socket.socket.listen
+
+    def record(self: socket.socket, backlog: int) -> None:
+        listening.append(self)
+        original(self, backlog)
+
+    monkeypatch.setattr(socket.socket, "listen", record)
+    sockets = listen("transport.lines.bind", "127.0.0.1:0", count)
+    for each in sockets:
+        each.close()
+    assert listening == sockets
