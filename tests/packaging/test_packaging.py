@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import subprocess
 import sys
 from itertools import chain
 from pathlib import Path
@@ -152,3 +153,11 @@ def test_ci_runs_what_people_run() -> None:
         'cd "$(dirname "${BASH_SOURCE[0]}")/.."',
         "exec make check",
     ]
+
+
+def test_no_tracked_file_exceeds_two_megabytes() -> None:
+    """Every clone pays for a large file, so recorded data must be compressed."""
+    listed = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    files = [path for name in listed.split("\0") if (path := ROOT / name).is_file()]
+    assert ROOT / "README.md" in files
+    assert [path for path in files if path.stat().st_size > 2_000_000] == []

@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import lzma
 import subprocess
 import sys
 import tempfile
@@ -817,11 +818,12 @@ def record(into: Path) -> None:
             conversation = talk(node)
         with ReleaseNode(folder / "etcd", storage="lmdb").started() as node:
             save(talk_etcd(node), into / "etcd-conversation.json")
-    save(told, into / "answers.json")
+    save(told, into / "answers.json.xz")
     save(conversation, into / "conversation.json")
 
 
 def save(notes: dict[str, Any], file: Path) -> None:
-    """JSON, an entry a line."""
+    """Write JSON with one entry on each line, compressed if the file's name ends in `.xz`."""
     lines = [f"{json.dumps(name)}: {json.dumps(value, ensure_ascii=False)}" for name, value in notes.items()]
-    file.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    content = ("{\n" + ",\n".join(lines) + "\n}\n").encode()
+    file.write_bytes(lzma.compress(content) if file.suffix == ".xz" else content)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import lzma
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -33,7 +34,7 @@ RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
-    for name, noted in json.loads((HERE / release / "answers.json").read_text()).items()
+    for name, noted in json.loads(lzma.decompress((HERE / release / "answers.json.xz").read_bytes())).items()
 }
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
