@@ -91,6 +91,7 @@ _LAST_OPERATIONS: Final = (
     Op.SKIP_REVISIONS,
     Op.MOVE_END,
     Op.MOVE_ROLES,
+    Op.EXPIRE_PART,
 )
 """The last operation of each released format, from 2 on. A released format never gains an operation."""
 

@@ -20,9 +20,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def pod_image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Puts the image example.org/raftkv on the hosts: today's with the tag `test`, and 0.1.7 as `released`."""
+    """Puts the image example.org/raftkv on the hosts: today's with the tag `test`, and 0.1.8 as `released`."""
     folder = tmp_path_factory.mktemp("released")
-    build_released(folder / "source", folder, "code-9")
+    build_released(folder / "source", folder, "code-10")
     prepare_image("kube.sh", wheel, *folder.glob("*.whl"))
 
 

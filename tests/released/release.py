@@ -46,7 +46,7 @@ Request = tuple[str, str, str, Mapping[str, str]]
 
 ADMIN = "the-token-of-the-file"
 EVERYTHING = {"key": b"\0", "range_end": b"\0"}
-FORMAT = 9
+FORMAT = 10
 """The newest format whose features this file asks about."""
 
 
@@ -257,6 +257,13 @@ def write_with_roles(node: ReleaseNode, round_: str) -> None:
     node.tokens[user] = {"kept": node.manage("POST", f"/v1/names/{user}")["token"]}
 
 
+def take_over_lease(node: ReleaseNode, round_: str) -> None:
+    """What format 10 added: a lease without an owner passes to the user that attaches a key."""
+    lease = node.called("lease/grant", {"TTL": 86_400})["ID"]
+    for token in (ADMIN, node.tokens[f"{round_}-by-role"]["kept"]):
+        node.called("kv/put", {"key": f"taken-over/{round_}".encode(), "lease": lease}, token)
+
+
 def write(node: ReleaseNode, round_: str) -> None:
     """Some of everything."""
     text = {"Content-Type": "text/plain"}
@@ -270,6 +277,7 @@ def write(node: ReleaseNode, round_: str) -> None:
     write_with_times(node, round_)
     write_with_limits(node, round_)
     write_with_roles(node, round_)
+    take_over_lease(node, round_)
     requests: list[Request] = [
         ("PUT", "/v1/kv/%FF%00%2F", "\x00\x01", {}),
         *(("PUT", f"/v1/kv/range/{key}", round_, {}) for key in "abc"),

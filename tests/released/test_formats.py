@@ -99,6 +99,10 @@ RELEASED: dict[int, dict[int, tuple[str, int | None]]] = {
         61: ("PERMISSIONS_REMOVE", 2),
         62: ("MOVE_ROLES", 4),
     },
+    10: {
+        63: ("FORMAT_10", 0),
+        64: ("EXPIRE_PART", 3),
+    },
 }
 """By format and number: an operation's name, and its number of arguments; None if it is no command by itself."""
 NEWEST = max(RELEASED)
@@ -154,8 +158,8 @@ def test_released_operations_have_the_guards_that_they_had() -> None:
     assert {sender: {kind.op for kind in released if kind.sender is sender} for sender in Sender} == {
         Sender.RIGHTS_ON_KEYS: {1, 2, 3, 16, 17, 18, 20, 31},
         Sender.WRITER: {11, 12, 13},
-        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, *range(41, 63)},
-        Sender.NODE: {6, 7, 8, 9, 10, 14, 24, 28, 30, 33, 37},
+        Sender.ADMIN: {4, 5, 26, 27, 29, 32, 34, 35, 36, 38, 39, 40, *range(41, 64)},
+        Sender.NODE: {6, 7, 8, 9, 10, 14, 24, 28, 30, 33, 37, 64},
         Sender.TRANSACTION: {15, 21, 22, 23},
     }
     growing = {kind.op for kind in released if example_of(kind).growth()}

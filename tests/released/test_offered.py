@@ -108,7 +108,7 @@ def test_public_classes_methods_and_arguments_remain(release: str) -> None:
     offered = sections(HERE / release / "signatures.txt")
     assert len(offered) > 10
     lost = [line for section, lines in offered.items() for line in broken(section.partition(" ")[2], lines)]
-    known = LOST if release < "format-5" else set()
+    known = LOST if int(release.removeprefix("format-")) < 5 else set()
     assert [line for line in lost if re.split(r"[ (]", line)[1] not in known] == []
 
 
@@ -195,6 +195,7 @@ CORRECTED = {
     "format-7": {},
     "format-8": {},
     "format-9": {},
+    "format-10": {},
 }
 """What was wrong and is another now, by release."""
 
@@ -218,7 +219,7 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     assert int(quota) > 0
     new_calls = {"57 auth/user/add": now["57 auth/user/add"]}  # these releases refused it as unimplemented
     assert [status for status, *_rest in new_calls.values()] == [200]
-    for release in ("format-9", "format-8", "format-7", "format-6", "format-5"):
+    for release in ("format-10", "format-9", "format-8", "format-7", "format-6", "format-5"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
         assert now == then | new_calls, release

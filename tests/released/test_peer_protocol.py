@@ -20,7 +20,7 @@ import pytest
 
 from raftkv_core.interfaces.consensus import Identity, MemberStatus
 from raftkv_core.values import Finding
-from raftkv_server.node.damage.copies import pull_copy, request_scrub
+from raftkv_server.node.damage.copies import ask_health, pull_copy, request_scrub
 
 HERE = Path(__file__).parent
 
@@ -46,6 +46,29 @@ def test_a_scrub_and_a_copy_are_asked_for_as_then() -> None:
     assert asyncio.run(repair()) == [b"chunk"]
     copy_id = asked[1][1]
     assert asked == [["scrub"], ["pull", copy_id, True], ["pull", copy_id, False]]
+
+
+def test_health_requests_and_reports_keep_their_encoding() -> None:
+    """From 0.1.8 on, a member requests another member's health report, directly or through a third."""
+    report = {
+        "impairment": ("cannot_commit", "a detail"),
+        "is_known": True,
+        "can_lead": True,
+        "fsyncs_s": (0.5,),
+        "idle_s": 1.5,
+        "leader_priority": 2,
+        "leader_held_s": 3,
+    }
+    requests = []
+
+    async def ask_member(node_id: str, request: bytes, _timeout_s: float) -> bytes:
+        requests.append((node_id, msgspec.msgpack.decode(request)))
+        return msgspec.msgpack.encode([msgspec.msgpack.encode(report), ""])
+
+    for via in ("", "n3"):
+        received = asyncio.run(ask_health(SimpleNamespace(ask_member=ask_member), "n2", 1.0, via))
+        assert report.items() <= msgspec.to_builtins(received).items()
+    assert requests == [("n2", ["health", ""]), ("n3", ["health", "n2"])]
 
 
 # ---------------------------------------------------------------- pysyncobj

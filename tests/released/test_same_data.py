@@ -38,7 +38,8 @@ class Sender:
     def __init__(self, seed: int, form: int) -> None:
         self._random = Random(seed)
         makers = [self._of_format_2, self._of_format_3, self._of_format_4, self._of_format_5, self._of_format_6]
-        self._makers = [*makers, self._of_format_7, self._of_format_8, self._of_format_9][: form - 1]
+        makers += [self._of_format_7, self._of_format_8, self._of_format_9, self._of_format_10]
+        self._makers = makers[: form - 1]
         self._turn = 0, 0
         self._clock_ms = self._time = 0
         self._expiries = [(1, 0)]
@@ -64,6 +65,10 @@ class Sender:
             said[1] = b"client%d;turn=%d" % self._turn
             return b"\x92\x13" + bytes(msgpack.packb(said))
         return bytes(msgpack.packb(said))
+
+    def _of_format_10(self) -> list[Any]:
+        pick = self._random.choice
+        return pick([[63, None], [64, None, *pick(self._expiries[-9:]), pick([1, 2])]])
 
     def _of_format_9(self) -> list[Any]:
         pick = self._random.choice
@@ -204,7 +209,9 @@ class Sender:
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
 @pytest.mark.parametrize(
-    "released", [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6, 7, 8)), 9], indirect=True
+    "released",
+    [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6, 7, 8, 9)), 10],
+    indirect=True,
 )
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
@@ -216,7 +223,7 @@ def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: i
     assert applied_by(None, entries) == applied_by(code, entries)
 
 
-@pytest.mark.parametrize("released", [8, 9], indirect=True)
+@pytest.mark.parametrize("released", [8, 9, 10], indirect=True)
 @pytest.mark.long
 def test_both_releases_apply_a_move_alike(released: tuple[Path, int]) -> None:
     """Each step of a move from etcd has the same result in both, also when it is repeated."""

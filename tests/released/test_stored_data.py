@@ -30,7 +30,7 @@ from tests.support.commands import said_here
 from tests.support.options import set_options
 
 HERE = Path(__file__).parent
-RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
+RELEASES = [f"format-{number}" for number, _folder in enumerate(HERE.glob("format-*"), 1)]
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
@@ -39,7 +39,7 @@ NOTED: dict[str, dict[str, Any]] = {
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-9/lmdb-pysyncobj"}
+QUICK = {"format-10/lmdb-pysyncobj"}
 
 
 def answers_as(name: str, node: ReleaseNode) -> dict[str, Any]:

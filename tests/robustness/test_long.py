@@ -73,7 +73,7 @@ def test_everything_together(
     machines = options["machines"] = tuple(f"node{number + 1}" for number in range(voters + observers))
     names += [*OBSERVERS] * bool(observers)
     if pytestconfig.getoption("--mixed"):
-        options["older"] = released("code-9", tmp_path / "released", engine)
+        options["older"] = released("code-10", tmp_path / "released", engine)
     notes = []
     with ExitStack() as stack:
         for needs, faults, option, made in (

@@ -39,6 +39,7 @@ NEW: Mapping[str, New] = {
     "code-7": (),
     "code-8": (),
     "code-9": (),
+    "code-10": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -207,13 +208,13 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-9"]
+    new = NEW["code-10"]
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-9", tmp_path / "released", engine)
+    then = released("code-10", tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
@@ -222,6 +223,8 @@ def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, repo
 @pytest.mark.parametrize(
     ("code", "engine", "storage"),
     [
+        ("code-10", "pysyncobj", "lmdb"),
+        ("code-10", "sidecar", "lmdb"),
         ("code-9", "pysyncobj", "lmdb"),
         ("code-9", "sidecar", "lmdb"),
         ("code-8", "pysyncobj", "lmdb"),
