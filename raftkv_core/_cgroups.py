@@ -13,7 +13,7 @@ def cpu_limit(process: Path = Path("/proc/self")) -> float:
     """Return the lowest limit of the process's cgroup and its parents, in cores; infinity if none can be read."""
     try:
         return min(map(_read_limit, _find_folders(process)), default=inf)
-    except (OSError, ValueError):  # this system has no cgroups, or hides them
+    except (OSError, ValueError, ZeroDivisionError):  # this system has no cgroups, or hides them
         return inf
 
 

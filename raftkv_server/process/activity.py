@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 __all__ = ["Activity", "read_activity"]
+
+_USER_TICKS, _SYSTEM_TICKS, _RESIDENT_PAGES = 11, 12, 21
+"""Indexes into the result of `_read_stat`."""
+_IO_COUNTER: Final = re.compile(rb"^(?:r?char|wchar|read_bytes|write_bytes):\s*(\d+)", re.MULTILINE)
+"""Older releases of gVisor write `char` for `rchar`."""
 
 
 class Activity(NamedTuple):
@@ -24,23 +30,25 @@ class Activity(NamedTuple):
         return self.moved_bytes - earlier.moved_bytes + max(0, self.resident_bytes - earlier.resident_bytes)
 
 
-def read_activity(pid: int) -> Activity:
-    """Read a process's CPU, I/O and memory counters from /proc. Raises OSError if the process has exited."""
-    folder = Path(f"/proc/{pid}")
-    stat = _read_stat(folder)
-    moved_bytes, resident_bytes = 0, int(stat[21]) * os.sysconf("SC_PAGE_SIZE")
-    with suppress(OSError):  # not every kernel counts these
-        counts = dict(line.split(": ") for line in (folder / "io").read_text().splitlines())
-        moved_bytes = sum(int(counts[name]) for name in ("rchar", "wchar", "read_bytes", "write_bytes"))
-    is_runnable = any(_state(thread) == b"R" for thread in (folder / "task").iterdir())
-    processor_s = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
-    return Activity(is_runnable, processor_s, moved_bytes, resident_bytes)
+def read_activity(pid: int, proc: Path = Path("/proc")) -> Activity:
+    """Read a process's CPU, I/O and memory counters. Raises OSError if the process has exited.
+
+    A counter that this kernel or sandbox lacks counts as zero.
+    """
+    folder = proc / str(pid)
+    counters = {index: int(field) for index, field in enumerate(_read_stat(folder)) if field.isdigit()}
+    processor_s = (counters.get(_USER_TICKS, 0) + counters.get(_SYSTEM_TICKS, 0)) / os.sysconf("SC_CLK_TCK")
+    resident_bytes = counters.get(_RESIDENT_PAGES, 0) * os.sysconf("SC_PAGE_SIZE")
+    moved_bytes = 0
+    with suppress(OSError):
+        moved_bytes = sum(map(int, _IO_COUNTER.findall((folder / "io").read_bytes())))
+    return Activity(any(map(_is_runnable, folder.glob("task/*"))), processor_s, moved_bytes, resident_bytes)
 
 
-def _state(folder: Path) -> bytes:
+def _is_runnable(thread: Path) -> bool:
     with suppress(OSError):  # the thread has exited
-        return _read_stat(folder)[0]
-    return b""
+        return _read_stat(thread)[:1] == [b"R"]
+    return False
 
 
 def _read_stat(folder: Path) -> list[bytes]:

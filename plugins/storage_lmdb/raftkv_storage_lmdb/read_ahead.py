@@ -59,7 +59,7 @@ class ReadAhead:
 def _find_maps(file: Path) -> list[tuple[int, int]]:
     """Return the address ranges at which this process has mapped `file`; py-lmdb does not expose them."""
     spans = []
-    with suppress(OSError):
+    with suppress(OSError, ValueError):
         name = b" " + bytes(file.resolve())
         for line in Path("/proc/self/maps").read_bytes().splitlines():
             if line.endswith(name):

@@ -179,8 +179,7 @@ def _memory_free_bytes() -> int:
     """Return the memory available without swapping, or the rest of the container's limit if that is less."""
     if not IS_LINUX:
         return _UNLIMITED_BYTES
-    found = re.search(r"^MemAvailable:\s+(\d+) kB", _MEMINFO.read_text(), re.MULTILINE)
-    free = int(found[1]) << 10 if found else 0
+    free = _machine_free_bytes()
     try:
         limit = int((_CGROUP / "memory.max").read_text())
         current = int((_CGROUP / "memory.current").read_text())
@@ -188,3 +187,12 @@ def _memory_free_bytes() -> int:
     except (OSError, ValueError):  # no such control group, or "max": no limit
         return free
     return min(free, max(0, limit - current + (int(cache[1]) if cache else 0)))
+
+
+def _machine_free_bytes() -> int:
+    """Return the machine's available memory. If a sandbox hides it, assume no limit: zero would refuse all puts."""
+    try:
+        found = re.search(r"^MemAvailable:\s+(\d+) kB", _MEMINFO.read_text(), re.MULTILINE)
+    except OSError:
+        found = None
+    return int(found[1]) << 10 if found else _UNLIMITED_BYTES

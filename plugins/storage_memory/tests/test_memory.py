@@ -81,3 +81,12 @@ def test_free_space_is_what_the_container_leaves(
         (tmp_path / "memory.current").write_text("400000\n")
         (tmp_path / "memory.stat").write_text("anon 1\ninactive_file 50000\n")
         assert storage.space().free_bytes == free
+
+
+@pytest.mark.parametrize("name", ["meminfo", "missing"])
+def test_hidden_memory_counters_do_not_make_the_store_full(tmp_path, monkeypatch, name) -> None:
+    """A sandbox may omit MemAvailable, or the whole file."""
+    (tmp_path / "meminfo").write_text("MemTotal: 1024 kB\n")
+    monkeypatch.setattr(memory, "_MEMINFO", tmp_path / name)
+    monkeypatch.setattr(memory, "_CGROUP", tmp_path)
+    assert memory._memory_free_bytes() > 1 << 30

@@ -178,15 +178,16 @@ class _ProcessTree:
 
 
 def _descendants() -> dict[int, list[int]]:
-    """All descendants of this process, with their fields of /proc/PID/stat."""
+    """All descendants of this process, with their unsigned fields of /proc/PID/stat. Other fields are 0."""
     children: dict[int, list[tuple[int, list[int]]]] = {}
     for name in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208 - pathlib takes longer to import
         try:
             with open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
-                state, *numbers = file.read().rpartition(b")")[2].split()
+                words = file.read().rpartition(b")")[2].split()
         except OSError:  # the process has exited
             continue
-        fields = [ord(state), *map(int, numbers)]
+        fields = [int(word) if word.isdigit() else 0 for word in words]
+        fields += [0] * (_IGNORED + 1 - len(fields))  # a sandbox may omit fields
         children.setdefault(fields[_PARENT], []).append((int(name), fields))
     found: dict[int, list[int]] = {}
     parents = [os.getpid()]

@@ -189,3 +189,16 @@ def test_a_process_with_a_stuck_thread_is_killed_although_it_moves_data(rig):
     for factor in (1, 2):
         rig.start(f"{WATCHED}; from raftkv_server.process.heartbeat import set_stuck; set_stuck(True); beat()")
         assert rig.checks_until_kill(moved_bytes=1 << 30) == factor * TIMEOUT_S + 1
+
+
+@pytest.mark.parametrize(
+    ("io", "moved_bytes"), [("char: 1\nwchar: 2\nsyscr: 64\n", 3), ("wchar: n/a\nother\n", 0), (None, 0)]
+)
+@pytest.mark.parametrize("stat", ["", "7 (a name) S 1 7", "7 (a name) S" + " -" * 50])
+def test_missing_proc_counters_count_as_zero(tmp_path, stat, io, moved_bytes) -> None:
+    """A sandbox such as gVisor may omit or rename fields, and omit whole files."""
+    (tmp_path / "7").mkdir()
+    (tmp_path / "7/stat").write_text(stat)
+    if io is not None:
+        (tmp_path / "7/io").write_text(io)
+    assert read_activity(7, tmp_path) == Activity(False, 0.0, moved_bytes, 0)

@@ -12,12 +12,12 @@ __all__ = ["resident_bytes"]
 def resident_bytes(node_pid: int) -> int:
     """Return the memory of the node's supervisor and all its descendants. They map the same files, the store above
     all, so only the largest amount of file pages counts. Raises OSError if the node process has exited."""
-    supervisor = Path(f"/proc/{node_pid}/stat").read_bytes().rpartition(b")")[2].split()[1]
-    pending = [int(supervisor)]
+    stat = Path(f"/proc/{node_pid}/stat").read_bytes().rpartition(b")")[2].split()
+    pending = [int(supervisor) for supervisor in stat[1:2]]
     private_pages = file_pages = 0
     while pending:
         process = Path(f"/proc/{pending.pop()}")
-        with suppress(OSError):  # it has just exited
+        with suppress(OSError, ValueError):  # it has just exited, or a sandbox omits these fields
             resident, shared = map(int, (process / "statm").read_bytes().split()[1:3])
             private_pages += resident - shared
             file_pages = max(file_pages, shared)
