@@ -76,7 +76,7 @@ class LocalMember:
         self.down = False
         """The node stopped, or is stopping, without being asked to."""
         self.failures: list[str] = []
-        """Messages about unexpected stops. The caller removes each one that it prints."""
+        """Messages about unexpected stops and low space. The caller removes each one that it prints."""
 
     @property
     def own_fds(self) -> tuple[int, ...]:
@@ -162,8 +162,19 @@ class LocalMember:
             ready = self._listening and (self._status or {}).get("ready")
             self._ask_at = next_round(now) if ready else now + STARTING_S
         if (answer := self._probe.step()) is not None:
+            self._warn_of_low_space(answer["space"])
             self._status, self._answered_at = answer, now
             self.samples.take(answer, now)
+
+    def _warn_of_low_space(self, space: dict[str, Any]) -> None:
+        """Warn when the node runs low on space, because its state is still "ready"."""
+        was_low = self._status is not None and self._status["space"]["low"]
+        if space["low"] and not was_low:
+            self.failures.append(
+                f"warning: {self.node.name} has only {space['free_bytes'] >> 20} MiB of free space, so puts are "
+                "refused. Free some space, choose another --data-dir, or lower limits.space_low_bytes in "
+                f"{self.node.config_file}."
+            )
 
     def _forget(self) -> None:
         """Drop the connection and the last status, because the node is no longer running."""

@@ -120,6 +120,17 @@ def test_up_works_with_the_node_socket_alone(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
+def test_up_warns_if_low_space_refuses_puts(up: Callable[..., Up], monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node is ready, so only the warning shows the problem before the first put does."""
+    monkeypatch.setenv("RAFTKV_LIMITS__SPACE_LOW_BYTES", str(1 << 60))
+    running = up("--storage", "memory")
+    running.said(r"^warning: node1 has only \d+ MiB of free space, so puts are refused. Free some space")
+    assert running.end() == 0
+    assert running.text.count("of free space") == 1
+
+
+@pytest.mark.usefixtures("core_alone")
+@pytest.mark.long
 def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
     """Without --restart a killed node stays down. When none is left, the run ends and shows the end of the log."""
     running = up("--storage", "memory")
