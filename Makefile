@@ -20,8 +20,8 @@ RUN_TOX = $(VENV)/bin/python -m tox run --quiet --skip-missing-interpreters fals
 # Many container images set this. Each start of pip and tox would then compile all their modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
-# Ignore the stamps if their interpreter is gone, for example after an upgrade.
-ifeq ($(shell test -x $(VENV)/bin/python && echo present),)
+# Ignore the stamps if their interpreter is gone, for example after an upgrade, or if the clone was moved.
+ifeq ($(shell test -x $(VENV)/bin/python && test "$$(cat $(VENV)/.location 2>/dev/null)" = "$$(pwd -P)" && echo usable),)
 .PHONY: $(INSTALLED) $(TOX) $(DEV) $(ADMIN)
 endif
 
@@ -34,7 +34,7 @@ up: $(INSTALLED) ## set up and run three nodes until Ctrl-C; make up ARGS="--nod
 test: $(TOX) ## set up and run the quick tests, in minutes; make test ARGS="lint go" runs these environments instead
 	@exec $(VENV)/bin/python -m tools.testing.matrix $(ARGS)
 
-check: override ARGS =
+check: override ARGS = --gate
 check: test ## run what a change must pass: make test, then the other short tests, Go's tests, types and lint
 	@exec $(VENV)/bin/python -m tools.testing.matrix --rest
 

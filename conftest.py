@@ -21,6 +21,7 @@ import tempfile
 import uuid
 from collections import Counter
 from collections.abc import Generator, Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from importlib import metadata
 from pathlib import Path
@@ -34,7 +35,6 @@ try:
 
     from raftkv_core.registry.files import files_in_environment
     from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
-    from tools import sidecar
     from tools.testing.needs import MACHINE, missing
 
     metadata.distribution("raftkv")
@@ -115,10 +115,14 @@ def pytest_collection_finish() -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtestloop(session: pytest.Session) -> Generator[None, object, object]:
     """Build the sidecar's program if a test needs it. Here that shows its progress, and counts for no timeout."""
-    is_needed = any("sidecar" in item.nodeid or item.get_closest_marker("sidecar") for item in session.items)
-    if is_needed and not session.config.option.collectonly:
-        sidecar.install_if_possible()
+    if any(map(_needs_sidecar, session.items)) and not session.config.option.collectonly:
+        with suppress(RuntimeError):  # the set-up of each such test raises it again
+            missing("sidecar")
     return (yield)
+
+
+def _needs_sidecar(item: pytest.Item) -> bool:
+    return "sidecar" in item.nodeid or item.get_closest_marker("sidecar") is not None
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -179,6 +183,8 @@ def plugins_found_once() -> Iterator[None]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    if _needs_sidecar(item) and (reason := missing("sidecar")):
+        pytest.skip(reason)
     for mark in item.iter_markers("needs"):
         for name in mark.args:
             if reason := missing(name):

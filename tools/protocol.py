@@ -2,6 +2,7 @@
 
 The stubs are committed, so only changes of a protocol need the compiler; tests check that they are current. The
 compiler is pinned (dependency group `protocol`), because its output requires libraries at least as new as itself.
+That version has wheels only up to Python 3.14.
 """
 
 from __future__ import annotations
@@ -10,8 +11,6 @@ import tempfile
 from importlib.resources import files
 from pathlib import Path
 from typing import Final, NamedTuple
-
-from grpc_tools import protoc
 
 __all__ = ["ETCD", "SIDECAR", "Protocol"]
 
@@ -39,6 +38,8 @@ class Protocol(NamedTuple):
 
     def made(self) -> dict[str, str]:
         """Return the content of freshly generated stubs, by file name."""
+        from grpc_tools import protoc  # noqa: PLC0415 - environments without it collect the tests too
+
         with tempfile.TemporaryDirectory() as folder:
             status = protoc.main(
                 [

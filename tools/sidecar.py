@@ -105,7 +105,7 @@ def generate(into: Path) -> None:
         check=False,
     )
     if done.returncode:
-        raise RuntimeError(f"protoc failed: {done.stderr}(to install it: pip install grpcio-tools)")
+        raise RuntimeError(f"protoc failed: {done.stderr}(`make dev` installs it, on Python 3.14 or older)")
 
 
 def stale() -> list[str]:

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Creates a virtual environment with exactly the pinned versions. It uses the newest Python on PATH that was built
-# with optimisation; if there is none, the newest.
+# Creates a virtual environment with exactly the pinned versions. It uses the newest supported Python on PATH that was
+# built with optimisation; if there is none, the newest supported one; as a last resort, a newer one without pins.
 # Called by the Makefile from the repository's root:
 #     PYTHON=optional-interpreter tools/venv.sh DIRECTORY PIP-ARGUMENT...
 # Works on a bare machine, with only sh and a Python.
@@ -17,16 +17,25 @@ print("%d.%d" % v)
 sys.exit(0 if (3, 10) <= v and sys.implementation.name == "cpython" else 1)' 2>/dev/null
 }
 
-# Lists every Python on PATH, the newest version first. One folder may hide a better build of the same version in
-# another.
+# Lists every Python on PATH, the newest supported version first. One folder may hide a better build of the same
+# version in another.
 pythons() {
     IFS=:
-    for name in python3.14 python3.13 python3.12 python3.11 python3.10 python3; do
+    for name in python3.15 python3.14 python3.13 python3.12 python3.11 python3.10 python3 'python3.[1-9][0-9]'; do
         for folder in $PATH; do
-            [ ! -x "$folder/$name" ] || echo "$folder/$name"
+            for path in "$folder"/$name; do
+                [ ! -x "$path" ] || echo "$path"
+            done
         done
     done
 }
+
+# Environments contain absolute paths, so those of a moved or copied clone are rebuilt. The Makefile reads this too.
+location=$venv/.location
+if [ -f "$location" ] && [ "$(cat "$location")" != "$(pwd -P)" ]; then
+    echo "This clone was moved from $(cat "$location"); rebuilding its environments."
+    rm -rf .tox "$venv"
+fi
 
 if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     rm -rf "$venv" # first, as it may be on PATH
@@ -37,7 +46,7 @@ if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
         version=$(version_of "$candidate") || { [ -z "$version" ] || seen=${seen:-" $candidate ($version)"}; continue; }
         "$candidate" -c 'import ensurepip, venv' 2>/dev/null || { no_venv=${no_venv:-$candidate}; continue; }
         python=${python:-$candidate}
-        if "$candidate" -I raftkv_server/process/python_build.py 2>/dev/null; then
+        if [ -f "constraints/py$version.txt" ] && "$candidate" -I raftkv_server/process/python_build.py 2>/dev/null; then
             python=$candidate
             break
         fi
@@ -54,14 +63,17 @@ if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
     fi
     "$python" -m venv "$venv"
 fi
+pwd -P >"$location"
 
-# A Python newer than all pinned ones uses the newest pins.
 version=$(version_of "$venv/bin/python")
-pins=constraints/py$version.txt
-[ -f "$pins" ] || pins=constraints/py3.14.txt
+selection=--constraint=constraints/py$version.txt
+if [ ! -f "constraints/py$version.txt" ]; then
+    echo "warning: RaftKV is untested on Python $version; trying it with the newest libraries, without pins." >&2
+    selection=--prefer-binary
+fi
 
 install() {
-    PYTHONWARNINGS=ignore "$venv/bin/python" -m pip install --no-compile --progress-bar off --constraint "$pins" "$@"
+    PYTHONWARNINGS=ignore "$venv/bin/python" -m pip install --no-compile --progress-bar off "$selection" "$@"
 }
 
 # Dependency groups need a newer pip than some Pythons include. Upgrading it takes a third as long as everything else.

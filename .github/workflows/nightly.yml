@@ -1,5 +1,5 @@
-# Both jobs run as root, which power loss and partitions need. Tests whose programs the runner lacks are skipped, and
-# the summary counts them.
+# The matrix and the soaks run as root, which power loss and partitions need. Tests whose programs the runner lacks are
+# skipped, and the summary counts them.
 name: Nightly
 
 on:
@@ -24,7 +24,19 @@ jobs:
             3.12
             3.13
             3.14
+            3.15
       - run: sudo env "PATH=$PATH" make matrix
+
+  newest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.x"
+          check-latest: true
+      - run: make test ARGS=newest PYTHON=python
 
   soak:
     runs-on: ubuntu-latest
@@ -40,5 +52,5 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: sudo env "PATH=$PATH" make soak ARGS="${{ matrix.options }}"

@@ -18,7 +18,7 @@ jobs:
         with:
           python-version: |
             3.10
-            3.14
+            3.15
       - run: make check
 
   portable:

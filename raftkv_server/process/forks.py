@@ -38,7 +38,7 @@ from raftkv_server.process.observability import get_logger
 
 __all__ = ["Fork", "holds_more", "preload"]
 
-NEWEST_KNOWN_PYTHON: Final = (3, 14)
+NEWEST_KNOWN_PYTHON: Final = (3, 15)
 """The newest Python on which children are forked, because they exit through private CPython calls.
 
 Raise this once the test matrix passes with forks on a newer version.

@@ -112,12 +112,39 @@ def test_installing_shows_progress_and_errors(tmp_path: Path, status: int, error
         assert done.stderr == ""
 
 
+def test_unknown_python_is_tried_without_pins(tmp_path: Path) -> None:
+    """The pins of an older Python may have no wheels for it."""
+    executable(tmp_path / "venv/bin/python", PIP.format(packages="a", error="", status=0).replace("3.11", "3.99"))
+    done = set_up(tmp_path, "exit 1")
+    assert done.returncode == 0
+    assert "untested on Python 3.99" in done.stderr
+    assert "--constraint" not in (tmp_path / "venv/pip.log").read_text()
+
+
+def test_moved_clone_rebuilds_its_environments(tmp_path: Path) -> None:
+    """Their scripts name the old path, although the stamps are current."""
+    for name in ("Makefile", "requirements.txt", "pyproject.toml", "raftkv_client", "tools"):
+        (tmp_path / name).symlink_to(ROOT / name)
+    executable(tmp_path / "python", PYTHON.format(version="3.11", slow=0))
+    executable(tmp_path / ".venv/bin/python", "exit 0")
+    (tmp_path / ".venv/.installed").touch()
+    (tmp_path / ".venv/.location").write_text("/old/path\n")
+    (tmp_path / ".tox").mkdir()
+    command = ["make", "up", "PYTHON=./python"]
+    environ = {"PATH": os.environ["PATH"]}
+    done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
+    assert "moved from /old/path" in done.stdout
+    assert "made by ./python" in done.stderr
+    assert not (tmp_path / ".tox").exists()
+
+
 def start_make_up(tmp_path: Path, raftkv: str, arguments: str) -> subprocess.Popen[str]:
     """Start `make up` with a complete .venv whose raftkv is the given script, and whose Python prints its orders."""
     venv = tmp_path / "venv"
     executable(venv / "bin/python", 'echo "python $@"')
     executable(venv / "bin/raftkv", raftkv)
     (venv / ".installed").touch()
+    (venv / ".location").write_text(str(ROOT))
     return subprocess.Popen(
         ["make", "up", f"VENV={venv}", f"ARGS={arguments}"],
         cwd=ROOT,
@@ -136,12 +163,13 @@ def test_make_up_passes_its_arguments(tmp_path: Path) -> None:
     assert (make.returncode, output, errors) == (0, "up --nodes 1 --storage memory\n", "")
 
 
-@pytest.mark.parametrize(("status", "options"), [(0, ["", " --rest"]), (1, [""])])
+@pytest.mark.parametrize(("status", "options"), [(0, [" --gate", " --rest"]), (1, [" --gate"])])
 def test_make_check_runs_make_test_and_then_the_rest(tmp_path: Path, status: int, options: list[str]) -> None:
     """It stops if the quick suite fails, and ARGS cannot replace that suite."""
     venv = tmp_path / "venv"
     executable(venv / "bin/python", f'echo "python $@"; exit {status}')
     (venv / ".tox-installed").touch()
+    (venv / ".location").write_text(str(ROOT))
     done = subprocess.run(
         ["make", "check", "ARGS=lint", f"VENV={venv}"],
         cwd=ROOT,

@@ -32,7 +32,7 @@ def resolve(version: str) -> list[str]:
         *("--python-version", version, "--only-binary", ":all:", *NO_WHEELS),
         *("--no-annotate", "--no-header", "--extra", "testing", "--group", "dev"),
         *("--group", "docs", "--group", "robustness", "--group", "go", "--group", "fuzz"),
-        "pyproject.toml",
+        *("--constraints", str(DIRECTORY / "caps.in"), "pyproject.toml"),
     ]
     environ = {**os.environ, "UV_PYTHON_DOWNLOADS": "never"}
     output = subprocess.run(  # noqa: S603 - our own command line

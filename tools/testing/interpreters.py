@@ -8,15 +8,25 @@ Versions that the machine lacks come from conda-forge, into the user's cache fol
 from __future__ import annotations
 
 import os
+import platform
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["SUPPORTED", "Interpreter", "dotted", "fetch_interpreter", "find_conda", "find_interpreters"]
+__all__ = [
+    "SUPPORTED",
+    "Interpreter",
+    "dotted",
+    "fetch_interpreter",
+    "find_conda",
+    "find_interpreters",
+    "this_interpreter",
+]
 
-SUPPORTED = ((3, 10), (3, 11), (3, 12), (3, 13), (3, 14))
+SUPPORTED = ((3, 10), (3, 11), (3, 12), (3, 13), (3, 14), (3, 15))
 """Supported versions, oldest first."""
 
 ASK = """
@@ -48,6 +58,11 @@ def find_interpreters(environ: Mapping[str, str]) -> list[Interpreter]:
             if version not in found and os.access(path, os.X_OK) and (interpreter := _ask(path)):
                 found.setdefault(interpreter.version, interpreter)
     return sorted(found.values())
+
+
+def this_interpreter() -> Interpreter:
+    """Return the interpreter of this process, which may be newer than all supported ones."""
+    return Interpreter(sys.version_info[:2], platform.python_version(), Path(sys.executable))
 
 
 def find_conda(environ: Mapping[str, str]) -> str | None:

@@ -3,13 +3,18 @@
 tox skips missing interpreters and still succeeds. This fails if an interpreter that it uses ran no test.
 
     python -m tools.testing.matrix [ENVIRONMENT...]     the quick suite, or the given environments
+    python -m tools.testing.matrix --gate               the quick suite, as the first half of the gate
     python -m tools.testing.matrix --rest               the rest of the gate
     python -m tools.testing.matrix --all                the whole matrix
+
+The quick suite alone uses the newest Python that the machine has. If Go or its modules cannot be downloaded, it skips
+the tests that need the sidecar. Every other run requires the sidecar.
 
 The gate decides whether a change is accepted. The newest Python runs the suites `quick` and `rest` of suites.py. The
 oldest starts a node, writes and restarts (`mid`); versions between the two rarely fail alone. If the machine has
 micromamba or conda but lacks the newest supported Python, the gate fetches it: conda-forge's build is optimised, and
-so faster than pyenv's.
+so faster than pyenv's. The generated code is checked on the oldest Python (`protocol`), because the pinned protocol
+compiler has no wheels for the newest.
 
 The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
 the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
@@ -38,6 +43,7 @@ from types import FrameType
 from typing import Literal
 
 from tools import sidecar
+from tools.go.programs import FETCHED_BIN, DownloadError
 from tools.progress import over_progress, show_progress
 from tools.testing.interpreters import (
     SUPPORTED,
@@ -46,6 +52,7 @@ from tools.testing.interpreters import (
     fetch_interpreter,
     find_conda,
     find_interpreters,
+    this_interpreter,
 )
 from tools.testing.matrix_report import Result, prefix_of, print_summary, read_result, summary_faults
 from tools.testing.passed import Passed
@@ -56,35 +63,75 @@ REPORTS = WORK / "reports"
 CHECKS = (
     *("hosts", "robustness", "kubelet", "kubernetes", "etcd", "console", "systems", "example", "races"),
     *(f"{storage}-{engine}" for storage in ("lmdb", "memory") for engine in ("solo", "pysyncobj", "sidecar")),
-    *("go", "install", "lowest", "types", "docs", "lint"),
+    *("go", "install", "lowest", "newest", "types", "docs", "lint"),
 )
 """The matrix's environments that name no Python version.
 
 The slowest come first, so that none runs alone at the end.
 """
 GATE_CHECKS = ("go", "types", "lint")
-SHORT_SUITES = ("quick", "rest", "gate", "mid")
+SHORT_SUITES = ("quick", "rest", "gate", "mid", "protocol")
 WITHOUT_PROJECT = ("go", "lint")
 """Checks that install nothing from this tree, so they can run while the other environments are made."""
 ENVIRONMENT_TIMEOUT_S = 7200.0
+PROTOC_PYTHON_MAX = (3, 14)
+"""The newest Python for which the dependency group `protocol` installs the compiler."""
 
-Scope = Literal["quick", "rest", "all"]
+Scope = Literal["quick", "gate", "rest", "all"]
 
 
 def plan(interpreters: Sequence[Interpreter], scope: Scope) -> list[str]:
     """Return the environments to run, in their order. `interpreters` are those of this machine, oldest first."""
     *older, newest = (prefix_of(each.version) for each in interpreters)
     oldest, between = older[:1], older[1:]
-    if scope == "quick":
+    protocol = f"{prefix_of(interpreters[0].version)}protocol"
+    if scope in ("quick", "gate"):
         return [f"{newest}quick"]
     if scope == "rest":
-        return [f"{newest}rest", *(f"{each}mid" for each in oldest), *GATE_CHECKS]
-    return [*CHECKS, *(f"{each}brief" for each in oldest), *(f"{each}mid" for each in between), f"{newest}full"]
+        return [f"{newest}rest", *(f"{each}mid" for each in oldest), protocol, *GATE_CHECKS]
+    return [
+        *CHECKS,
+        protocol,
+        *(f"{each}brief" for each in oldest),
+        *(f"{each}mid" for each in between),
+        f"{newest}full",
+    ]
 
 
 def uses(environments: Iterable[str], version: tuple[int, int]) -> bool:
     """Whether one of the environments names this version of Python."""
     return any(name.startswith(prefix_of(version)) for name in environments)
+
+
+def gather_interpreters(scope: Scope, chosen: Sequence[str]) -> list[Interpreter]:
+    """Return the interpreters for a run, oldest first. Fetches those that the run needs and the machine lacks."""
+    present = {each.version: each for each in find_interpreters(os.environ)}
+    if not present:
+        own = this_interpreter()
+        present[own.version] = own
+    needed = {version for version in SUPPORTED if scope == "all" or uses(chosen, version)}
+    if scope in ("gate", "rest") and find_conda(os.environ):
+        needed.add(SUPPORTED[-1])
+    if scope == "rest" and min(present) > PROTOC_PYTHON_MAX:
+        needed.add(PROTOC_PYTHON_MAX)
+    for version in sorted(needed - present.keys()):
+        try:
+            present[version] = fetch_interpreter(version, os.environ)
+        except RuntimeError as error:
+            print(f"warning: {error}", flush=True)
+    for version in SUPPORTED:
+        found = present[version].release if version in present else "missing on this machine"
+        print(f"Python {dotted(version)}: {found}")
+    return sorted(present.values())
+
+
+def pin_options(interpreters: Sequence[Interpreter]) -> list[str]:
+    """Return the options that make tox install without pins, if the newest interpreter has none."""
+    version = interpreters[-1].version
+    if version in SUPPORTED:
+        return []
+    print(f"warning: RaftKV is untested on Python {dotted(version)}; testing it without pins", flush=True)
+    return ["--override", "testenv.constraints="]
 
 
 def find_host(environment: str) -> tuple[str, list[str]]:
@@ -102,10 +149,10 @@ def find_host(environment: str) -> tuple[str, list[str]]:
 
 
 class Tox:
-    """Runs tox with every interpreter on PATH, and terminates it when this process is interrupted."""
+    """Runs tox with every interpreter and Go on PATH, and terminates it when this process is interrupted."""
 
     def __init__(self, interpreters: Iterable[Interpreter], options: Sequence[str]) -> None:
-        folders = [os.environ.get("PATH", ""), *(str(each.path.parent) for each in interpreters)]
+        folders = [os.environ.get("PATH", ""), *(str(each.path.parent) for each in interpreters), str(FETCHED_BIN)]
         self.environ = {
             **os.environ,
             "PATH": os.pathsep.join(filter(None, folders)),
@@ -213,15 +260,21 @@ def make_environments(tox: Tox, environments: Sequence[str]) -> None:
             stamp.write_text(digest)
 
 
-def set_up(tox: Tox, environments: Sequence[str]) -> None:
-    """Make the environments, and build the sidecar meanwhile. Exits if that build fails."""
+def set_up(tox: Tox, environments: Sequence[str], *, requires_sidecar: bool) -> None:
+    """Make the environments, and build the sidecar meanwhile.
+
+    Exits if that build fails, unless only a download failed and the run does not require the sidecar.
+    """
     with ThreadPoolExecutor(1) as builder, show_progress("making environments"):
         program = builder.submit(sidecar.install)
         make_environments(tox, environments)
     try:
         program.result()
     except RuntimeError as error:
-        sys.exit(f"error: {error}")
+        if requires_sidecar or not isinstance(error, DownloadError):
+            sys.exit(f"error: {error}")
+        print(f"warning: {error}\nThe tests that need the sidecar are skipped.", flush=True)
+        tox.environ["GOPROXY"] = "off"  # so that pytest's workers do not each wait for the network again
 
 
 def runs_in_parallel(environment: str) -> bool:
@@ -269,6 +322,7 @@ def describe_progress(running: Mapping[str, Path]) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description="Run the tests on every Python of this machine.")
     parser.add_argument("environment", nargs="*", help="only these environments, as py313-gate or lint")
+    parser.add_argument("--gate", dest="scope", action="store_const", const="gate", help="the first half of the gate")
     parser.add_argument("--rest", dest="scope", action="store_const", const="rest", help="the rest of the gate")
     parser.add_argument("--all", dest="scope", action="store_const", const="all", help="everything; takes hours")
     parser.set_defaults(scope="quick")
@@ -276,32 +330,23 @@ def main() -> int:
     chosen: list[str] = arguments.environment
     everything: bool = arguments.scope == "all"
 
-    present = {each.version: each for each in find_interpreters(os.environ)}
-    fetches_newest = not chosen and find_conda(os.environ) is not None
-    for version in SUPPORTED:
-        is_needed = everything or uses(chosen, version) or (fetches_newest and version == SUPPORTED[-1])
-        if is_needed and version not in present:
-            try:
-                present[version] = fetch_interpreter(version, os.environ)
-            except RuntimeError as error:
-                print(f"warning: {error}", flush=True)
-        found = present[version].release if version in present else "missing on this machine"
-        print(f"Python {dotted(version)}: {found}")
-    interpreters = sorted(present.values())
+    interpreters = gather_interpreters(arguments.scope, chosen)
     environments = chosen or plan(interpreters, arguments.scope)
     used = [each for each in interpreters if uses(environments, each.version)]
     print(f"Environments: {' '.join(environments)}", flush=True)
 
     REPORTS.mkdir(parents=True, exist_ok=True)
+    options = pin_options(interpreters)
     with show_progress("looking for a package index"):
-        tox = Tox(interpreters, installer_options())
+        tox = Tox(interpreters, options + installer_options())
     results = [*filter(None, map(tox.passed.find, environments))] if everything else []
     for result in results:
         print(f"    {result.environment}: has passed on this commit", flush=True)
         environments.remove(result.environment)
 
     together = [name for name in environments if runs_in_parallel(name)]
-    results += run_two_at_a_time(tox, together, lambda: set_up(tox, environments))
+    requires_sidecar = bool(chosen) or arguments.scope != "quick"
+    results += run_two_at_a_time(tox, together, lambda: set_up(tox, environments, requires_sidecar=requires_sidecar))
     alone = [name for name in environments if name not in together]
     for number, name in enumerate(alone, 1):
         print(f"==> {name} ({number} of {len(alone)})", flush=True)

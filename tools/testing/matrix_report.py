@@ -73,8 +73,8 @@ def print_summary(results: Sequence[Result], faults: Sequence[str], interpreters
     for each in results:
         counts = f"{each.passed:>8}{each.failed:>8}{each.skipped:>9}"
         print(f"{each.environment:<18}{each.word:<8}{counts}{each.seconds:>9.0f}")
-    ran = [version for version in SUPPORTED if _passed_on(version, results)]
     present = [interpreter.version for interpreter in interpreters]
+    ran = [version for version in present if _passed_on(version, results)]
     print(f"\nPython ran: {_list(ran)}")
     print(f"Python installed, but not run: {_list(v for v in present if v not in ran)}")
     print(f"Python missing on this machine: {_list(v for v in SUPPORTED if v not in present)}")

@@ -20,6 +20,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
+from tools import sidecar
+from tools.go.programs import DownloadError
 from tools.testing.interpreters import find_conda
 
 __all__ = ["MACHINE", "PLUGINS", "Need", "PluginUnderTest", "missing", "postgresql_programs"]
@@ -44,6 +46,16 @@ def _runs(*command: str) -> bool:
         return subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 0  # noqa: S603
     except (OSError, subprocess.TimeoutExpired):
         return False
+
+
+def _has_sidecar() -> bool:
+    """Build the sidecar if necessary. Only a failed download excuses it; a compile error raises RuntimeError."""
+    try:
+        if sidecar.faults():
+            sidecar.install()
+    except DownloadError:
+        return False
+    return True
 
 
 def postgresql_programs() -> Path | None:
@@ -74,6 +86,7 @@ MACHINE: Mapping[str, Need] = {
     "safe_path": Need("needs Python 3.11", lambda: hasattr(sys.flags, "safe_path")),
     "loop_devices": Need("needs loop devices", lambda: _runs("losetup", "--find")),
     "go": Need("needs Go", lambda: shutil.which("go") is not None),
+    "sidecar": Need("needs the sidecar, but Go or its modules could not be downloaded", _has_sidecar),
     "mount": Need(
         "needs to mount file systems", lambda: _runs("unshare", "--mount", "mount", "-t", "tmpfs", "x", "/mnt")
     ),

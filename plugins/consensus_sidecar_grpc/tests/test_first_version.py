@@ -13,7 +13,6 @@ from typing import Any
 
 import grpc
 import pytest
-from grpc_tools import protoc
 from raftkv_consensus_sidecar_grpc import first_version
 from raftkv_consensus_sidecar_grpc.first_version import propose
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
@@ -62,6 +61,8 @@ for op in ("SET", "GET"):
 @pytest.fixture(scope="module")
 def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Stubs and a client, like those of the first version's users."""
+    from grpc_tools import protoc
+
     folder = tmp_path_factory.mktemp("first_version")
     (folder / "first_version.proto").write_text(PROTOCOL)
     includes = [f"--proto_path={folder}", f"--proto_path={files('grpc_tools') / '_proto'}"]
@@ -96,6 +97,7 @@ async def serving(
             await runtime.stop()
 
 
+@pytest.mark.install
 def test_it_sets_and_deletes(tmp_path: Path, program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program writes over TCP without a token, all clients read its values, and the node logs a warning."""
     monkeypatch.setattr(first_version, "TIMEOUT_S", 60.0)  # the disk may have other work

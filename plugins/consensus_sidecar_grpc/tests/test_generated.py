@@ -6,6 +6,7 @@ import re
 import sys
 from pathlib import Path
 
+import pytest
 from packaging.requirements import Requirement
 from packaging.version import Version
 
@@ -17,6 +18,7 @@ else:
     import tomli as tomllib
 
 
+@pytest.mark.install
 def test_the_stubs_are_current() -> None:
     """After changing proto/consensus.proto, run `python -m tools.protocol`."""
     assert SIDECAR.made() == SIDECAR.committed()

@@ -133,7 +133,7 @@ def test_an_abandoned_request_may_fail_quietly(error: Exception) -> None:
 
     stream = configured()
     asyncio.run(abandon())
-    assert bool(stream.getvalue()) == (isinstance(error, KeyError) and sys.version_info >= (3, 14))
+    assert bool(stream.getvalue()) == (isinstance(error, KeyError) and sys.version_info[:2] == (3, 14))
 
 
 def test_a_failed_request_that_nobody_handles_is_logged() -> None:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tools.go.programs import DownloadError
 from tools.testing import matrix as test_matrix
 from tools.testing.interpreters import Interpreter
 from tools.testing.matrix import CHECKS, GATE_CHECKS, ROOT, describe_progress, plan
@@ -20,8 +21,8 @@ PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) fo
 def test_the_gate_runs_everything_once() -> None:
     """The newest Python runs both suites; the oldest checks that everything starts and works together."""
     assert plan(PYTHONS, "quick") == ["py312-quick"]
-    assert plan(PYTHONS, "rest") == ["py312-rest", "py310-mid", "go", "types", "lint"]
-    assert plan(PYTHONS[:1], "rest") == ["py310-rest", "go", "types", "lint"]
+    assert plan(PYTHONS, "rest") == ["py312-rest", "py310-mid", "py310-protocol", "go", "types", "lint"]
+    assert plan(PYTHONS[:1], "rest") == ["py310-rest", "py310-protocol", "go", "types", "lint"]
 
 
 def test_both_suites_share_one_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -42,8 +43,8 @@ def test_both_suites_share_one_environment(tmp_path: Path, monkeypatch: pytest.M
 
 def test_the_matrix_runs_everything_at_both_ends() -> None:
     """The oldest and newest Python run everything. Those in between only need to install and start."""
-    assert plan(PYTHONS, "all") == [*CHECKS, "py310-brief", "py311-mid", "py312-full"]
-    assert plan(PYTHONS[:1], "all") == [*CHECKS, "py310-full"]
+    assert plan(PYTHONS, "all") == [*CHECKS, "py310-protocol", "py310-brief", "py311-mid", "py312-full"]
+    assert plan(PYTHONS[:1], "all") == [*CHECKS, "py310-protocol", "py310-full"]
 
 
 def test_every_check_of_tox_is_run() -> None:
@@ -87,7 +88,7 @@ def test_last_line_is_the_sum(capsys: pytest.CaptureFixture[str]) -> None:
     assert lines[-1] == "12 passed, 0 failed, 3 skipped"
     assert "  3 x needs root" in lines
     assert "Python ran: 3.10, 3.12" in lines
-    assert "Python missing on this machine: 3.13, 3.14" in lines
+    assert "Python missing on this machine: 3.13, 3.14, 3.15" in lines
 
 
 @pytest.fixture
@@ -104,9 +105,36 @@ def passing_gate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("passing_gate")
-def test_failed_build_of_the_sidecar_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The sidecar's program is part of the tested product."""
-    monkeypatch.setattr("tools.sidecar.install", Mock(side_effect=RuntimeError("go build failed")))
+def test_quick_suite_fetches_no_python_and_runs_without_go_modules(monkeypatch, capsys) -> None:
+    """`make test` uses what the machine has, and says what it skips."""
+    monkeypatch.setattr("sys.argv", ["test_matrix"])
+    monkeypatch.setattr("tools.sidecar.install", Mock(side_effect=DownloadError("offline")))
+    monkeypatch.setattr(test_matrix, "find_conda", lambda _environ: "micromamba")
+    monkeypatch.setattr(test_matrix, "fetch_interpreter", Mock(side_effect=AssertionError))
+    assert test_matrix.main() == 0
+    assert "warning: offline\nThe tests that need the sidecar are skipped." in capsys.readouterr().out
+
+
+@pytest.mark.usefixtures("passing_gate")
+def test_unknown_python_is_tried_with_a_warning(monkeypatch, capsys) -> None:
+    """The quick suite runs on it if the machine has no supported Python."""
+    monkeypatch.setattr("sys.argv", ["test_matrix"])
+    monkeypatch.setattr(test_matrix, "find_interpreters", lambda _environ: [])
+    monkeypatch.setattr(test_matrix, "this_interpreter", lambda: Interpreter((3, 99), "3.99.0", Path("python")))
+    assert test_matrix.main() == 0
+    output = capsys.readouterr().out
+    assert "untested on Python 3.99" in output
+    assert "Python ran: 3.99" in output
+
+
+@pytest.mark.usefixtures("passing_gate")
+@pytest.mark.parametrize(
+    ("arguments", "error"), [([], RuntimeError), (["--gate"], DownloadError), (["--rest"], DownloadError)]
+)
+def test_failed_build_of_the_sidecar_ends_the_run(monkeypatch, arguments, error) -> None:
+    """A compile error fails every run, and both halves of the gate require the sidecar."""
+    monkeypatch.setattr("sys.argv", ["test_matrix", *arguments])
+    monkeypatch.setattr("tools.sidecar.install", Mock(side_effect=error("go build failed")))
     with pytest.raises(SystemExit, match="error: go build failed"):
         test_matrix.main()
 
@@ -116,14 +144,15 @@ def test_the_gate_calls_no_installed_python_missing(capsys: pytest.CaptureFixtur
     """It leaves out the versions between the oldest and the newest, and says so."""
     assert test_matrix.main() == 0
     assert (
-        "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\nPython missing on this machine: 3.13, 3.14\n"
+        "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\n"
+        "Python missing on this machine: 3.13, 3.14, 3.15\n"
     ) in capsys.readouterr().out
 
 
 @pytest.mark.usefixtures("passing_gate")
 @pytest.mark.parametrize(
     ("fetched", "newest"),
-    [(Interpreter((3, 14), "3.14.0", Path("python")), "3.14"), (RuntimeError("offline"), "3.12")],
+    [(Interpreter((3, 15), "3.15.0", Path("python")), "3.15"), (RuntimeError("offline"), "3.12")],
 )
 def test_gate_fetches_only_the_newest_python(monkeypatch, capsys, fetched, newest) -> None:
     """If the download fails, the gate uses the newest installed Python."""
