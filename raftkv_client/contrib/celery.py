@@ -17,6 +17,7 @@ from raftkv_client import values
 from raftkv_client.client import Client, Lock
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
+from raftkv_client.contrib.future_runs import FutureRuns
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
@@ -77,6 +78,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         self._loaded_in: Lock | None = None
         """The term in which the entries got their last runs from the store."""
         self._outage_log = OutageLog()
+        self._future_runs = FutureRuns("restart this beat")
         self._is_ticking = False
         self._is_recorded = True
         """Whether the run that `reserve` has just seen may be sent."""
@@ -120,6 +122,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 if term is not None and term is not self._loaded_in:
                     self._load()
                     self._loaded_in = term
+                last_runs = ((self._prefix + name, entry.last_run_at) for name, entry in self.schedule.items())
+                self._future_runs.warn(self.app.now().timestamp(), last_runs)
                 wait_s = POLL_INTERVAL_S if term is None else float(super().tick(*arguments, **options))
         except ClientError as error:
             self._outage_log.note_failure("beat sends nothing for now: %s", error)
@@ -210,12 +214,14 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         if is_restored:  # the runs before this process started are not made up for
             local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0
         entry.last_run_at, entry.total_run_count = local, count
+        self._future_runs.note(local)
         return "removed_s" not in record and record.get("schedule") == repr(entry.schedule)
 
     def _zone(self) -> list[object]:
         return [str(self.app.conf.timezone or "UTC"), bool(self.app.conf.enable_utc)]
 
     def _record(self, entry: Any) -> bool:
+        self._future_runs.note(entry.last_run_at)
         return self._write(entry.name, self._describe(entry))
 
     def _describe(self, entry: Any) -> dict[str, Any]:

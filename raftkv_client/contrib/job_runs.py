@@ -16,7 +16,8 @@ from apscheduler.job import Job
 from raftkv_client.client import Client
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
-from raftkv_client.contrib.job_records import read_next_run_s
+from raftkv_client.contrib.future_runs import FutureRuns
+from raftkv_client.contrib.job_records import read_next_run_s, read_summary
 from raftkv_client.contrib.job_timetable import Timetable
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown
@@ -56,6 +57,7 @@ class Runs:
         self._client, self._prefix, self._load, self._wake = client, prefix, load, wake
         self._leadership = Leadership(client, prefix, ttl)
         self._outage_log = OutageLog()
+        self._future_runs = FutureRuns("add the job again; or, to keep the job, call `scheduler.resume_job` instead")
         self._timetable: Timetable | None = None
         self._unrunnable: dict[str, float] = {}
         """The due jobs that this process cannot run, each with the time of the next try."""
@@ -117,9 +119,10 @@ class Runs:
 
     def _lead(self, now: datetime) -> Iterator[DueJob]:
         if self._timetable is None:
-            self._timetable = Timetable(self._client.view(self._prefix, decode=read_next_run_s), self._wake)
+            self._timetable = Timetable(self._client.view(self._prefix, decode=self._read_next_run_s), self._wake)
             self._offered = None
         timetable, now_s = self._timetable, now.timestamp()
+        self._future_runs.warn(time(), self._read_last_runs())
         self._offer(timetable, now_s)  # here too, as a busy leader may never finish the loop
         while (first := timetable.first())[0] <= now_s:
             name = first[1]
@@ -130,6 +133,16 @@ class Runs:
             if job is not None:
                 yield job
         self._offer(timetable, now_s)
+
+    def _read_next_run_s(self, value: bytes) -> float:
+        if (summary := read_summary(value)) and summary.last_run:
+            self._future_runs.note(summary.last_run)
+        return read_next_run_s(value)
+
+    def _read_last_runs(self) -> Iterator[tuple[str, datetime]]:
+        for entry in self._client.range(self._prefix):
+            if (summary := read_summary(entry.value)) and summary.last_run:
+                yield entry.key, summary.last_run
 
     def _offer(self, timetable: Timetable, now_s: float) -> None:
         """Publish the due jobs that this leader cannot run, so that other processes can claim them.

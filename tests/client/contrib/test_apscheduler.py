@@ -25,6 +25,7 @@ from apscheduler.triggers.cron import CronTrigger
 
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
+from raftkv_client.contrib.job_runs import encode
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
@@ -405,3 +406,21 @@ def test_scheduler_does_not_recreate_a_removed_directory(tmp_path: Path, caplog:
         scheduler.shutdown()
     assert "creates no store" in caplog.text
     assert not folder.exists()
+
+
+@pytest.mark.parametrize("remedy", ["delete", "resume_job"])
+def test_future_run_is_reported_with_a_working_remedy(start, db, store_url, caplog, remedy) -> None:
+    """A clock was eight hours ahead for one run. Only the user moves the next run back."""
+    scheduler = start()
+    job = scheduler.add_job(JOB, "interval", hours=1, id="job", next_run_time=now() + 9 * HOUR)
+    db.put("jobs/job", encode(job, now() + 8 * HOUR))
+    scheduler.turn()
+    scheduler.turn()
+    assert caplog.text.count("run `raftkv delete jobs/job` and add the job again") == 1
+    assert scheduler.get_job("job").next_run_time == job.next_run_time
+    if remedy == "delete":
+        said_here("delete", "jobs/job", "--url", store_url)
+        scheduler.add_job(JOB, "interval", hours=1, id="job", replace_existing=True)
+    else:
+        scheduler.resume_job("job")
+    assert scheduler.get_job("job").next_run_time <= now() + HOUR

@@ -17,6 +17,7 @@ from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_testing.waiting import DEADLINE_S
+from tests.support.commands import said_here
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=timezone.utc)
 RECORD = "celery-beat/shop/report"
@@ -274,3 +275,24 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
         hosts.tick(62, beat)
         beat.close()
     assert hosts.sent == [beat]
+
+
+@pytest.mark.parametrize("fails_over", [False, True])
+def test_future_run_is_reported_with_a_working_remedy(hosts, store_url, caplog, fails_over) -> None:
+    """A clock was ten hours ahead for one run. The task waits until the user deletes its record."""
+    beat = hosts.start()
+    hosts.tick(0, beat)
+    hosts.tick(600, beat)
+    assert "in the future" not in caplog.text
+    if fails_over:
+        beat.close()
+        beat = hosts.start()
+    hosts.tick(61, beat)
+    assert caplog.text.count(f"run `raftkv delete {RECORD}` and restart this beat") == 1
+    assert len(hosts.sent) == 1
+    said_here("delete", RECORD, "--url", store_url)
+    beat.close()
+    restarted = hosts.start()
+    hosts.tick(61, restarted)
+    hosts.tick(122, restarted)
+    assert hosts.sent[1:] == [restarted]
