@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
+from datetime import timedelta
 from typing import Final
 
 from raftkv_client.health.survey import Finding, Survey, figure, listed
@@ -13,6 +14,7 @@ __all__ = ["findings", "without_settled_alarms"]
 LAG_ENTRIES_MAX: Final = 10_000
 BEHIND_S_MAX: Final = 60.0
 """Both thresholds match the alert `RaftkvMemberLags`."""
+CLOCK_SKEW_S_MAX: Final = 5.0
 NEWEST_FORMAT: Final = 10
 
 
@@ -21,6 +23,7 @@ def findings(survey: Survey) -> Iterator[Finding]:
     for check in (_quorum, _own_link, _absences, _spare_members, _lag, _digests, _releases, _configured_members):
         yield from check(survey)
     yield from _zones(survey)
+    yield from _clocks(survey)
 
 
 def _quorum(survey: Survey) -> Iterator[Finding]:
@@ -62,6 +65,21 @@ def _zones(survey: Survey) -> Iterator[Finding]:
         if len(zones) > 1 and 2 * count >= len(survey.voters):
             summary = f"the zone {zone!r} has {count} of {len(survey.voters)} members: its failure stops the cluster"
             yield Finding("zones", "warning", None, summary, "Spread the members over three zones or more")
+
+
+def _clocks(survey: Survey) -> Iterator[Finding]:
+    """Report each member whose clock differs from at least half of all clocks, beyond what latency explains."""
+    clocks = {name: status["survey_start_s"] for name, status in survey.answers.items() if "survey_start_s" in status}
+    for node_id, (earliest_s, latest_s) in clocks.items():
+        ahead_s = {other: earliest_s - bounds[1] for other, bounds in clocks.items()}
+        behind_s = {other: bounds[0] - latest_s for other, bounds in clocks.items()}
+        for direction, skews_s in (("ahead of", ahead_s), ("behind", behind_s)):
+            others = [other for other, skew_s in skews_s.items() if skew_s > CLOCK_SKEW_S_MAX]
+            if 2 * len(others) >= len(clocks):
+                skew = timedelta(seconds=round(min(skews_s[other] for other in others)))
+                summary = f"the clock of {node_id} is {skew} {direction} {listed(others)}"
+                remedy = "Synchronize the clocks with NTP: tokens, certificates and backups depend on them"
+                yield Finding("clocks", "warning", node_id, summary, remedy)
 
 
 def _spare_members(survey: Survey) -> Iterator[Finding]:

@@ -64,7 +64,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
                 return Exchanged(caller.name, token, stored.expires_s)
             await asyncio.sleep(0)
     require_unexpired(identity)
-    if len(caller.tokens) >= TOKENS_MAX:
+    if sum(not 0 < each.expires_s <= time() for each in caller.tokens) >= TOKENS_MAX:
         raise Refused(
             f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten exchange_s",
             code="too_many_tokens",

@@ -92,9 +92,13 @@ class Users:
         self.limits = {name: limits for name, known in self.by_name.items() if (limits := known.limits)}
         """The limits of each user that has some."""
 
-    def first_to_expire(self) -> tuple[str, Token] | None:
-        """Return the (user, token) that expires first; None if no token expires."""
-        return min(self._expiring.items(), key=lambda each: each[1].expires_s, default=None)
+    def first_to_expire(self, after_s: float = 0) -> tuple[str, Token] | None:
+        """Return the (user, token) that expires first after the Unix time `after_s`; None if there is none."""
+        candidates = []
+        for name, first in self._expiring.items():
+            tokens = [first] if first.expires_s > after_s else self.by_name[name].tokens
+            candidates += [(name, token) for token in tokens if token.expires_s > after_s]
+        return min(candidates, key=lambda each: each[1].expires_s, default=None)
 
     def admins_end_s(self) -> int | None:
         """Return when the last admin token expires.

@@ -264,7 +264,11 @@ class NodeStatus:
         """Add the fields that only a cluster-wide status query needs, such as usage and option checksums."""
         if status["ready"]:
             status["findings"] += [each._asdict() for each in self.unenforced_rules()]
-        more = ClusterStatus(usage=self.ledger.usage(with_prefixes=with_prefixes), shared_options=self.shared_options)
+        more = ClusterStatus(
+            usage=self.ledger.usage(with_prefixes=with_prefixes),
+            shared_options=self.shared_options,
+            time_s=self.now_s(),
+        )
         return {**status, **more}
 
     def health_report(self) -> HealthReport:

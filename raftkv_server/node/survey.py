@@ -56,9 +56,13 @@ async def ask_members(
 
     A member that is checking its files or connections is asked again, until `TIMEOUT_S` has passed. If a member's
     health report arrives but its status does not, this node gets a finding about that member.
+
+    Each status gets `survey_start_s`: the earliest and latest time that its member's clock can have shown when this
+    call began.
     """
     now = asyncio.get_running_loop().time
-    deadline = now() + TIMEOUT_S
+    started = now()
+    deadline = started + TIMEOUT_S
     members = list(dict.fromkeys([node_id, *member_ids(engine)]))
     findings: list[Finding] = []
 
@@ -66,10 +70,13 @@ async def ask_members(
         status = None
         with suppress(Unavailable):
             while True:
+                sent = now()
                 if member == node_id:
                     status = await own()
                 else:
                     status = await _ask_status(engine, member, max(POLL_INTERVAL_S, deadline - now()))
+                if "time_s" in status:  # the member read its clock somewhere between the request and the response
+                    status["survey_start_s"] = [status["time_s"] - (each - started) for each in (now(), sent)]
                 if status.get("restart_check") != "running" or now() + 2 * POLL_INTERVAL_S > deadline:
                     break
                 await asyncio.sleep(POLL_INTERVAL_S)

@@ -144,12 +144,16 @@ class StoreStatus(NodeFacts):
     limited_names: Annotated[Sequence[_Object], _MONITORS]
 
 
-class ClusterStatus(TypedDict):
+class ClusterStatus(TypedDict, total=False):
     """Extra fields that a member's status has in a cluster-wide status query."""
 
     usage: Annotated[Any, _Shown(Audience.NODES)]
     """Usage counters, which `raftkv top` filters for each caller."""
     shared_options: Annotated[Mapping[str, Mapping[str, str]], _Shown(Audience.ADMINS)]
+    time_s: Annotated[float, _Shown(Audience.NODES)]
+    """The member's wall-clock time."""
+    survey_start_s: Annotated[Sequence[float], _USERS]
+    """Bounds of that clock at one instant for all members; see `ask_members`."""
 
 
 @dataclass(frozen=True)

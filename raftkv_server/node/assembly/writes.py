@@ -73,7 +73,11 @@ class WriteParts:
         )
         self.expirer = LeaseExpirer(machine, self._propose_expiry, self._can_raise_format)
         self.token_expirer = TokenExpirer(
-            machine, self._proposer.propose, now_s=self._env.now_s, audit=self._audit.write
+            machine,
+            self._proposer.propose,
+            now_s=self._env.now_s,
+            monotonic=self._env.clock.monotonic,
+            audit=self._audit.write,
         )
         self.quota_monitor = QuotaMonitor(machine, self._proposer.propose)
         self.genesis = Genesis(

@@ -224,6 +224,19 @@ def test_a_zone_with_a_majority(served: Any, zones: str, count: int) -> None:
     assert cluster.findings() == [("zones", "warning", None)] * count
 
 
+@pytest.mark.parametrize(
+    ("bounds_s", "summary"),
+    [([3_700, 3_701], "is 1:00:00 ahead of"), ([39, 40], "is 0:01:00 behind"), ([90, 110], ""), ([103, 104], "")],
+)
+def test_doctor_names_the_member_whose_clock_differs(served: Any, bounds_s: list[int], summary: str) -> None:
+    """A slow response or a small difference is no finding."""
+    cluster = Cluster(served)
+    for node_id, status in cluster.statuses.items():
+        status["survey_start_s"] = bounds_s if node_id == "node1" else [100, 100]
+    assert cluster.findings() == ([("clocks", "warning", "node1")] if summary else [])
+    assert summary in cluster.run("doctor")[1]
+
+
 def test_doctor_does_not_advise_to_replace_a_member_that_has_repaired_itself(served: Any) -> None:
     """An older member's alarm about it counts again only if it is faulty, and has no damage to repair."""
     cluster = Cluster(served)

@@ -154,8 +154,9 @@ def test_admission_looks_at_the_command_behind_the_name(run, start_node):
     run(work())
 
 
-def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, tmp_path):
+def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, tmp_path, monkeypatch):
     """It ends only those, the earliest first, and a follower ends none."""
+    monkeypatch.setattr("raftkv_server.node.writes.token_expiry.GRACE_S", 0)
     file = tmp_path / "audit"
     ends = {b"a": 20, b"b": 0, b"c": 1 << 40, b"d": 10}
 
