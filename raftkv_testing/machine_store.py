@@ -414,10 +414,10 @@ class MachineStore:
         with self._storage.read() as txn:
             return read_usage(txn, prefix, after)
 
-    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+    async def revision_at(self, time_ms: int, *, strict: bool = False, timeout_s: float | None = None) -> int:
         await self._enter("revision_at", time_ms=time_ms, timeout_s=timeout_s)
         with self._storage.read() as txn:
-            return revision_at(txn, time_ms, int(time.time() * 1_000))
+            return revision_at(txn, time_ms, int(time.time() * 1_000), strict=strict)
 
     async def watch(
         self,

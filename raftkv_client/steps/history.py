@@ -99,6 +99,15 @@ def revision_at(operations: Operations, time: Time, *, timeout: float | None) ->
     answer = yield from _get(
         operations, f"/v1/revision{query(time=time.astimezone(timezone.utc).isoformat())}", timeout
     )
+    if answer.get("ambiguous"):
+        import logging  # noqa: PLC0415 - slow to import, and rarely needed
+
+        logging.getLogger("raftkv_client").warning(
+            "a leader's clock was wrong around %s, so that time is ambiguous; using revision %s. Check the result "
+            "with `raftkv history`",
+            time.astimezone().isoformat(" ", "seconds"),
+            answer["revision"],
+        )
     return int(answer["revision"])
 
 

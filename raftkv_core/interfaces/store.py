@@ -159,11 +159,12 @@ class DataStore(Protocol):
         A page of large values has fewer than `limit`.
         """
 
-    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+    async def revision_at(self, time_ms: int, *, strict: bool = False, timeout_s: float | None = None) -> int:
         """Return the revision that the store had at a time (milliseconds since 1970), to about a second.
 
         A time in the future gives the newest revision. Raises Compacted if the history does not reach back so far,
-        and Refused (`no_times`) if the store's data format version is below 5.
+        and Refused (`no_times`) if the store's data format version is below 5. If a wrong clock has made the time
+        ambiguous, the result is the most plausible revision; with `strict`, Refused (`ambiguous_time`) is raised.
         """
 
     async def lease(

@@ -10,6 +10,7 @@ merge_backup(full, increments, path)                # one ordinary backup file a
 verify_backup(path, folder)                         # restore it, and count what is there
 """
 
+from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.backups.building import build_backup
 from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
@@ -24,6 +25,7 @@ __all__ = [
     "Follower",
     "FullBackup",
     "build_backup",
+    "find_point_in_time",
     "merge_backup",
     "read_records",
     "scratch_folder",

@@ -253,8 +253,8 @@ class WorkerStore:
     async def client_urls(self, transport: str) -> Mapping[str, Sequence[str]]:
         return await self._call(calls.ClientUrlsCall(transport))
 
-    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
-        return await self._call(calls.RevisionAtCall(time_ms), timeout_s)
+    async def revision_at(self, time_ms: int, *, strict: bool = False, timeout_s: float | None = None) -> int:
+        return await self._call(calls.RevisionAtCall(time_ms, strict), timeout_s)
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
         return await self._call(calls.HistoryRoomCall(revision), timeout_s)

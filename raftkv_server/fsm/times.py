@@ -13,6 +13,7 @@ ahead would spoil all later ones.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice
 from struct import Struct
 from typing import Final
@@ -26,7 +27,7 @@ from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import TIMES_END, TIMES_START, State
 
-__all__ = ["TIMES_FORM", "Times", "last_revision_until", "time_of"]
+__all__ = ["TIMES_FORM", "Times", "read_times", "time_of"]
 
 TIMES_FORM: Final = format_of(Op.TIME)
 """The format from which changes get times, and deletes record their writer."""
@@ -85,10 +86,10 @@ def time_of(txn: ReadTransaction, revision: int) -> int | None:
     return None
 
 
-def last_revision_until(txn: ReadTransaction, time_ms: int) -> int | None:
-    """Return the newest revision with a stored timestamp at or before `time_ms`; None if there is none."""
-    rows = txn.scan("meta", TIMES_START, TIMES_END, reverse=True)
-    return next((_revision_of(key) for key, row in rows if _decode(row)[1] <= time_ms), None)
+def read_times(txn: ReadTransaction) -> Iterator[tuple[int, int]]:
+    """Yield each stored timestamp as its last revision and its time in milliseconds, by increasing revision."""
+    for key, row in txn.scan("meta", TIMES_START, TIMES_END):
+        yield _revision_of(key), _decode(row)[1]
 
 
 def _key(revision: int) -> bytes:

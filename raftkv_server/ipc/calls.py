@@ -141,6 +141,7 @@ class IncrementPageCall(MethodCall[bytes]):
 class RevisionAtCall(MethodCall[int]):
     method = "revision_at"
     time_ms: int
+    strict: bool = False
 
 
 class RaiseFloorCall(MethodCall[int]):

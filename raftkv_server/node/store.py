@@ -156,9 +156,9 @@ class LocalStore(ReadingStore):
         )
         return info, rows
 
-    async def revision_at(self, time_ms: int, *, timeout_s: float | None = None) -> int:
+    async def revision_at(self, time_ms: int, *, strict: bool = False, timeout_s: float | None = None) -> int:
         now_ms = int(self._now_s() * 1_000)
-        return await self._read_slowly(lambda txn: revision_at(txn, time_ms, now_ms), timeout_s)
+        return await self._read_slowly(lambda txn: revision_at(txn, time_ms, now_ms, strict=strict), timeout_s)
 
     async def history_room(self, revision: int, *, timeout_s: float | None = None) -> tuple[int, int]:
         return await self._read_slowly(lambda txn: history_room(txn, revision), timeout_s)

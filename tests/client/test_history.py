@@ -371,6 +371,16 @@ def test_a_reader_may_plan_but_not_revert(serve: Any) -> None:
         assert bob.get("a").writer == "bob"
 
 
+def test_time_that_occurs_twice_gives_the_earlier_revision_and_a_warning(served, db, caplog) -> None:
+    """The leader's clock was set back. Times outside the repeated interval get no warning."""
+    for minutes in (0, 10, 20, 30, 5, 15, 25, 35):
+        db.put("a", "x")
+        stamp(served, NOON + timedelta(minutes=minutes))
+    assert (db.revision_at(NOON), caplog.text) == (1, "")
+    assert db.revision_at(NOON + timedelta(minutes=16)) == 2
+    assert "ambiguous; using revision 2" in caplog.text
+
+
 def test_the_async_client_reverts_to_a_time(served: Any, db: Client) -> None:
     """A timedelta says how long ago."""
     db.put("a", "1")

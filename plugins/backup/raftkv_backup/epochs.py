@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from raftkv_backup.manifest import Cut, Manifest
 from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time, printable
 from raftkv_core.errors import ConfigError
+from raftkv_server.backups import find_point_in_time
 
 __all__ = ["Epoch", "choose_epoch", "describe_fulls", "epoch_ids", "find_manifest", "read_epochs", "time_of"]
 
@@ -36,6 +38,12 @@ class Epoch:
     newest: datetime
     revision: int
     catalog: Catalog = field(repr=False, compare=False)
+
+    def cuts_until(self, at: datetime) -> tuple[list[Cut], bool]:
+        """Return the backups taken up to the time `at`, and whether a wrong clock has made that time ambiguous."""
+        cuts, at_ms = self.catalog.cuts, round(at.timestamp() * 1_000, 3)
+        found = find_point_in_time(enumerate(cut.time_ms for cut in cuts), at_ms, max(at_ms, time.time() * 1_000))
+        return (cuts[: found.position + 1], found.is_ambiguous) if found else ([], False)
 
     def __str__(self) -> str:
         span = f"{format_time(self.oldest)} to {format_time(self.newest)}"
@@ -65,7 +73,8 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
             cuts = list(catalog.links()) or catalog.cuts
             last = next(filter(None, (find_manifest(target, cut) for cut in cuts[:-READERS:-1])), None)
             cluster, revision = (last.cluster, last.position.revision) if last else ("?", 0)
-            found.append(Epoch(epoch, cluster, time_of(cuts[0]), time_of(cuts[-1]), revision, catalog))
+            oldest = next((cut for cut in cuts if cut.time_ms <= time.time() * 1_000), cuts[0])
+            found.append(Epoch(epoch, cluster, time_of(oldest), time_of(cuts[-1]), revision, catalog))
     if not found and prefix:
         raise BackupError(f"{target.address} has no epoch {prefix!r}; `raftkv backups list` shows those that it has")
     if not found:

@@ -40,7 +40,7 @@ class Fetched:
     faults: list[str]
     """Messages about corrupt or missing objects that the restore did not need."""
     gap: str
-    """A warning if the backups do not cover the requested time; otherwise ""."""
+    """A warning if the backups do not cover the requested time, or that time is ambiguous; otherwise ""."""
 
     @property
     def revision(self) -> int:
@@ -74,8 +74,8 @@ def fetch(
     If only an earlier point can be restored, raises Damaged with its time; `file` then contains that point.
     """
     catalog = epoch.catalog
-    cuts = [cut for cut in catalog.cuts if at is None or time_of(cut) <= at]
-    if not cuts or (at and at < epoch.oldest and not catalog.missing()):
+    cuts, is_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
+    if not cuts or (cuts[-1] < min(catalog.links(), default=cuts[0]) and not catalog.missing()):
         raise BackupError(f"the oldest backup is of {format_time(epoch.oldest)}; give a later time with --at")
     faults, reached, position = catalog.missing(), None, None
     while position is None:
@@ -90,6 +90,11 @@ def fetch(
             faults[error.cut] = error.why
     if reached and position and reached.log_index >= twins.get(cuts[-1].log_index, cuts[-1].log_index):
         gap = _gap_warning(target, catalog.cuts, cuts[-1], at) if at else ""
+        if is_ambiguous:
+            gap = (
+                "a leader's clock was wrong around that time, so it is ambiguous; using the backup with revision "
+                f"{position.revision}. Check its data"
+            )
         return Fetched(epoch, time_of(reached), position, list(faults.values()), gap)
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]

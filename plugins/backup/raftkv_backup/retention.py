@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from operator import methodcaller
 from typing import Final
 
@@ -14,11 +14,14 @@ from raftkv_backup.connection import Connection
 from raftkv_backup.manifest import Cut, upload_prefix
 from raftkv_backup.settings import Rule, parse_rules
 from raftkv_core.interfaces.transport import Finding
+from raftkv_server.backups import find_point_in_time
 
 __all__ = ["Retention", "expired", "marker_of"]
 
 CATCH_UP: Final = 2
 """After a jump of the clock, backups age this many times as fast as time passes."""
+UNSET_CLOCK_S: Final = 1_577_836_800
+"""The start of 2020. An earlier date comes from a clock that was never set."""
 PATIENCE_S: Final = 86_400
 DELETES_AT_ONCE: Final = 16
 """Objects deleted per thread call. It cannot be cancelled, so a deposed leader may still delete this many."""
@@ -42,13 +45,14 @@ class Retention:
     def now_s(self, catalog: Catalog) -> float:
         """Return the time against which backups expire, damped so that a clock jump cannot expire them at once.
 
-        A jump before this term is visible only as a long interval between two backups.
+        A jump before this term is visible only as a long interval between two backups. A jump that was
+        corrected does not count, as the later backups fill that interval.
         """
+        recorded = [cut.time_ms / 1_000 for cut in catalog.cuts if _is_plausible(cut, time.time())]
+        times = sorted(each for each in recorded if each >= recorded[0]) or [self._trusted_s or time.time()]
+        limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
         if self._trusted_s:
-            limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
-        else:
-            times = [*accumulate((cut.time_ms / 1_000 for cut in catalog.cuts), max)] or [time.time()]
-            limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
+            limit_s = max(limit_s, self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s))
         now_s = min(limit_s, time.time())
         self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
         return now_s
@@ -96,6 +100,12 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
     ]
 
 
+def _is_plausible(cut: Cut, now_s: float) -> bool:
+    """Return whether a backup's date may be right, provided that `now_s` is."""
+    time_s = cut.time_ms / 1_000
+    return time_s <= now_s and not time_s < UNSET_CLOCK_S <= now_s
+
+
 def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
     links = catalog.links()
     fulls = [cut for cut in links if cut.is_full]
@@ -113,7 +123,11 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
             ]
         else:  # the last older cut has the state at the start
             wanted += [cut for cut in catalog.cuts if cut.time_ms >= start_ms]
-            wanted += [cut for cut in links if cut.time_ms < start_ms][-1:]
+            dated = ((cut.log_index, cut.time_ms) for cut in links if _is_plausible(cut, now_s))
+            start = find_point_in_time(dated, start_ms - 1, now_s * 1_000)
+            first_index = start.position if start else -1
+            wanted += [cut for cut in links if cut.log_index == first_index and cut.time_ms < start_ms][-1:]
+            wanted += [cut for cut in links if cut.log_index > first_index]  # whatever their dates are
     kept: set[Cut] = set()
     while wanted:
         if (cut := wanted.pop()) not in kept:

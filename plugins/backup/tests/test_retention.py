@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timezone
+from types import SimpleNamespace
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from raftkv_backup import retention
 from raftkv_backup.catalog import Catalog
+from raftkv_backup.epochs import Epoch
 from raftkv_backup.manifest import Cut, part_name, upload_prefix
 from raftkv_backup.retention import expired
 from raftkv_backup.settings import parse_rules
 
 HOUR, DAY = 3_600, 86_400
+START = 20_000 * DAY
 
 
 def cut(index: int, time_s: int, since: int | None = None) -> Cut:
@@ -81,3 +88,29 @@ def test_every_young_moment_stays_restorable(steps: list[tuple[str, int]], idle_
     assert needed <= left.links().keys()
     assert not left.missing()
     assert expired(without(catalog, names), parse_rules("all for 3 hours"), now_s, 0) == []
+
+
+@pytest.mark.parametrize("wrong_s", [0, START - 100 * DAY, START + 9 * DAY, START + 3_650 * DAY])
+@pytest.mark.parametrize("keeps_leader", [True, False])
+def test_retention_recovers_from_a_wrongly_dated_backup(monkeypatch, wrong_s, keeps_leader) -> None:
+    """At each step the backups of the last three days stay, and at the end the older ones are gone."""
+    keep, catalog = "all for 3 days", catalog_of([])
+    clock = SimpleNamespace(time=lambda: now_s, monotonic=lambda: day * DAY)
+    monkeypatch.setattr(retention, "time", clock)
+    for day in range(14):
+        now_s = wrong_s if day == 5 else START + day * DAY
+        if day in (0, 5) or not keeps_leader:
+            term = retention.Retention(None, keep)
+        catalog = catalog_of([*catalog.cuts, cut(day, now_s)])
+        catalog = without(catalog, expired(catalog, parse_rules(keep), term.now_s(catalog), 0))
+        assert {each.log_index for each in catalog.cuts} >= {*range(max(0, day - 3), day + 1)}
+    assert min(each.log_index for each in catalog.cuts if each.log_index != 5) >= 8
+
+
+def test_backup_of_1970_hides_no_earlier_restore_point() -> None:
+    """It is not chosen for a time before the first backup either."""
+    cuts = [cut(1, START), cut(2, START + HOUR), cut(3, 100), cut(4, START + DAY)]
+    early, requested = (datetime.fromtimestamp(START + each, timezone.utc) for each in (-1, 1))
+    epoch = Epoch("e", "cluster", early, early, 0, catalog_of(cuts))
+    assert epoch.cuts_until(requested) == (cuts[:1], False)
+    assert epoch.cuts_until(early) == ([], False)

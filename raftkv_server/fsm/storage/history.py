@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final
 
 from raftkv_core.commands.records import (
@@ -17,13 +18,17 @@ from raftkv_core.commands.records import (
 from raftkv_core.errors import Compacted, Refused, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
+from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server.fsm.sizes import cannot_exist
 from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
-from raftkv_server.fsm.times import TIMES_FORM, last_revision_until, time_of
+from raftkv_server.fsm.times import TIMES_FORM, read_times, time_of
 
 __all__ = ["history_room", "read_history", "revision_at"]
+
+PRESENT_MS: Final = 60_000
+"""A time up to this far ahead of the node's clock means the present."""
 
 _PAGE_BYTES: Final = 4 << 20
 """Size of the records after which a page ends."""
@@ -103,7 +108,7 @@ def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
     return settings["history_revisions"] - (state.revision - revision), settings["history_bytes"] - used_bytes
 
 
-def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
+def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool = False) -> int:
     """Return the revision that the store had at `time_ms`. See `Store.revision_at`."""
     state = read_state(txn)
     if state.form < TIMES_FORM:
@@ -112,14 +117,23 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int) -> int:
             "can turn them on with `raftkv finish-upgrade`",
             code="no_times",
         )
-    revision = state.revision if time_ms >= now_ms else last_revision_until(txn, time_ms)
-    if revision is None or revision < state.compacted:
+    if time_ms >= now_ms and not _is_clock_behind(txn, time_ms, now_ms):
+        return state.revision
+    found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
+    if found is None or found.position < state.compacted:
         raise _compacted(
             "no revision that is kept has a time as early as that; give a later time, or a revision from "
             f"{state.compacted} on. Older data is only in backups",
             state.compacted,
         )
-    return revision
+    if strict and found.is_ambiguous:
+        raise Refused("a leader's clock was wrong around that time; use a revision", code="ambiguous_time")
+    return found.position
+
+
+def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:
+    """Return whether `time_ms` is in the future by this node's clock, but in the past by a recorded time."""
+    return time_ms > now_ms + PRESENT_MS and any(recorded_ms > time_ms for _revision, recorded_ms in read_times(txn))
 
 
 def _compacted(message: str, compacted: int) -> Compacted:

@@ -206,6 +206,17 @@ def test_a_wrong_clock_spoils_only_its_own_times(leader: Leader, wrong_s: float,
     assert (leader.revision_at(2_001_000), leader.node.machine.state.clock_ms) == (3, 0)
 
 
+@pytest.mark.parametrize("now_s", [10.0, 2_000.0], ids=["still wrong", "corrected"])
+def test_clock_in_the_past_hides_no_earlier_revision(leader: Leader, now_s: float) -> None:
+    """A look-up of an earlier time returns neither the wrongly dated revision nor the newest."""
+    leader.put(10)
+    leader.put(10)
+    leader.wall_s = 0.0
+    leader.put()
+    leader.wall_s = now_s
+    assert leader.revision_at(1_005_000) == 1
+
+
 def test_a_new_leader_states_when_it_saw_the_change(leader: Leader) -> None:
     """A follower proposes nothing, and a long election does not make the time late."""
     leader.keeper.leads = False

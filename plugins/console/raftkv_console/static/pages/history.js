@@ -163,7 +163,8 @@ async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revis
     heading("History", { below: "See a folder as it was, and restore it.", actions }),
     card(null, null, folderForm(prefix, date, revision)),
   );
-  const at = revision ?? (await get("/v1/revision", { time }, signal)).revision;
+  const found = revision === undefined ? await get("/v1/revision", { time }, signal) : { revision };
+  const at = found.revision;
   const links = {
     folder: (folder) => href("history", { prefix: folder, time, revision }),
     key: (key) => href("history", { key, before: Number(at) + 1 }),
@@ -172,7 +173,8 @@ async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revis
   const listing = await folderTable({ prefix, after, revision: at }, links, signal);
   if (mayUsePrefix("read", prefix)) root.append(...revertCard(prefix, at, signal));
   const title = date ? `As it was on ${moment(date)}` : "As it was";
-  root.append(card(title, muted(`revision ${at}`), listing ?? empty("folder", "The folder had no keys then")));
+  const caveat = found.ambiguous ? "; that time is ambiguous, as a clock was wrong" : "";
+  root.append(card(title, muted(`revision ${at}${caveat}`), listing ?? empty("folder", "The folder had no keys then")));
 }
 
 export function historyPage(root, parameters, signal) {

@@ -6,6 +6,7 @@ Other routes take only revisions. A client resolves a time once, so that all its
 from __future__ import annotations
 
 from datetime import datetime, timedelta, timezone
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -13,6 +14,7 @@ import msgspec
 from falcon.asgi import Response
 
 from raftkv_core import commands
+from raftkv_core.errors import Refused
 from raftkv_core.values import Change, Version, raise_for_status
 from raftkv_transport_http_falcon.api.description import document, reads, writes
 from raftkv_transport_http_falcon.api.messages import schemas
@@ -65,7 +67,14 @@ class RevisionResource(Resource):
     async def on_get(self, req: Request, resp: Response) -> None:
         query = req.query()
         time_ms = _parse_time(query.text("time"))
-        respond(req, resp, {"revision": await req.store.revision_at(time_ms, timeout_s=query.seconds("timeout_s"))})
+        find_revision = partial(req.store.revision_at, time_ms, timeout_s=query.seconds("timeout_s"))
+        try:
+            result = {"revision": await find_revision(strict=True)}
+        except Refused as error:
+            if error.code != "ambiguous_time":
+                raise
+            result = {"revision": await find_revision(), "ambiguous": True}
+        respond(req, resp, result)
 
     on_head = on_get
 

@@ -171,6 +171,7 @@ class Revision(Struct, kw_only=True):
     """A store revision: the result of a lookup by time, of a compaction, or of skipping revisions."""
 
     revision: Number
+    ambiguous: bool | UnsetType = UNSET
 
 
 class KeyDifference(Key, kw_only=True):
