@@ -287,7 +287,7 @@ def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any)
     async def scenario(rig: Rig) -> None:
         async with rig.service():
             await rig.saved()
-            rig.store.facts["space"] = {"low_bytes": 1 << 60}
+            rig.store.facts["space"] = {"low_bytes": 1 << 64}  # gVisor reports 2^63 free bytes
             await rig.rounds(2)
             packed.clear()
             rig.store.put(b"large", os.urandom(100_000))
