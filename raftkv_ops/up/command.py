@@ -37,6 +37,7 @@ from raftkv_ops.up.member import LocalMember
 from raftkv_ops.up.metrics import compare
 from raftkv_ops.up.single_process import one_node, serve
 from raftkv_ops.up.view import Plain, Row, Table, open_view
+from raftkv_ops.up.workers import with_one_worker
 from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.cli.config_text import consensus_engines
 from raftkv_server.cli.errors import report
@@ -188,6 +189,8 @@ def up(
         if single_process:
             _run_here(laid_out[0], registry, data_dir, has_console=has_console)
             return
+        if len(laid_out) > 1:
+            laid_out = [with_one_worker(node, registry) for node in laid_out]
         again = len(laid_out) > 1 if restart is None else restart
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)

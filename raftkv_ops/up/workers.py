@@ -1,0 +1,44 @@
+"""Gives each transport of a local cluster one worker, because the nodes share the cores of one machine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from msgspec import structs
+
+from raftkv_core.config import Selected
+from raftkv_core.errors import ConfigError
+from raftkv_core.registry import Registry
+from raftkv_ops.up.layout import Node
+from raftkv_server.frontend.listener_settings import ListenerSettings
+
+__all__ = ["with_one_worker"]
+
+_MEMORY_LIMITS: Final = ("bodies_bytes_max", "answers_bytes_max")
+
+
+def with_one_worker(node: Node, registry: Registry) -> Node:
+    """Return the node with one worker for each transport whose `workers` the user has not set.
+
+    That worker gets the limits of all workers that it replaces. The node's file stays as it is, for `raftkv serve`.
+    """
+    transports = [_merge_workers(each, registry) for each in node.config.transports]
+    return replace(node, config=structs.replace(node.config, transports=transports))
+
+
+def _merge_workers(transport: Selected, registry: Registry) -> Selected:
+    plugin = registry.transport(transport.name)
+    settings = registry.settings(plugin, transport.settings)
+    if not isinstance(settings, ListenerSettings) or settings.workers:
+        return transport
+    settings.fit_to_cpu_limit()
+    table = {**transport.settings, "workers": 1}
+    for name in (*settings.scaled_limits, *_MEMORY_LIMITS):
+        if hasattr(settings, name):
+            table[name] = getattr(settings, name) * settings.workers
+    try:
+        registry.settings(plugin, table)
+    except ConfigError:  # the user's limits add up to more than one worker may have
+        return transport
+    return structs.replace(transport, settings=table)
