@@ -29,9 +29,10 @@ class Handle(Generic[F]):
         self._ledger = Ledger(Acquisition(hold, lost))
         self._bound: Acquisition[F] | None = None
         """The acquisition that this copy is bound to; None for the shared object."""
+        self._logged: set[str] = set()
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self.lease or 'not held'}>"
+        return f"<{type(self).__name__} {self._ledger.read(self._bound).hold.lease or 'not held'}>"
 
     def __eq__(self, other: object) -> bool:
         """The result of `with` or `acquire` equals the object that it came from."""
@@ -48,7 +49,7 @@ class Handle(Generic[F]):
     @property
     def lost(self) -> F:
         """A flag that becomes true once the lease or lock is no longer held."""
-        return cast("F", vars(self).get("lost", self._ledger.read(self._bound).lost))
+        return cast("F", vars(self).get("lost", self._read().lost))
 
     @lost.setter
     def lost(self, flag: F) -> None:
@@ -61,7 +62,24 @@ class Handle(Generic[F]):
 
     @property
     def _hold(self) -> Hold:
-        return self._ledger.read(self._bound).hold
+        return self._read().hold
+
+    def _read(self) -> Acquisition[F]:
+        acquisition = self._ledger.read(self._bound)
+        if not self._bound and self._ledger.is_superseded(acquisition):
+            self._log_once(
+                "%s counts as not held for this caller, as another thread or task may be its holder; read `fence`, "
+                "`token` and `lost` from the result of `with` or `acquire()`"
+            )
+        return acquisition
+
+    def _log_once(self, message: str) -> None:
+        """Log a warning. Correct programs can get it too, so it is no `RuntimeWarning`, which a filter may raise."""
+        if message not in self._logged:
+            import logging  # noqa: PLC0415 - it would slow down every start
+
+            self._logged.add(message)
+            logging.getLogger("raftkv_client").warning(message, self._template.what)
 
     def _grant(self: H, attempt: Acquisition[Any], block: Block | None) -> H:
         """Record a successful attempt, and return a copy of this object that is bound to the new acquisition."""
@@ -78,7 +96,7 @@ class Handle(Generic[F]):
         None.
         """
         try:
-            return self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
+            ended = self._ledger.leave(block.acquisition, self._bound) if block else self._ledger.release(self._bound)
         except NeverAcquired:  # an error in a `finally` would hide why `acquire` failed
             message = (
                 "nothing was released, as this caller did not acquire the lock; call `held = lock.acquire()` before "
@@ -86,6 +104,12 @@ class Handle(Generic[F]):
             )
             warnings.warn(message, RuntimeWarning, stacklevel=5 if TASK_RECORD.get() else 4)
             return []
+        if not ended and self._ledger.unassigned_exits:
+            self._log_once(
+                "%s stays held until all its blocks have ended, as it is unclear which one called `__exit__`; "
+                "write the wrapper with `contextlib.contextmanager` and `with`"
+            )
+        return ended
 
 
 class FencedHandle(Handle[F]):

@@ -10,15 +10,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from types import FrameType, MethodType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
 from raftkv_client.ownership import Acquisition
 
 __all__ = ["Block", "PairedExit", "take_block"]
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Block:
@@ -45,20 +42,14 @@ def take_block(frame: FrameType | None) -> Block | None:
     return block
 
 
-class PairedExit(Generic[P, R]):
+class PairedExit:
     """A descriptor for `__exit__` or `__aexit__`. `make_exit` returns that method for one block."""
 
-    def __init__(self, make_exit: Callable[[Block], Callable[Concatenate[Any, P], R]]) -> None:
+    def __init__(self, make_exit: Callable[[Block], Callable[..., Any]]) -> None:
         self._make_exit = make_exit
         self.__wrapped__ = make_exit(Block(None))  # from this, `unittest.mock` learns whether the method is awaited
 
-    @overload
-    def __get__(self, instance: None, owner: type) -> Callable[Concatenate[Any, P], R]: ...
-
-    @overload
-    def __get__(self, instance: object, owner: type | None = None) -> Callable[P, R]: ...
-
-    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., R]:
+    def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
         frame = sys._getframe().f_back
         block = _NOT_ENTERED[id(frame)] = Block(frame)
         method = self._make_exit(block)

@@ -1,25 +1,11 @@
 """Decides which acquisition a caller means, when threads and tasks share one lease or lock object.
 
-Each attempt to acquire is an `Acquisition`. When ownership is unclear, a lock is kept rather than released. The first
-row that matches applies:
-
-| caller                                     | `fence`, `token`, `lost` | `release()`                              |
-|--------------------------------------------|--------------------------|------------------------------------------|
-| uses the result of `with` or `acquire()`   | that claim, for ever     | that claim; RuntimeError if released     |
-| has a claim                                | its claim                | its claim (2)                            |
-| failed in its last attempt                 | not held                 | nothing, with a warning                  |
-| had a claim that another caller released   | not held                 | RuntimeError (1)                         |
-| any other                                  | the oldest claim         | the oldest claim that `acquire()` made   |
-
-(1) With several holders, the claims of `acquire()` are interchangeable, so the last row applies.
-(2) Nothing, with a warning, if it is a block's claim and `acquire()` has failed inside that block.
-
-The end of a `with` block releases the claim of that block only. A caller is a thread or task in one `contextvars`
-context. Subtasks and `asyncio.to_thread` act for their parent until they make an attempt of their own. A caller
-that is handling the error of a failed attempt counts as failed, whoever made that attempt.
+Each attempt to acquire is an `Acquisition`. When ownership is unclear, a lock is kept rather than released. The rules
+are listed in `docs/use/client.md`, under "Rules of the shared object". They are frozen: `tests/released/usage` has
+programs that depend on each of them. A caller is a thread or task in one `contextvars` context.
 
 In `await asyncio.to_thread(LOCK.acquire)`, nothing that the thread records returns to the task. But the task itself
-evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the table is applied when a task evaluates
+evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the rules are applied when a task evaluates
 `LOCK.release`. One look-up stands for one attempt: a stored `acquire` may serve many tasks, so its second call
 discards the record.
 """
@@ -34,12 +20,12 @@ from enum import Enum, auto
 from functools import wraps
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, WeakSet, finalize, ref
 
 from raftkv_client.errors import Held, Lost, RequestError
 from raftkv_client.forks import process_mutex
 from raftkv_client.steps.keepalive import Renewer
-from raftkv_client.steps.leases import Hold, LostFlag
+from raftkv_client.steps.leases import Claim, Hold, LostFlag
 
 if TYPE_CHECKING:
     from asyncio import Task
@@ -92,6 +78,12 @@ def _identify_caller() -> ref[object]:
     return ref(find_running_task() or threading.current_thread())
 
 
+def _is_exiting() -> bool:
+    """Return whether the caller is a handler of `atexit`."""
+    main = threading.main_thread()
+    return threading.current_thread() is main and not main.is_alive()
+
+
 class Acquisition(Generic[F]):
     """One attempt to acquire a lease or lock: who made it, its state, and the lease held if it succeeded."""
 
@@ -108,14 +100,19 @@ class Acquisition(Generic[F]):
         self.caller = _identify_caller()
         self.runner = self.caller
         """The thread or task that runs the call. It differs from `caller` with `asyncio.gather` or `to_thread`."""
+        self.executor_task: ref[object] | None = None
+        """The task for which `runner` makes the call outside the task's context, as with `run_in_executor`."""
         self.is_for_block = hold.block is not None
+        self.is_exclusive_claim = isinstance(hold, Claim) and hold.is_exclusive
+        self.may_be_orphaned = False
+        """Whether this claim's holder may have finished, and released its lost predecessor instead."""
         self.was_released_for_task = False
         """Whether a helper thread released the lock on behalf of the owning task.
 
         That thread cannot remove this acquisition from the task's context.
         """
         self.is_discarded = False
-        """Whether this is the placeholder of a stored `acquire` method, which belongs to no particular task."""
+        """Whether this is a placeholder that stands for no attempt of its task, as that of a stored `acquire`."""
         self.replaced_by: Acquisition[F] | None = None
         """The claim that replaces this record: its block has released the lock and acquired it again, or this record
         is a task's placeholder and the call has succeeded."""
@@ -123,6 +120,10 @@ class Acquisition(Generic[F]):
     @property
     def current(self) -> Acquisition[F]:
         return self.replaced_by or self
+
+    def discard_if_pending(self) -> None:
+        if self.state is _State.PENDING:
+            self.is_discarded = True
 
     def end(self) -> bool:
         """Stop renewing the lease, and return whether it was already lost.
@@ -162,16 +163,21 @@ class Ledger(Generic[F]):
         """The first acquisition of each running block."""
         self._unpaired: set[Acquisition[F]] = set()
         """The blocks that were entered by a direct call of `__enter__`."""
-        self._unassigned_exits = 0
+        self.unassigned_exits = 0
         self._attempts: WeakKeyDictionary[_Key, list[Acquisition[F]]] = WeakKeyDictionary()
         self._errors: WeakSet[RequestError] = WeakSet()
         """The errors that failed attempts have raised."""
 
-    def bind_acquire(self, acquire: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
+    def bind_acquire(
+        self, acquire: Callable[P, R], bound: Acquisition[F] | None, *, is_dynamic: bool
+    ) -> Callable[P, R]:
         """Wrap `acquire` so that the running asyncio task owns the lock, even if the call runs on a thread.
 
         This records a placeholder attempt for the task, which counts as failed until the returned function succeeds.
+        `is_dynamic` means a look-up by `getattr` or `hasattr`. If the task drops that result before it next awaits,
+        no call was cancelled: the task has only inspected the object, as a debugger does.
         """
+        replaces_attempt = any(each.current.state not in _ACTIVE for each in self._read_context())
         placeholder = Acquisition(self._unused.hold, self._unused.lost, bound)
         self.register(placeholder)
         earlier_calls = count()
@@ -187,6 +193,9 @@ class Ledger(Generic[F]):
                 placeholder.state = _State.FAILED  # after a success, `current` is the claim
                 TASK_RECORD.reset(previous)
 
+        if is_dynamic and not replaces_attempt and (task := find_running_task()):
+            on_drop = finalize(call, placeholder.discard_if_pending)
+            task.get_loop().call_soon(on_drop.detach)
         return call
 
     def bind_release(self, release: Callable[P, R], bound: Acquisition[F] | None) -> Callable[P, R]:
@@ -224,10 +233,15 @@ class Ledger(Generic[F]):
         Re-entry raises RuntimeError, or Held if not `blocking`.
         """
         attempt.runner = _identify_caller()
+        record = self._read_task_record()
+        if record and record not in self._read_context() and find_running_task() is None:
+            attempt.executor_task = record.caller
         self.register(attempt)
         if attempt.hold.places > 1 and not attempt.is_for_block:  # a producer takes semaphore slots for its workers
             return
         for each in self._read_context():
+            if each.executor_task and attempt.executor_task not in (None, each.executor_task):
+                continue  # two tasks use the same pooled thread
             if each.runner == attempt.runner and each.state is _State.GRANTED and not each.hold.is_inherited:
                 message = f"{attempt.hold.what} is already in use by this thread or task"
                 if blocking:
@@ -260,7 +274,18 @@ class Ledger(Generic[F]):
 
     def read(self, bound: Acquisition[F] | None) -> Acquisition[F]:
         """Return the acquisition that supplies the lock object's `fence`, `token` and `lost` for this caller."""
-        return self._find_own(bound) or next(iter(self._list_granted()), self._last)
+        own, oldest = self._find_own(bound), next(iter(self._list_granted()), self._last)
+        if own and (bound or not self._is_left_on_thread(own, oldest)):
+            return own
+        return self._unused if oldest.may_be_orphaned else oldest
+
+    def is_held_by_caller(self, bound: Acquisition[F] | None) -> bool:
+        return self._find_own(bound) in self._granted
+
+    def is_superseded(self, acquisition: Acquisition[F]) -> bool:
+        """Return whether the object holds the lock, but not through `acquisition`."""
+        valid = self._granted[-1:] if acquisition.is_exclusive_claim else self._granted
+        return bool(valid) and acquisition not in valid
 
     def release(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
         """Remove and return the acquisition that the caller's `release()` refers to.
@@ -275,11 +300,12 @@ class Ledger(Generic[F]):
                 return self._remove(own)
             if own and not bound and own.hold.is_exclusive:
                 raise self._not_held_error()
-            for each in self._list_granted():
-                is_handed_over = not each.is_for_block and (not bound or each.through == ref(bound))
-                if is_handed_over or each.hold.is_inherited:
-                    return self._remove(each)
-            raise self._not_held_error()
+            candidates = self._list_releasable(bound)
+            if not candidates:
+                raise self._not_held_error()
+            for successor in candidates[1:]:
+                successor.may_be_orphaned = successor.is_exclusive_claim
+            return self._remove(candidates[0])
 
     def leave(self, block: Acquisition[F] | None, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
         """Remove and return the acquisitions to release when a `with` block exits.
@@ -295,10 +321,29 @@ class Ledger(Generic[F]):
                 return self.release(bound)  # as after `acquire()` and `ExitStack.push`
             ended = [each for each in unpaired if each.current is own]
             if not ended:
-                self._unassigned_exits += 1
-            if len(ended) + self._unassigned_exits >= len(unpaired):  # only now is none of them running
-                ended, self._unassigned_exits = unpaired, 0
+                self.unassigned_exits += 1
+            if len(ended) + self.unassigned_exits >= len(unpaired):  # only now is none of them running
+                ended, self.unassigned_exits = unpaired, 0
             return [removed for each in ended for removed in self._end_block(each)]
+
+    def _is_left_on_thread(self, own: Acquisition[F], oldest: Acquisition[F]) -> bool:
+        """Return whether `own` is a task's attempt on this pooled thread that says nothing about its present job."""
+        if not own.executor_task or own not in self._read_context():
+            return False
+        if own.state is _State.GRANTED:  # the job may be that of an expired holder
+            return own.is_exclusive_claim
+        return own.executor_task == oldest.executor_task  # the same task has acquired the lock on another thread
+
+    def _list_releasable(self, bound: Acquisition[F] | None) -> list[Acquisition[F]]:
+        """Return the acquisitions that a caller without one of its own may release, oldest first."""
+        releasable = []
+        for each in self._list_granted():
+            is_handed_over = not each.is_for_block and (not bound or each.through == ref(bound))
+            if is_handed_over or each.hold.is_inherited:
+                releasable.append(each)
+        if not releasable and not bound and _is_exiting():  # the block of a daemon thread will never end
+            return self._list_granted()
+        return releasable
 
     def _read_task_record(self) -> Acquisition[F] | None:
         ledger, record = TASK_RECORD.get() or (None, None)

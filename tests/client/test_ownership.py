@@ -1,4 +1,4 @@
-"""The table in `raftkv_client/ownership.py`: no caller gets the fence of another, or releases another's block."""
+"""The rules of a shared lock object: no caller gets the fence of another, or releases another's block."""
 
 from __future__ import annotations
 
@@ -109,6 +109,7 @@ class Claim:
     leave: Any
     """Ends its block; None if `acquire` made it."""
     is_broken: bool = False
+    may_be_orphaned: bool = False
 
 
 FAILED = Claim(None, "", None)
@@ -172,6 +173,8 @@ class Ownership(RuleBasedStateMachine):
             self.refuse(caller, self.lock.release)
         else:
             self.end(caller, acquired[0], self.lock.release)
+            for successor in acquired[1:]:
+                successor.may_be_orphaned = self.kind == "exclusive"
 
     @precondition(lambda self: self.claims)
     @rule(caller=st.sampled_from(CALLERS), age=st.integers(0, 3))
@@ -191,8 +194,9 @@ class Ownership(RuleBasedStateMachine):
     @invariant()
     def store_and_callers_agree_with_the_model(self):
         assert {entry.lease for entry in self.db.range(self.prefix)} == {each.lease for each in self.list_stored()}
+        oldest = next(iter(self.unreleased), FAILED)
         for caller, own in self.own.items():
-            meant = [own or next(iter(self.unreleased), FAILED), *self.claims]
+            meant = [own or (FAILED if oldest.may_be_orphaned else oldest), *self.claims]
             seen = self.callers.call(caller, lambda: [self.lock.lease, *(each.held.lease for each in self.claims)])
             assert seen == [each.lease if each in self.unreleased else "" for each in meant]
 
