@@ -11,6 +11,7 @@ from typing import TypeVar
 from raftkv_client.base_view import BaseView
 from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.connections.local import background_work
+from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.mirror import Follower
 
@@ -117,6 +118,7 @@ class AsyncView(BaseView[V]):
                 self._task = asyncio.get_running_loop().create_task(self._follow())
 
     async def _follow(self) -> None:
+        leave_trace()
         pool = AsyncPool()
         try:
             await self._run_callbacks()

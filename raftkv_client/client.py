@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.background.abandoned import limit_releases, wait_for_releases
+from raftkv_client.background.failback import start_checks
 from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.request_log import is_logging_requests
@@ -55,6 +56,7 @@ class Client:
         timeout: seconds for each call, including its retries.
         """
         nodes = Nodes(urls, token, token_file, ca_file)
+        nodes.check_avoided = start_checks
         urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout

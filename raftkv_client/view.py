@@ -14,6 +14,7 @@ from raftkv_client.base_view import BaseView, F
 from raftkv_client.connections.attempts import clock
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool, Stopped
+from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import is_uwsgi_master, start_daemon
 from raftkv_client.steps.mirror import Follower
 
@@ -116,6 +117,7 @@ class View(BaseView[V]):
             self._catch_up_until = 0.0
 
     def _follow(self, pool: BlockingPool) -> None:
+        leave_trace()
         self._role.is_follower = True
         try:
             with suppress(Stopped):

@@ -1,1 +1,1 @@
-"""Background work on leases and locks: renewing them, and retrying releases that failed or were cancelled."""
+"""Background work: renewing leases and locks, retrying their releases, and checking impaired members."""

@@ -16,6 +16,7 @@ from typing import Final
 
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import process_mutex, start_daemon
 from raftkv_client.latch import Latch
 from raftkv_client.steps.leases import GIVE_UP_S, Hold, clock
@@ -100,6 +101,7 @@ def wait_for_releases(operations: Operations | None = None) -> None:
 
 
 def _run_worker(lane: _WorkerKey, queue: deque[_Release]) -> None:
+    leave_trace()
     with closing(BlockingPool()) as pool, background_work():
         while queue:
             release = queue[0]

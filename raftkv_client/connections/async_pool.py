@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Exchange, Pause, Steps
 from raftkv_client.connections.diagnosis import speaks_tls
-from raftkv_client.connections.nodes import Node, Rivals
+from raftkv_client.connections.nodes import NO_RIVALS, Node, Rivals
 from raftkv_client.connections.overdue import POLL_INTERVAL_S, Overdue, Silent
 from raftkv_client.connections.routes import NO_ROUTE
 from raftkv_client.connections.semaphore import FifoSemaphore
@@ -101,19 +101,24 @@ class AsyncConnection(asyncio.Protocol):
         if self._response_future is not None and not self._response_future.done():
             self._response_future.set_exception(error)
 
-    def limit(self, timeout: float, silence_s: float) -> None:
-        """Start `timer`, which fails the request after `timeout`, or after `silence_s` without a response."""
+    def limit(self, timeout: float, rivals: Rivals, data: bytes) -> None:
+        """Start `timer`, which fails the request after `timeout`, or once it is silent and may be repeated."""
         loop = asyncio.get_running_loop()
-        if silence_s < timeout:
-            self.timer = loop.call_later(silence_s, self._check_silence, timeout - silence_s)
+        if rivals.silence_s < timeout:
+            self.timer = loop.call_later(rivals.silence_s, self._check_silence, timeout, rivals, data)
         else:
             self.timer = loop.call_later(timeout, self.fail, TimeoutError("timed out"))
 
-    def _check_silence(self, left_s: float) -> None:
-        if self.answer.status:
-            self.limit(left_s, math.inf)
-        else:
+    def _check_silence(self, timeout: float, rivals: Rivals, data: bytes, until: float = 0.0) -> None:
+        loop = asyncio.get_running_loop()
+        until = until or loop.time() + timeout - rivals.silence_s
+        left_s = until - loop.time()
+        if self.answer.status or left_s < POLL_INTERVAL_S:
+            self.limit(left_s, NO_RIVALS, data)
+        elif rivals.may_repeat(len(data), timeout, left_s):
             self.fail(Silent(self))
+        else:
+            self.timer = loop.call_later(POLL_INTERVAL_S, self._check_silence, timeout, rivals, data, until)
 
     def poll(self) -> Response | None:
         """Return the pending request's response if it is complete, without blocking. Raises OSError."""
@@ -203,7 +208,7 @@ class AsyncPool:
                 kept = None if node.is_removed() else _take(node, idle)
                 connection = kept or await _connect(node, until - time.monotonic(), rivals)
             try:
-                answer = await self._send_request(connection, data, until - time.monotonic(), rivals.silence_s)
+                answer = await self._send_request(connection, data, until - time.monotonic(), rivals)
             except Silent:
                 raise
             except OSError as error:
@@ -222,10 +227,10 @@ class AsyncPool:
         return answer
 
     async def _send_request(
-        self, connection: AsyncConnection, data: bytes, timeout: float, silence_s: float
+        self, connection: AsyncConnection, data: bytes, timeout: float, rivals: Rivals
     ) -> Response:
         over = connection.ask(data)
-        connection.limit(timeout, silence_s)
+        connection.limit(timeout, rivals, data)
         try:
             return await over
         except Silent:
@@ -304,6 +309,8 @@ async def _connect(node: Node, timeout: float, rivals: Rivals) -> AsyncConnectio
         made.close()
         if isinstance(error, OSError):
             node.routes.retire(made.route)  # a hung node accepts connections, but completes no TLS handshake
+        else:
+            rivals.on_unsent()
         if isinstance(error, (OSError, UnicodeError)) and not isinstance(error, NotSent):
             raise NotSent(str(error) or type(error).__name__) from error
         raise

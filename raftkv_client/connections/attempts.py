@@ -5,7 +5,7 @@ OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So bot
 
 - After a failure, the next node is tried. Once all have failed, the client backs off exponentially, with jitter.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
-- One address may lead to several nodes, so a silent request is repeated on a new connection (`overdue.py`).
+- One address may lead to several nodes, so a silent request may be repeated on a new connection (`overdue.py`).
 - A request for a lock may be silent for an hour, so the client checks meanwhile that it is still in the lock's queue.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - A request that may have been applied is sent again too: it is idempotent, by nature or by its sequence number
@@ -25,7 +25,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Mapping
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
@@ -33,7 +33,7 @@ from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
-from raftkv_client.connections.overdue import Overdue, Silent
+from raftkv_client.connections.overdue import Overdue, Repeat, RepeatBudget, Silent, choose_repeat
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
 from raftkv_client.connections.tracing import is_tracing, trace_attempt
@@ -80,11 +80,12 @@ class Call(Generic[T]):
         "absent",
         "is_patient",
         "is_sequenced",
-        "may_overlap",
+        "is_withdrawn",
         "needs_outcome",
         "only_reads",
         "probe",
         "read",
+        "repeat",
         "request",
         "sent",
         "timeout",
@@ -127,8 +128,9 @@ class Call(Generic[T]):
         self.only_reads = only_reads or request.method == "GET"
         self.is_patient = is_patient
         self.needs_outcome = needs_outcome and not self.only_reads
-        self.may_overlap = True
-        """Whether an attempt may stay open during the next."""
+        self.repeat: Repeat = "overlap" if is_sequenced or self.only_reads else choose_repeat(request)
+        self.is_withdrawn = False
+        """Whether the call was cancelled, and none of its attempts can have been applied."""
         self.probe: Callable[[], Steps[bool]] | None = None
         """During a long wait, checks over another connection whether the node may still be working on the request."""
         self.tried = 0
@@ -136,7 +138,7 @@ class Call(Generic[T]):
         """When the last attempt began, or the one that succeeded, by the clock passed to `attempts`."""
 
 
-def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:
+def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], float] = clock) -> Steps[T]:  # noqa: PLR0912 - helpers would slow down every request
     """Send a request with retries and failover.
 
     `timeout` applies unless the call has its own. Raises RequestError.
@@ -148,6 +150,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     # Releasing a lock lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
+    if nodes.avoided:
+        nodes.check_avoided(nodes)
     progress = _RetryState(nodes, call, clock, began, until)
     try:
         while True:
@@ -155,8 +159,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
             exchange = progress.begin_attempt(node)
             try:
                 if call.probe or is_logging_requests() or is_tracing():
-                    attempt = call.tried + progress.refusals
-                    answer = yield from _observe_exchange(exchange, call, progress.request, attempt)
+                    answer = yield from _observe_exchange(exchange, call, progress)
                 else:
                     answer = yield exchange
                 progress.check_origin(answer)
@@ -178,7 +181,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
         progress.abandon()
         raise
     finally:
-        progress.close_overdue()
+        if progress.overdue:
+            progress.overdue.close()
 
 
 class _RetryState:
@@ -243,11 +247,13 @@ class _RetryState:
             share_s *= patience
         if not has_one_address:
             return share_s, self._rivals
-        if not call.may_overlap:  # it is cut off only when even a slow node would have responded
-            return min(left_s, max(share_s, call.waits + REFUSAL_S)), self._rivals
+        if call.repeat == "replace":  # it is cut off only when even a slow node would have responded
+            share_s = min(left_s, max(share_s, call.waits + REFUSAL_S))
+            if call.waits > PROBE_INTERVAL_S:  # its probes use the silence timer
+                return share_s, self._rivals
         if self.overdue and self.overdue.is_open:
             return share_s, Rivals((), overdue=self.overdue)
-        return left_s, _limit_silence(share_s if share_s < left_s else math.inf)
+        return left_s, _limit_silence(share_s if share_s < left_s else math.inf, nodes.repeats, call.repeat)
 
     def check_origin(self, answer: Response) -> None:
         """Check that a response is from the current cluster, and note if it belongs to an earlier, slow attempt.
@@ -258,6 +264,9 @@ class _RetryState:
             self._call.sent, self._refused_epochs = self.overdue.sent, self.overdue.refused_epochs
             if self._call.only_reads:  # the later attempts had no effect, so a view need not list its keys again
                 self._call.tried = self.overdue.number
+        elif self.overdue and answer.status < 429:
+            latency_s = self._clock() - self._call.sent - self._call.waits
+            self._nodes.repeats.note_win(latency_s, has_overtaken=self.overdue.is_open)
         if self._nodes.refused_epochs is not self._refused_epochs:
             _drop_superseded(self._nodes, answer, self._refused_epochs)
 
@@ -268,12 +277,12 @@ class _RetryState:
             self._node.routes.retire(raised.connection.route)
             self._has_unknown_attempt = self._may_be_applied
             self.overdue = Overdue(raised.connection, self._call.tried, self._call.sent, self._refused_epochs)
+            if self._call.repeat == "replace":
+                self.overdue.close()
             self._is_in_flight = False
 
-    def close_overdue(self) -> None:
-        if self.overdue:
-            self.overdue.close()
-            self.overdue = None
+    def note_unsent(self) -> None:
+        self._is_in_flight = False
 
     def follow_rival(self, winner: Node) -> None:
         """Switch to the node that connected first, and double the delay before racing other nodes again, because a
@@ -300,7 +309,8 @@ class _RetryState:
 
         Before the next write is sent, `settle` uses up the cancelled write's sequence number.
         """
-        if self.sequence and (self._is_in_flight or self._may_be_applied):
+        self._call.is_withdrawn = not (self._is_in_flight or self._may_be_applied)
+        if self.sequence and not self._call.is_withdrawn:
             self._nodes.sequence_numbers.abandoned.add(self.sequence)
 
     def prepare_retry(self, answer: Response | None) -> Steps[None]:
@@ -310,8 +320,9 @@ class _RetryState:
             if verdict is Verdict.HELD:
                 raise self.error
             if verdict is Verdict.NEW_CLIENT_ID:
-                self.close_overdue()
-                self.sequence, self._has_unknown_attempt = SequenceNumber(), False
+                if self.overdue:
+                    self.overdue.close()
+                self.sequence, self.overdue, self._has_unknown_attempt = SequenceNumber(), None, False
             elif verdict is not Verdict.NEW_TOKEN:
                 self._note_failure(is_answered=answer is not None)
                 if verdict is Verdict.GIVE_UP:
@@ -398,13 +409,16 @@ def _parse_response(call: Call[T], node: Node, answer: Response) -> T:
         raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
 
 
-@lru_cache(maxsize=8)
-def _limit_silence(silence_s: float) -> Rivals:
-    return Rivals((), silence_s=silence_s)
+@lru_cache(maxsize=256)
+def _limit_silence(silence_s: float, budget: RepeatBudget, repeat: Repeat) -> Rivals:
+    return Rivals((), silence_s=silence_s, may_repeat=partial(budget.take, repeat))
 
 
-def _observe_exchange(exchange: Exchange, call: Call[Any], request: Request, attempt: int) -> Steps[Response]:
+def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:
     node, encoded, timeout_s, rivals = exchange
+    request, attempt = progress.request, call.tried + progress.refusals
+    if call.probe:  # a lock request that was not sent needs no clean-up
+        rivals = rivals._replace(on_unsent=progress.note_unsent)
 
     def send(data: bytes) -> Steps[Response]:
         steps = _exchange_and_probe((node, data, timeout_s, rivals), call)
@@ -423,7 +437,7 @@ def _exchange_and_probe(exchange: Exchange, call: Call[Any]) -> Steps[Response]:
     while True:
         silence_s = PROBE_INTERVAL_S * (1 + os.urandom(1)[0] / 512)  # waiters that began together probe apart
         try:
-            answer = yield node, data, timeout_s, Rivals(rivals.nodes, rivals.after_s, silence_s, None, connection)
+            answer = yield node, data, timeout_s, rivals._replace(silence_s=silence_s, resumed=connection)
         except Silent as silent:
             connection = silent.connection
         else:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
-from raftkv_client.connections.overdue import OpenConnection, Overdue
+from raftkv_client.connections.overdue import OpenConnection, Overdue, RepeatBudget
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
 from raftkv_client.connections.routes import MoveBudget, Route, Routes
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
@@ -71,6 +71,10 @@ class Rivals(NamedTuple):
     """
     resumed: OpenConnection | None = None
     """The open connection from a `Silent` error. The pool then sends nothing, and keeps waiting for its response."""
+    may_repeat: Callable[[int, float, float], bool] = lambda _request_bytes, _timeout_s, _left_s: True
+    """The pool delays `Silent` until this returns True."""
+    on_unsent: Callable[[], None] = lambda: None
+    """Called if the attempt is cancelled while it connects."""
 
     def without(self, node: Node) -> Rivals:
         return Rivals([each for each in self.nodes if each is not node], self.after_s)
@@ -116,6 +120,11 @@ class Nodes:
         self.release_log = OutageLog()
         self._switch_logged_at: dict[Node, float] = {}
         self._moves = MoveBudget(len(self.all) - 1 or _RECONNECTS)
+        self.avoided: dict[Node, float] = {}
+        """The nodes that were left as impaired, and when each was last seen unhealthy."""
+        self.check_avoided: Callable[[Nodes], None] = lambda _nodes: None
+        self.checked_at = -math.inf
+        self.repeats = RepeatBudget()
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
         """Whether time spent rate-limited is excluded from the timeout of every call."""
@@ -147,6 +156,8 @@ class Nodes:
         if node is self.current and not node.local and node.routes.is_current(route) and self._moves.take(now):
             node.routes.retire(route)
             self.leave(node, reason="impaired")
+            if node is not self.all[-1]:
+                self.avoided[node] = self.checked_at = now
 
     def has_new_token(self, node: Node, refused_head: str) -> bool:
         """Reload the token file, and return whether the token differs from that in the rejected request's headers.

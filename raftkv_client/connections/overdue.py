@@ -2,21 +2,73 @@
 
 Silence may mean a hung member behind a load balancer, or a single node that is slow. A retry helps in the first case,
 and only waiting helps in the second. The client cannot tell them apart, so it does both and takes the first result.
+On an overloaded link or server a repeat only adds load, so repeats have a budget, as in gRPC's retry throttling.
 """
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+import re
+from typing import Final, Literal, Protocol
 
 from raftkv_client.connections.routes import Route
-from raftkv_client.connections.wire import Response
+from raftkv_client.connections.wire import Request, Response
 from raftkv_client.errors import error_of
+from raftkv_client.forks import process_mutex
+from raftkv_client.system import clock
 
-__all__ = ["POLL_INTERVAL_S", "OpenConnection", "Overdue", "Silent"]
+__all__ = ["POLL_INTERVAL_S", "OpenConnection", "Overdue", "Repeat", "RepeatBudget", "Silent", "choose_repeat"]
 
 POLL_INTERVAL_S: Final = 0.05
 _CONCLUSIVE: Final = (404, 412)
 """The error statuses that complete the whole call. After any other error, the retry in flight may still succeed."""
+TOKENS_MAX: Final = 8
+REFILL_INTERVAL_S: Final = 10.0
+QUICK_WIN_S: Final = 1.0
+SLOW_LINK_BYTES_PER_S: Final = 10_000
+UPLOAD_SHARE_MAX: Final = 0.8
+
+Repeat = Literal["always", "overlap", "replace", "never"]
+"""How a silent request is repeated. `overlap` and `replace` need a token; `replace` closes the first connection."""
+_UNSEQUENCED_WRITES: Final[dict[str, Repeat]] = {
+    "POST /v1/leases/": "always",  # a renewal must arrive before its lease expires
+    "POST /v1/(locks|elections|semaphores)/": "replace",  # closing the slower copy would withdraw the granted claim
+    "DELETE /v1/(leases|locks|elections|semaphores)/": "overlap",  # it names one lease
+    "POST /v1/(leases|exchange)": "overlap",  # a surplus lease or token expires unused
+    "POST /v1/(compact|revision|scrub|upgrade)": "overlap",  # no later request reverses these
+}
+
+
+def choose_repeat(request: Request) -> Repeat:
+    """Return the rule for a write without a sequence number. In general, its late copy could undo a newer write."""
+    for pattern, repeat in _UNSEQUENCED_WRITES.items():
+        if re.match(pattern, f"{request.method} {request.target}"):
+            return repeat
+    return "overlap" if "idempotency-key" in request.headers else "never"
+
+
+class RepeatBudget:
+    """A token bucket for the repeats of one client. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._full_at = 0.0
+
+    def take(self, repeat: Repeat, request_bytes: int, timeout_s: float, left_s: float) -> bool:
+        """Return whether a silent request with `left_s` of its `timeout_s` may be repeated now, and count that."""
+        if repeat in ("always", "never"):
+            return repeat == "always"
+        # A proxy or tunnel accepts a body at once, so only its size indicates that it may still be in transit.
+        upload_s = min(request_bytes / SLOW_LINK_BYTES_PER_S, timeout_s * UPLOAD_SHARE_MAX)
+        with process_mutex():
+            if timeout_s - left_s < upload_s or self._full_at - clock() > (TOKENS_MAX - 1) * REFILL_INTERVAL_S:
+                return False
+            self._full_at = max(self._full_at, clock()) + REFILL_INTERVAL_S
+            return True
+
+    def note_win(self, latency_s: float, *, has_overtaken: bool) -> None:
+        """Refund a repeat that overtook its first attempt. A quick response shows spare capacity, and earns more."""
+        tokens = TOKENS_MAX / 2 if latency_s < QUICK_WIN_S else int(has_overtaken)
+        with process_mutex():
+            self._full_at -= tokens * REFILL_INTERVAL_S
 
 
 class OpenConnection(Protocol):

@@ -64,6 +64,9 @@ def connect(node: Node, timeout: float, rivals: Rivals) -> BlockingConnection:
     except (OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
         node.routes.retire(route)  # a hung node accepts connections, but completes no TLS handshake
         raise NotSent(str(error) or type(error).__name__) from error
+    except BaseException:
+        rivals.on_unsent()
+        raise
 
 
 def _connect_with_retries(node: Node, timeout: float) -> BlockingConnection:
@@ -285,15 +288,16 @@ class BlockingPool:
                 if error.errno:  # the kernel has given up on the connection
                     raise
                 if is_silent and rivals.silence_s < timeout:
-                    raise Silent(connection) from None
-                if not rivals.overdue:
+                    if rivals.may_repeat(len(data), timeout, until - time.monotonic()):
+                        raise Silent(connection) from None
+                elif not rivals.overdue:
                     raise
             if rivals.overdue and rivals.overdue.poll():
                 return
             left_s = until - time.monotonic()
             if left_s <= 0:
                 raise TimeoutError("timed out")
-            wait_s = min(left_s, POLL_INTERVAL_S) if rivals.overdue else left_s
+            wait_s = min(left_s, POLL_INTERVAL_S) if rivals.overdue or is_silent else left_s
 
     def _drop_inherited(self) -> None:
         """After a fork, forget the inherited connections without shutting them down, as the parent still uses

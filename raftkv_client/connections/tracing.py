@@ -13,7 +13,7 @@ from typing import Any
 from raftkv_client.connections.nodes import Node
 from raftkv_client.connections.wire import Request, Response
 
-__all__ = ["is_tracing", "trace_attempt"]
+__all__ = ["is_tracing", "leave_trace", "trace_attempt"]
 
 _Attempt = Generator[Any, Any, Response]
 
@@ -24,6 +24,14 @@ def is_tracing() -> bool:
         return False
     current_span = getattr(sys.modules["opentelemetry.trace"], "get_current_span", None)  # None during its import
     return current_span is not None and current_span().get_span_context().is_valid
+
+
+def leave_trace() -> None:
+    """Drop the span that a background thread or task has inherited from its creator. Other context is kept."""
+    if is_tracing():
+        from opentelemetry import context, trace  # noqa: PLC0415
+
+        context.attach(trace.set_span_in_context(trace.INVALID_SPAN))
 
 
 def trace_attempt(

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any, Final
 
 from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.errors import RequestError
 from raftkv_client.forks import is_uwsgi_master
 from raftkv_client.steps.leases import Hold, LostFlag, clock, renew
@@ -77,6 +78,7 @@ class Renewer:
 
     def rounds(self) -> Steps[None]:
         """Renew periodically until no leases are left. Failed renewals are retried until the leases expire."""
+        leave_trace()
         if self._linger_s:
             yield Pause(self._linger_s)
             self._linger_s = 0.0
@@ -116,5 +118,6 @@ class Renewers:
         if renewer is None or not renewer.accept(home, hold, lost):
             renewer = Renewer(self._operations, home, hold, lost, 0.0 if is_uwsgi_master() else self._life_min_s)
             renewer.stop = self._start(renewer)
+            self._latest = {ttl: each for ttl, each in self._latest.copy().items() if not each.has_ended}
             self._latest[hold.ttl] = renewer
         return renewer

@@ -369,13 +369,18 @@ class Claim(Hold):
             yield Pause(0.1)
 
     def _enqueue(self, wait: float) -> Steps[None]:
-        self._pending_key = self._pending_key or os.urandom(12).hex()
+        earlier_key = self._pending_key
+        self._pending_key = earlier_key or os.urandom(12).hex()
+        call = self._call(wait, wait + self.operations.timeout if wait else None)
         try:
-            yield from self._claim(self._call(wait, wait + self.operations.timeout if wait else None))
+            yield from self._claim(call)
         except RequestError as error:
             if error.outcome != "unknown":  # otherwise the store may have the claim, and `release` must remove it
-                self._pending_key = ""
+                self._pending_key = "" if isinstance(error, Held) else earlier_key
             raise
+        finally:
+            if call.is_withdrawn:
+                self._pending_key = earlier_key
 
     def _call(self, wait: float, timeout: float | None) -> Call[None]:
         """Build the lock request.
@@ -389,8 +394,7 @@ class Claim(Hold):
             return Request("POST", self._path + options, {"idempotency-key": self._pending_key})
 
         call = Call(request(wait), self._read_grant, timeout=timeout, waits=wait, with_wait=request if wait else None)
-        call.may_overlap = False  # closing the slower connection would withdraw the claim that the faster one won
-        if wait and not self.operations.nodes.local:
+        if not self.operations.nodes.local:
             call.probe = partial(self._may_be_queued, holder)
         return call
 

@@ -15,7 +15,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from raftkv_client import AsyncClient, Client, OutcomeUnknown, Unavailable
-from raftkv_client.connections import addresses, attempts, retry_rules, routes, sockets
+from raftkv_client.background import failback
+from raftkv_client.connections import addresses, attempts, overdue, retry_rules, routes, sockets
 from raftkv_client.steps import batches, keepalive, leases
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
@@ -29,12 +30,15 @@ TTL_S = 600
 class Balancer(ThreadingHTTPServer):
     """A fake address in front of a served store. Each connection leads to a member with a state of its own."""
 
+    request_queue_size = 64
+
     def __init__(self, store_port, states):
         super().__init__(("127.0.0.1", 0), Member)
         self.store_port, self.url = store_port, f"127.0.0.1:{self.server_port}"
         self.states = list(states)
         """For new connections; the last one repeats."""
         self.members, self.requests = [], []
+        self.may_respond = threading.Event()
 
     def set_open_connections(self, state):
         for member in self.members:
@@ -57,6 +61,8 @@ class Member(BaseHTTPRequestHandler):
         self.server.requests.append(self.state)
         if self.state == "slow":
             wait_for(lambda: len(self.server.requests) >= 3, "two retries")
+        if self.state == "overloaded":
+            self.server.may_respond.wait(DEADLINE_S)
         if self.state == "failing":
             self.respond(503, {"content-length": len(NO_LEADER.body)}, NO_LEADER.body)
         elif self.state != "hung":
@@ -179,6 +185,67 @@ def test_locks_watches_and_views_fail_over(balance, use, served, db, monkeypatch
         await resolve(held.release())
 
     use(balancer.url, work)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "call"),
+    [
+        pytest.param(8, lambda client: client.put("k", b"x" * 900_000), id="large"),
+        pytest.param(8, lambda client: client.set_quota("k", keys_max=1), id="set_quota"),
+        pytest.param(8, lambda client: client.remove_quota("k"), id="remove_quota"),
+        pytest.param(0, lambda client: client.add("n"), id="without tokens"),
+    ],
+)
+@pytest.mark.usefixtures("short_attempts")
+def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance, use, monkeypatch, tokens, call):
+    """An upload, a write whose copy could undo a newer one, and a request beyond the budget are sent once."""
+    balancer, take, decisions = balance("overloaded"), overdue.RepeatBudget.take, []
+
+    def record_decision(*arguments):
+        decisions.append(take(*arguments))
+        if len(decisions) == 2:
+            balancer.may_respond.set()
+        return decisions[-1]
+
+    monkeypatch.setattr(overdue, "clock", lambda: 0.0)
+    monkeypatch.setattr(overdue, "TOKENS_MAX", tokens)
+    monkeypatch.setattr(overdue.RepeatBudget, "take", record_decision)
+    use(balancer.url, lambda client: resolve(call(client)))
+    assert (balancer.requests, set(decisions)) == (["overloaded"], {False})
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_successful_repeats_do_not_use_up_the_budget(balance, use, monkeypatch):
+    """A client with one token leaves a hung member again and again."""
+    monkeypatch.setattr(overdue, "clock", lambda: 0.0)
+    monkeypatch.setattr(overdue, "TOKENS_MAX", 1)
+    monkeypatch.setattr(overdue, "QUICK_WIN_S", 0.0)
+    balancer = balance("hung", "healthy")
+
+    async def work(client):
+        for count in (1, 2, 3):
+            assert await resolve(client.add("n")) == count
+            balancer.set_open_connections("hung")
+
+    use(balancer.url, work)
+
+
+def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
+    """It stays away while the first URL is impaired, failing or only briefly healthy."""
+    near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
+    monkeypatch.setattr(failback, "clock", lambda: now)
+    monkeypatch.setattr(failback, "start_daemon", lambda check: check())
+    states = ["impaired", "healthy", "healthy", "failing", "healthy", "impaired", *["healthy"] * 6]
+
+    async def work(client):
+        nonlocal now
+        await resolve(client.add("n"))
+        for state in states:
+            near.states, now = [state], now + 6
+            await resolve(client.add("n"))
+
+    use([near.url, far.url], work)
+    assert len(far.requests) == len(states) - 3
 
 
 def test_impaired_member_is_left_for_another_url(balance, use):

@@ -1,0 +1,41 @@
+"""Returns a client to an earlier URL that it left as impaired. A thread checks that member, which may hang."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from functools import partial
+from typing import Final
+
+from raftkv_client.connections.nodes import Node, Nodes
+from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.connections.wire import Request
+from raftkv_client.forks import is_uwsgi_master, start_daemon
+from raftkv_client.system import clock
+
+__all__ = ["start_checks"]
+
+CHECK_INTERVAL_S: Final = 5.0
+HEALTHY_MIN_S: Final = 20.0
+"""How long a member must pass all checks, so that the client does not follow an intermittent fault back and forth."""
+
+
+def start_checks(nodes: Nodes) -> None:
+    """Check `nodes.avoided` in the background, when due. Calls trigger this, so an idle client sends nothing."""
+    if clock() - nodes.checked_at >= CHECK_INTERVAL_S and not is_uwsgi_master():
+        nodes.checked_at = clock()
+        for node in nodes.avoided.copy():
+            with suppress(RuntimeError):  # the program is ending
+                start_daemon(partial(_check, nodes, node))
+
+
+def _check(nodes: Nodes, node: Node) -> None:
+    is_healthy = False
+    with suppress(OSError), closing(BlockingPool()) as pool:
+        response = pool.exchange(node, Request("GET", "/readyz").encode(node.head), CHECK_INTERVAL_S)
+        is_healthy = response.status == 200 and "raftkv-impaired" not in response.headers
+    if nodes.all.index(node) >= nodes.all.index(nodes.current):
+        nodes.avoided.pop(node, None)
+    elif not is_healthy:
+        nodes.avoided[node] = clock()
+    elif clock() - nodes.avoided.get(node, clock()) >= HEALTHY_MIN_S:
+        nodes.leave(nodes.current, node, "the earlier URL has recovered")
