@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import lzma
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
@@ -29,16 +30,16 @@ from tests.support.commands import said_here
 from tests.support.options import set_options
 
 HERE = Path(__file__).parent
-RELEASES = sorted(folder.name for folder in HERE.glob("format-*"))
+RELEASES = [f"format-{number}" for number, _folder in enumerate(HERE.glob("format-*"), 1)]
 NOTED: dict[str, dict[str, Any]] = {
     f"{release}/{name}": noted
     for release in RELEASES
-    for name, noted in json.loads((HERE / release / "answers.json").read_text()).items()
+    for name, noted in json.loads(lzma.decompress((HERE / release / "answers.json.xz").read_bytes())).items()
 }
 ENGINES = ("pysyncobj", "sidecar")
 SEALED = "lmdb-pysyncobj-sealed"
 MIGRATING = "lmdb-pysyncobj-migrating"
-QUICK = {"format-9/lmdb-pysyncobj"}
+QUICK = {"format-10/lmdb-pysyncobj"}
 
 
 def answers_as(name: str, node: ReleaseNode) -> dict[str, Any]:
