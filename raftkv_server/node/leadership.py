@@ -81,7 +81,10 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         # A follower that is still receiving, syncing or applying entries would delay the next leader too.
         waiting = sum(reason == "unreachable" or report.idle_s >= IDLE_S for report in known.values())
         # The fault may block reports too. But a leader that still commits must not count on a member that is down.
-        if facts.commit_stalled_s >= 2 * STALL_S or (facts.no_requests_s >= 2 * STALL_S and not responses):
+        is_overdue = facts.commit_stalled_s >= 2 * STALL_S or (facts.no_requests_s >= 2 * STALL_S and not responses)
+        # Nor must a leader that will commit again once a busy voter has caught up, as from a snapshot.
+        needs_busy_voter = 1 + waiting < majority <= 1 + len(responses)
+        if is_overdue and not needs_busy_voter:
             waiting += len(reports) - len(responses)
         return Move(steps_down=True) if is_majority(waiting) else None
     if reason != "slow_disk" or tolerates_slowness or any(report.leader_held_s for report in known.values()):
@@ -106,9 +109,7 @@ def _best(reports: Mapping[str, HealthReport]) -> str | None:
 
 
 class _RecentReports:
-    """Caches health reports, so that a busy follower behind a saturated link is not mistaken for a partitioned
-    one.
-    """
+    """Caches health reports, so that a follower behind a saturated link is not mistaken for a partitioned one."""
 
     def __init__(self) -> None:
         self._newest: dict[str, tuple[float, HealthReport]] = {}
@@ -116,7 +117,7 @@ class _RecentReports:
     def fill_gaps(self, reports: Reports, now: float) -> Reports:
         """Return the members' health `reports`, substituting a cached report for a member that did not respond.
 
-        A cached report is used only if it is less than `STALL_S` old and shows that the member was busy.
+        A cached report is used only if it is less than `STALL_S` old.
         """
         filled = dict(reports)
         for member, report in reports.items():
@@ -124,7 +125,7 @@ class _RecentReports:
                 self._newest[member] = now, report
             elif member in self._newest:
                 received_at, newest = self._newest[member]
-                if now - received_at < STALL_S and newest.is_known and newest.idle_s < IDLE_S:
+                if now - received_at < STALL_S:
                     filled[member] = newest
         return filled
 

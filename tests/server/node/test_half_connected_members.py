@@ -21,6 +21,7 @@ from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.virtual import run_virtual
 
 BUSY = HealthReport(is_known=True, can_lead=True, fsyncs_s=(0.002,) * 3)
+IDLE = HealthReport(is_known=True, idle_s=9)
 STARVED = HealthReport(is_known=True, impairment=judge(Facts(no_entries_s=5)))
 
 
@@ -45,7 +46,7 @@ def first_move_s(directory, facts, reports_at, backup_s=0):
             transfer_leadership = step_down
 
         async def ask():
-            return dict(zip("bc", reports_at(second()), strict=True))
+            return dict(zip("bcde", reports_at(second()), strict=False))
 
         leadership = Leadership(NodeSettings(), Engine(), clock, Mock(), directory / "transferred", now_s=0)
         health = Mock(impairment=judge(facts), reason=judge(facts).reason, collector=Mock(facts=facts))
@@ -60,6 +61,12 @@ def first_move_s(directory, facts, reports_at, backup_s=0):
 STALLED, UNREACHABLE = Facts(commit_stalled_s=10), Facts(no_requests_s=10)
 MOVES = {
     "saturated link loses most reports": (STALLED, lambda t: [None if t % 4 else BUSY] * 2, None),
+    "snapshot crowds out an idle voter's reports": (
+        STALLED,
+        lambda t: [None, None, None if t % 4 else IDLE, BUSY],
+        None,
+    ),
+    "needed voter stops making progress": (STALLED, lambda t: [None, None, IDLE, BUSY if t < 20 else IDLE], 20),
     "reports stop": (STALLED, lambda t: [BUSY if t < 10 else None] * 2, 14),
     "firewalled while a member is down": (UNREACHABLE, lambda _: [BUSY, None], None),
     "no connection works but those for heartbeats": (UNREACHABLE, lambda _: [None, None], 0),
