@@ -16,7 +16,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Operator, Outcome, Status, Target
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.typed.keys import CLAIM_BYTES_MAX
-from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, RequestError, Unavailable
+from raftkv_core.errors import NotApplied, OutcomeUnknown, Overloaded, RaftkvError, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.transport import Range, Record, Store
 from raftkv_core.values import raise_for_status
@@ -111,8 +111,9 @@ class Claims:
         cancellation, the claim is removed.
 
         `lease` is the id for a new lease; by default it is random. A caller that retries with the same id continues
-        the claim that its first request left. `comes_back` returns whether the caller will retry after a given error;
-        the claim then keeps its queue position until its TTL expires.
+        the claim that its first request left; an id that is in use for anything else raises Refused. `comes_back`
+        returns whether the caller will retry after a given error; the claim then keeps its queue position until its
+        TTL expires.
         """
         prefix = prefix_of(self._kind, name)
         until = asyncio.get_running_loop().time() + wait_s
@@ -188,6 +189,7 @@ class Claims:
     ) -> tuple[Claim, list[Claim], int]:
         """Return the caller's entry in the lock's queue after its put, the whole queue, and the queue's revision."""
         if outcome.status == Status.LEASE_EXISTS:
+            await self._check_retry(key, lease)
             # The lease was not kept alive since the last request was interrupted.
             if not raise_for_status(await self._store.propose(commands.lease_keepalive([lease]))).payload[0]:
                 raise _claim_lost_error()
@@ -197,6 +199,19 @@ class Claims:
         if (rows := listed_claims(outcome)) is None:
             return claim, *await self._read(prefix, level="stale", min_revision=claim.token)
         return claim, _claims_of(prefix, rows), claim.token
+
+    async def _check_retry(self, key: bytes, lease: int) -> None:
+        """Raise Refused if the existing `lease` was created for something other than the lock key `key`."""
+        record, _info = await self._unrestricted_store.get(key)
+        if record is not None:  # unlike a read of the lease, the get waits for no storage commit
+            return
+        found, _info = await self._unrestricted_store.lease(lease)
+        if found is None:
+            raise _claim_lost_error()
+        if key not in found.keys:
+            raise Refused(
+                "this idempotency key was used for another lock or lease; use a new key", code="idempotency_mismatch"
+            )
 
     async def _wait_until_granted(
         self,

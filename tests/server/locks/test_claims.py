@@ -121,6 +121,35 @@ def test_a_request_that_is_sent_again_finds_its_claim() -> None:
     on_a_store(work)
 
 
+def test_lease_of_another_lock_is_refused_and_not_renewed() -> None:
+    """Reusing a lease id for another lock leaves the first lock alone. Only a retry for that lock renews it."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        first = await claims.claim("a", HolderInfo(), ttl_ms=9_000, lease=0x5D1C)
+        for other, name, wait_s in (claims, "b", 0), (claims, "b", 5), (Claims(store, b"elections"), "a", 0):
+            with pytest.raises(Refused, match="use a new key"):
+                await other.claim(name, HolderInfo(), ttl_ms=9_000, wait_s=wait_s, lease=first.lease)
+        await asyncio.sleep(1)
+        renewal = commands.lease_keepalive([first.lease])
+        assert keys(store) == {first.key}
+        assert renewal not in store.commands
+        await claims.claim("a", HolderInfo(), ttl_ms=9_000, lease=first.lease)
+        assert renewal in store.commands
+
+    on_a_store(work)
+
+
+def test_retry_whose_claim_has_just_expired_is_retryable() -> None:
+    """A lease that existed at the retry's write and is gone afterwards is not mistaken for that of another lock."""
+
+    async def work(store: MachineStore, claims: Claims) -> None:
+        store.outcome = commands.Outcome(Status.LEASE_EXISTS, 1, "")
+        with pytest.raises(Unavailable, match="removed or expired"):
+            await claims.claim("a", HolderInfo(), ttl_ms=9_000, lease=0x5D1C)
+
+    on_a_store(work)
+
+
 def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> None:
     """If the first request is cancelled or has an unknown outcome, the retry keeps the lock, on any node."""
 
