@@ -6,6 +6,7 @@ import asyncio
 import itertools
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Final
 
 from raftkv_consensus_pysyncobj.membership import Membership
@@ -167,10 +168,12 @@ class RaftNode(ABC):
         deadline: float,
         *,
         give_up: Callable[[], bool] = lambda: False,
+        resend_s: float = inf,
     ) -> Answer | None:
         """Send a request to a peer, and return the response; None if the outcome is unknown.
 
-        Raises Unavailable if nothing was sent.
+        The request is sent again after `resend_s`, with exponential backoff. A response to any copy counts, since the
+        link may only be slow. Raises Unavailable if nothing was sent.
         """
         number = next(self._ids)
         if not self.send(peer, request(number)):
@@ -178,7 +181,11 @@ class RaftNode(ABC):
         future: asyncio.Future[Answer | None] = self._loop.create_future()
         self._asked[number] = peer, future
         try:
-            await self.until(lambda: future.done() or give_up(), deadline)
+            while not await self.until(lambda: future.done() or give_up(), min(deadline, self.deadline(resend_s))):
+                if self._role == "stopped" or self.deadline(0) >= deadline:
+                    break
+                self.send(peer, request(number))
+                resend_s *= 2
             return future.result() if future.done() else None
         finally:
             del self._asked[number]

@@ -21,22 +21,17 @@ RETRY_INTERVAL_S: Final = 0.05
 
 async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
     """Return the index that a read must see; see `Consensus.read_index`."""
-    attempt_s = engine.settings.election_max_ms / 1_000
     while True:
         leader, term = await engine.find_leader(deadline), engine.raft.term
 
         def over(leader: str = leader, term: int = term) -> bool:
             return engine.raft.term != term or engine.raft.election.leader != leader
 
-        attempt_end = min(deadline, engine.deadline(attempt_s))
         try:
             if leader == engine.me:
                 return await _lead(engine, level, deadline)
-            # The response travels on the leader's connection to this node, and is lost if that one breaks.
-            return await _ask(engine, leader, level, attempt_end, over)
+            return await _ask(engine, leader, level, deadline, over)
         except Unavailable:
-            if engine.deadline(0) >= attempt_end:
-                attempt_s *= 2  # the link may only be slow
             await engine.until(over, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
             if engine.deadline(0) >= deadline:
                 raise
@@ -44,8 +39,13 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
 
 async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, over: Callable[[], bool]) -> int:
     left_ms = max(1, int((deadline - engine.context.clock.monotonic()) * 1_000))
+    # The response travels on the leader's connection to this node, and is lost if that connection breaks.
     answer = await engine.ask(
-        leader, lambda number: ReadIndex(number, level == "lease", left_ms, engine.raft.term), deadline, give_up=over
+        leader,
+        lambda number: ReadIndex(number, level == "lease", left_ms, engine.raft.term),
+        deadline,
+        give_up=over,
+        resend_s=engine.settings.election_max_ms / 1_000,
     )
     if answer is None:
         raise Unavailable(f"the leader, {leader}, did not answer; retry")

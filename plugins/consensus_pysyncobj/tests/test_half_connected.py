@@ -25,6 +25,21 @@ async def test_read_is_retried_when_its_response_is_lost(rig):
 
 
 @on_rig
+async def test_late_response_completes_a_read_that_was_sent_again(rig):
+    """On a link that is only slow, the response to the first request still counts after three seconds."""
+    await rig.follow(entry(2, 5), commit=2)
+    rig.engine.wire.drop("node2")
+    rig.engine.wire.links["node2"] = Reached()
+    read, requests = asyncio.ensure_future(rig.engine.read_index("linearizable", 5)), []
+    for _ in range(30):
+        await rig.hear("node2", Beat(5, 2), wait_s=0.1)
+        requests += rig.to("node2", ReadIndex)
+    first, _second, _third = requests
+    await rig.hear("node2", Answer(first.id, 2, 0, "", ""))
+    assert read.result() == 2
+
+
+@on_rig
 async def test_transfer_to_a_dead_member_does_not_pause_writes(rig):
     """The leader accepts writes while it waits, even if the member had the whole log before it died."""
     term = await rig.lead()
