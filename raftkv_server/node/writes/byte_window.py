@@ -23,7 +23,9 @@ RECENT_ENTRIES: Final = 4
 LATENCY_AGE_S_MAX: Final = 5.0
 """Recent entries' latencies are forgotten once the window has been empty for this long."""
 LATENCY_MARGIN: Final = 2.0
-"""A large command is sent only if the time until its deadline is at least this multiple of the recent latency."""
+"""A large command yields to newer ones if its remaining time is below this multiple of the recent latency."""
+BURST_S: Final = 1.0
+"""Commands whose deadlines are closer than this belong to one burst, so neither counts as newer."""
 SMALL_BYTES: Final = 4 << 10
 """Batches up to this size overtake larger ones that wait."""
 PASSING_BYTES: Final = 32 << 10
@@ -48,13 +50,17 @@ class ByteWindow:
         """Remove and return the large batches at the head of the queue that would expire in flight.
 
         Under sustained overload, every batch reaches the head shortly before its deadline, so the link would carry
-        only writes that time out.
+        only writes that time out. The end of a single burst needs no safety margin, as no newer write would gain.
         """
         if not self.in_flight and now - self._ended_at > LATENCY_AGE_S_MAX:
             self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         hopeless = []  # never the last batch, whose latency keeps the estimate current
-        earliest = now + LATENCY_MARGIN * median_low(self._latencies_s)
-        while len(queue) > 1 and queue[0].deadline < earliest and not _may_pass(queue[0]):
+        latency_s = median_low(self._latencies_s)
+        while len(queue) > 1 and not _may_pass(head := queue[0]):
+            newest = next(batch for batch in reversed(queue) if not _may_pass(batch))
+            margin = LATENCY_MARGIN if newest.deadline - head.deadline >= BURST_S else 1
+            if head.deadline >= now + margin * latency_s:
+                break
             hopeless.append(queue.popleft())
         return hopeless
 

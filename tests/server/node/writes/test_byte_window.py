@@ -23,6 +23,17 @@ def test_writes_that_would_expire_in_flight_are_refused():
     assert refused_after_a_slow_entry(0.5, 1.5) == [0.5]
 
 
+def test_end_of_a_burst_is_sent_while_it_can_finish():
+    """Without newer large writes in the queue, a write is refused only if less than the recent latency is left."""
+    window = ByteWindow(0)
+    queue = deque(Batch(Mock(), 0, [bytes(300_000)], 5) for _ in range(5))
+    for _ in range(2):
+        window.end(window.take_next(queue, 0), 1.0, 3)
+    queue.append(Batch(Mock(), 0, [b"small"], 8))
+    assert window.take_hopeless(queue, 3.5) == []
+    assert len(window.take_hopeless(queue, 4.5)) == 3
+
+
 def test_past_stall_refuses_no_later_writes():
     """Only large writes measure the latency, so the next burst may come hours after the last sample."""
     window = ByteWindow(0)
