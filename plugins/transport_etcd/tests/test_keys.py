@@ -132,6 +132,22 @@ def test_compaction_is_visible_after_its_response(server, etcd):
     ]
 
 
+def test_lagging_member_refuses_a_repeated_compaction(server, etcd, monkeypatch):
+    """A member that learns of an acknowledged compaction only when it contacts the leader responds "compacted"."""
+    server.put(b"a", b"a")
+    store, enter = server.store, server.store._enter
+
+    async def catch_up(call, **options):
+        if call == "propose" or options.get("level") == "linearizable":
+            store.compact(2)
+            store.facts["compacted_revision"] = 2
+        await enter(call, **options)
+
+    monkeypatch.setattr(store, "_enter", catch_up)
+    with pytest.raises(Failed, match="required revision has been compacted"):
+        etcd("KV/Compact", revision=2)
+
+
 def test_concurrent_clients_create_one_first_revision(server, etcd):
     """Concurrent reads of an empty store all report revision 1."""
     streams = [etcd.stream("KV/Range") for _ in range(5)]

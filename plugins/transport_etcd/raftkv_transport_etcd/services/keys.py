@@ -16,7 +16,7 @@ from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import build_from, only_reads
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.node import FIRST_KEY, Node
 from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, is_one_key, key_value
 from raftkv_transport_etcd.services.short_bounds import is_long, shortened
 
@@ -106,6 +106,7 @@ class Keys:
 
     async def compact(self, store: LimitedStore, request: pb.CompactionRequest) -> pb.CompactionResponse:
         store.require("admin")
+        await self._node.store.get(FIRST_KEY)  # a read barrier: the status is local, and may lack a compaction
         compacted = (await store.status())["compacted_revision"]
         if request.revision < 0 or 0 < compacted >= request.revision:  # the store would accept it
             raise Compacted(f"history is already compacted up to revision {compacted}")

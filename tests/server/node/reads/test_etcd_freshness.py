@@ -10,7 +10,8 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.addresses import Address
-from raftkv_core.errors import Compacted
+from raftkv_core.errors import Compacted, RequestError
+from raftkv_core.interfaces.storage import Space
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_testing.ports import free_ports
 
@@ -147,5 +148,28 @@ def test_a_compaction_holds_for_watches_and_stale_reads_once_it_is_answered(run,
                 await store.changes(1, is_early=True)
             with pytest.raises(Compacted):
                 await store.get(b"a", level="stale", revision=1)
+
+    run(work())
+
+
+def test_compaction_works_on_a_full_store(run, connected):
+    """A store that refuses puts for lack of space accepts a compaction, and refuses its repeat as compacted."""
+    from raftkv_transport_etcd.generated import etcd_pb2 as pb
+    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.node import Node
+
+    async def work():
+        async with connected() as (node, store):
+            keys = Keys(Node(store, "node1", SharedMetrics(["_revision"], 1)), 128)
+            request = pb.CompactionRequest(revision=(await store.propose(commands.put(b"a", b"1"))).revision)
+            space = node.parts.writes.space
+            space._storage.space = lambda: Space(used_bytes=1 << 20, free_bytes=0)
+            space.measure()
+            with pytest.raises(RequestError, match="space"):
+                await keys.put(store, pb.PutRequest(key=b"b", value=bytes(10_000)))
+            store.require = Mock()
+            await keys.compact(store, request)
+            with pytest.raises(Compacted):
+                await keys.compact(store, request)
 
     run(work())
