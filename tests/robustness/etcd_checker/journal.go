@@ -65,10 +65,18 @@ func (j *journal) compactBehind(compactor *client.RecordingClient, finish <-chan
 		}
 		if reached := j.reached.Load(); reached > compacted {
 			compacted = reached
-			ctx, cancel := context.WithTimeout(context.Background(), requestTime)
-			_, _ = compactor.Compact(ctx, compacted) // the client records the outcome
-			cancel()
+			compactTwice(compactor, compacted)
 		}
+	}
+}
+
+// compactTwice repeats a successful compaction. The client sends the repeat to its next endpoint, which must refuse it
+// even if that member has not applied the first compaction yet. The client records both outcomes.
+func compactTwice(compactor *client.RecordingClient, revision int64) {
+	ctx, cancel := context.WithTimeout(context.Background(), requestTime)
+	defer cancel()
+	if _, err := compactor.Compact(ctx, revision); err == nil {
+		_, _ = compactor.Compact(ctx, revision)
 	}
 }
 
