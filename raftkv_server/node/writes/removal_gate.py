@@ -31,7 +31,9 @@ from raftkv_server.node.writes.revokes import catch_up
 __all__ = ["RemovalGate"]
 
 SMALL_KEYS_MAX: Final = 256
-"""A small removal has at most this many keys, and fits into the lowest budget."""
+"""A small removal fits into the lowest budget. On a nearly full store, it also has at most this many keys."""
+_BUDGET_BYTES_PER_SMALL_KEY: Final = 32 << 10
+"""With more space, a small removal may have more keys, because each large removal waits for a storage commit."""
 WAITING_BYTES_MAX: Final = 64 << 20
 _EXHAUSTED_SHARE: Final = 3
 """On an exhausted disk, each part of a lease expiry may use the budget divided by this number.
@@ -171,7 +173,8 @@ class RemovalGate:
     ) -> None:
         if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
             raise _too_late()
-        fit = await self._measure(operation, ONE_KEY_BYTES_MAX, SMALL_KEYS_MAX)
+        keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)
+        fit = await self._measure(operation, ONE_KEY_BYTES_MAX, keys_max)
         if fit.is_whole:
             if isinstance(operation, Expire):
                 await self._join_group(self._small_expiries, batch, fit.size_bytes)

@@ -92,6 +92,23 @@ def test_concurrent_single_deletes_fit(run, full_node):
     run(work())
 
 
+def test_range_of_small_keys_waits_for_no_commit_in_a_mostly_empty_store(run, start_node):
+    """A size limit below 1 GiB alone does not make deletes of a few hundred keys run one storage commit apart."""
+
+    async def work():
+        async with start_node(storage=Selected(name="lmdb", settings={"size_max": 512 << 20})) as node:
+            node.parts.state.committer._delay_s = 3_600.0
+            assert node.parts.writes.space.removal_budget is not None
+            await asyncio.gather(*(node.store.propose(c.put(b"k%d" % number, b"v")) for number in range(300)))
+            await commit(node)
+            uncommitted = await node.store.propose(c.put(b"other", b"v"))
+            await node.store.propose(DELETE_ALL)
+            assert node.parts.machine.state.keys == 1
+            assert node.parts.machine.visible_revision < uncommitted.revision
+
+    run(work())
+
+
 def test_expired_lease_ends_in_parts(run, full_node):
     """A small lease that expires after it does not wait for its last part."""
 
