@@ -82,3 +82,30 @@ func TestStallOnAllMembersKeepsTheLeader(t *testing.T) {
 		t.Fatal(term, now)
 	}
 }
+
+// An entry that is slow on most members causes no transfer of leadership when one faster voter has applied it.
+func TestOneFasterVoterKeepsTheLeader(t *testing.T) {
+	testnode.Long(t)
+	t.Parallel()
+	c, leader := three(t, func(c *config.Config) { c.NodePatienceMS = 1_500 })
+	defer leader.node.Stall()()
+	defer c.others(leader)[0].node.Stall()()
+	term := leader.mustSubmit("stalls")[0].GetTerm()
+	time.Sleep(5 * time.Second) // several probes and NodePatienceMS; there is no event to wait for
+	if now := leader.engine.Standing().GetTerm(); now != term {
+		t.Fatal(term, now)
+	}
+}
+
+// A leader whose node hangs transfers leadership without waiting for a voter that has yet to apply earlier entries.
+func TestHungLeaderDoesNotWaitForALaggingVoter(t *testing.T) {
+	t.Parallel()
+	c, leader := three(t, func(c *config.Config) { c.NodePatienceMS, c.NodeTimeoutMS = 500, 240_000 })
+	lagging, healthy := c.others(leader)[0], c.others(leader)[1]
+	defer lagging.node.Stall()()
+	leader.mustSubmit("earlier")
+	agree(t, []*member{leader, healthy}, "earlier")
+	defer leader.node.Stall()()
+	leader.mustSubmit("stalls")
+	waitFor(t, "the transfer", func() bool { return healthy.engine.Status().GetRole() == pb.Role_ROLE_LEADER })
+}

@@ -179,7 +179,11 @@ func (e *Engine) bestFirst(servers []raft.Server) {
 		}
 		return -1
 	}
-	slices.SortStableFunc(servers, func(a, b raft.Server) int { return cmp.Compare(has(b), has(a)) })
+	// Among equal logs, the applied index decides. Otherwise two members whose nodes hang would choose each other.
+	applied := func(server raft.Server) uint64 { return e.probes.all[server.ID].said.GetAppliedIndex() }
+	slices.SortStableFunc(servers, func(a, b raft.Server) int {
+		return cmp.Or(cmp.Compare(has(b), has(a)), cmp.Compare(applied(b), applied(a)))
+	})
 }
 
 // Members returns the members as this one sees them: voters, then non-voters, each by node id.

@@ -127,7 +127,7 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 			return
 		case isNewCall:
 			pending, excused = running.raft.CommitIndex(), 0
-		case !e.haveOtherVotersApplied(running.raft, pending):
+		case !e.haveOtherVotersApplied(running, pending):
 			excused = busy
 		case busy > excused+patience && running.raft.State() == raft.Leader:
 			excused = busy
@@ -137,20 +137,23 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 	}
 }
 
-// haveOtherVotersApplied reports whether another voter is reachable, and all such voters have applied an index.
-func (e *Engine) haveOtherVotersApplied(raftNode *raft.Raft, index uint64) bool {
-	servers, reachable := voters(raftNode), 0
+// haveOtherVotersApplied reports whether more voters have applied the entries up to an index than are still applying
+// them, like this member. Voters that are unreachable or catching up do not show whether these entries are slow.
+func (e *Engine) haveOtherVotersApplied(running *running, index uint64) bool {
+	servers, ownApplied := voters(running.raft), running.feeder.Position()
+	applied, applying := 0, 0
 	e.probes.mu.Lock()
 	defer e.probes.mu.Unlock()
 	for _, server := range servers {
-		if response := e.probes.all[server.ID].said; response != nil {
-			if response.GetAppliedIndex() < index {
-				return false
-			}
-			reachable++
+		switch response := e.probes.all[server.ID].said; {
+		case response == nil:
+		case response.GetAppliedIndex() >= index:
+			applied++
+		case response.GetAppliedIndex() >= ownApplied && response.GetCommitIndex() >= index:
+			applying++
 		}
 	}
-	return reachable > 0
+	return applied > applying
 }
 
 func (e *Engine) keepProbing(ctx context.Context) {
