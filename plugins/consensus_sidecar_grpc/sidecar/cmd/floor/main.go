@@ -74,9 +74,15 @@ func start(c *config.Config) *raft.Raft {
 	disk := must(logstore.OpenDisk(c.Directory, c.LogSegmentBytes, report.Hclog(logger)))
 	store := must(logstore.Open(disk, noNode{}, config.Milliseconds(c.DiskTimeoutMS), c.CacheBytes))
 	port := must(peers.Listen(c, must(peers.NewGreeter(c, noNode{})), logger))
+	guards := peers.Guards{
+		Await:       store.Await,
+		CheckLeader: func([]byte, uint64, uint64, uint64) error { return nil },
+		CheckVote:   func() error { return nil },
+		MayLead:     func() bool { return true },
+	}
 	transport := peers.NewTransport(context.Background(), port.Raft(), config.Milliseconds(c.PeerTimeoutMS),
-		func() bool { return true }, report.Hclog(logger))
-	transport.Await, transport.Patience = store.Await, config.Milliseconds(c.LeaderLeaseTimeoutMS)/4
+		guards, report.Hclog(logger))
+	transport.Patience = config.Milliseconds(c.LeaderLeaseTimeoutMS) / 4
 	settings, snapshots := raft.DefaultConfig(), raft.NewDiscardSnapshotStore()
 	settings.LocalID, settings.Logger = raft.ServerID(c.NodeID), report.Hclog(logger)
 	settings.BatchApplyCh, settings.NoLegacyTelemetry, settings.SnapshotThreshold = true, true, math.MaxUint64

@@ -6,6 +6,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/logstore"
 	"raftkv/sidecar/internal/peerpb"
 	"raftkv/sidecar/internal/peers"
 )
@@ -47,4 +48,13 @@ func (e *Engine) ConnectToLeader() (peerpb.PeerClient, error) {
 		return nil, err
 	}
 	return e.calls.Ready(e.ctx, found.address)
+}
+
+// WrapDisk puts a wrapper between the log store and its disk. Call it right after Open.
+func (e *Engine) WrapDisk(wrap func(logstore.Disk) logstore.Disk) error {
+	outer, err := logstore.Open(wrap(e.store), e.faults, time.Hour, e.config.CacheBytes)
+	if err == nil {
+		outer.Base, e.store = e.store.Base, outer
+	}
+	return err
 }

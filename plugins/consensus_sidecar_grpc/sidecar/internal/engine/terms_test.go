@@ -33,8 +33,7 @@ func speakFor(t *testing.T, m *member) *voice {
 		t.Fatal(err)
 	}
 	t.Cleanup(port.Close)
-	mayLead := func() bool { return true }
-	transport := peers.NewTransport(context.Background(), port.Raft(), timeoutMS*time.Millisecond, mayLead, report.Hclog(quiet))
+	transport := peers.NewTransport(context.Background(), port.Raft(), timeoutMS*time.Millisecond, permissive, report.Hclog(quiet))
 	t.Cleanup(func() { _ = transport.Close() })
 	address := peers.Address{
 		HostPort: m.config.Advertise, DirectoryID: m.config.DirectoryID, NodeID: m.config.NodeID,

@@ -43,7 +43,7 @@ func openTransport(t *testing.T, m *member) *peers.Transport {
 		t.Fatal(err)
 	}
 	t.Cleanup(port.Close)
-	transport := peers.NewTransport(context.Background(), port.Raft(), patience, func() bool { return true }, report.Hclog(logger))
+	transport := peers.NewTransport(context.Background(), port.Raft(), patience, permissive, report.Hclog(logger))
 	t.Cleanup(func() { _ = transport.Close() })
 	return transport
 }

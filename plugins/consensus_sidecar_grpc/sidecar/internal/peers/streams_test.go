@@ -19,7 +19,7 @@ func TestLongMessagesGetMoreTime(t *testing.T) {
 	const timeout = time.Second
 	logger := report.Hclog(slog.New(slog.NewTextHandler(io.Discard, nil)))
 	layer := open(t, "n3", nil, 20_000).Raft()
-	caller := peers.NewTransport(context.Background(), layer, timeout, func() bool { return true }, logger)
+	caller := peers.NewTransport(context.Background(), layer, timeout, permissive, logger)
 	t.Cleanup(func() { _ = caller.Close() })
 	caller.Ask(peers.Standing{Leads: func(uint64) bool { return true }})
 	go func() {

@@ -28,6 +28,7 @@ var ErrMustNotLead = errors.New("its data is faulty, so it must not lead")
 // them back: incoming heartbeats, and entries sent after this member was deposed.
 type Transport struct {
 	*raft.NetworkTransport
+	Guards
 	port    *Port
 	ctx     context.Context // cancelled before Raft shuts down
 	checked chan raft.RPC
@@ -45,16 +46,10 @@ type Transport struct {
 	OnInstall func(bytes int64)
 	// Holds reports whether this log has a committed entry, so that a snapshot up to it is not needed.
 	Holds func(index, term uint64) bool
-	// CheckLeader returns an error if the entry that a leader has at an index contradicts a committed one.
-	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
-	// CheckVote returns an error while this member must not vote.
-	CheckVote func() error
 	// IsBehind reports whether a log with the given last entry is newer than this member's.
 	IsBehind func(index, term uint64) bool
 	// Rebase adapts an append to a trimmed log.
 	Rebase func(*raft.AppendEntriesRequest)
-	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
-	Await func(index uint64)
 	// Taken waits up to limit until the node has accepted entries up to index, or is ready for more.
 	Taken func(index uint64, limit time.Duration)
 	// TakeOver is the timeout for a member's response to TimeoutNow.
@@ -63,9 +58,20 @@ type Transport struct {
 	// leader's lease.
 	Patience time.Duration
 
-	mayLead     func() bool
 	standing    atomic.Pointer[Standing]
 	abstentions atomic.Int32 // calls of Abstain that are in force
+}
+
+// Guards are the hooks without which acknowledged writes could be lost. All are required.
+type Guards struct {
+	// Await waits until this log has synced an entry. Raft itself assumes that the leader's log is synced.
+	Await func(index uint64)
+	// CheckLeader returns an error if the entry that a leader has at an index contradicts a committed one.
+	CheckLeader func(leader []byte, leaderTerm, index, term uint64) error
+	// CheckVote returns an error while this member must not vote.
+	CheckVote func() error
+	// MayLead is called whenever this member is about to lead.
+	MayLead func() bool
 }
 
 // Standing gives access to this member's state in Raft.
@@ -111,12 +117,16 @@ func StandingOf(member *raft.Raft) Standing {
 	}
 }
 
-// NewTransport returns a transport over a port. It calls `mayLead` whenever this member is about to lead.
-func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, mayLead func() bool, logger hclog.Logger,
+// NewTransport returns a transport over a port. It panics if a guard is missing.
+func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, guards Guards, logger hclog.Logger,
 ) *Transport {
+	if guards.Await == nil || guards.CheckLeader == nil || guards.CheckVote == nil || guards.MayLead == nil {
+		panic(fmt.Sprintf("peers: a transport needs all its guards, but got %+v", guards))
+	}
 	t := &Transport{
-		port: layer.port,
-		ctx:  ctx,
+		Guards: guards,
+		port:   layer.port,
+		ctx:    ctx,
 		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream:          layer,
 			MaxPool:         pooledMax,
@@ -132,12 +142,7 @@ func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, 
 		Holds:     func(uint64, uint64) bool { return false },
 		IsBehind:  func(uint64, uint64) bool { return false },
 		Rebase:    func(*raft.AppendEntriesRequest) {},
-		Await:     func(uint64) {},
 		Taken:     func(uint64, time.Duration) {},
-		mayLead:   mayLead,
-
-		CheckLeader: func([]byte, uint64, uint64, uint64) error { return nil },
-		CheckVote:   func() error { return nil },
 	}
 	go t.check()
 	return t
@@ -297,7 +302,7 @@ func commitCompared(request *raft.AppendEntriesRequest) {
 func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestPreVoteRequest,
 	answer *raft.RequestPreVoteResponse,
 ) error {
-	if !t.mayLead() || t.Abstains() {
+	if !t.MayLead() || t.Abstains() {
 		answer.Term = request.Term
 		return nil
 	}
@@ -308,7 +313,7 @@ func (t *Transport) RequestPreVote(id raft.ServerID, target raft.ServerAddress, 
 func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, request *raft.RequestVoteRequest,
 	answer *raft.RequestVoteResponse,
 ) error {
-	if !t.mayLead() || t.Abstains() {
+	if !t.MayLead() || t.Abstains() {
 		answer.Term = request.Term
 		return nil
 	}
@@ -509,7 +514,7 @@ func (t *Transport) refuse(command any) error {
 		if err := t.CheckVote(); err != nil {
 			return err
 		}
-		if !t.mayLead() {
+		if !t.MayLead() {
 			return ErrMustNotLead
 		}
 		if t.Abstains() {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"reflect"
 	"strings"
 	"testing"
 	"time"
@@ -17,10 +18,18 @@ import (
 	"raftkv/sidecar/internal/report"
 )
 
+// permissive guards let everything pass.
+var permissive = peers.Guards{
+	Await:       func(uint64) {},
+	CheckLeader: func([]byte, uint64, uint64, uint64) error { return nil },
+	CheckVote:   func() error { return nil },
+	MayLead:     func() bool { return true },
+}
+
 func transport(t *testing.T, port *peers.Port) *peers.Transport {
 	t.Helper()
 	logger := report.Hclog(slog.New(slog.NewTextHandler(io.Discard, nil)))
-	made := peers.NewTransport(context.Background(), port.Raft(), 20*time.Second, func() bool { return true }, logger)
+	made := peers.NewTransport(context.Background(), port.Raft(), 20*time.Second, permissive, logger)
 	t.Cleanup(func() { _ = made.Close() })
 	return made
 }
@@ -266,5 +275,22 @@ func TestConfirm(t *testing.T) {
 		if caller.Confirm("n2", address, term) != confirmed {
 			t.Fatal(term)
 		}
+	}
+}
+
+// A transport cannot be created without one of its guards.
+func TestEveryGuardIsRequired(t *testing.T) {
+	port := open(t, "n1", nil, 20_000)
+	for _, field := range reflect.VisibleFields(reflect.TypeOf(permissive)) {
+		t.Run(field.Name, func(t *testing.T) {
+			guards := permissive
+			reflect.ValueOf(&guards).Elem().FieldByIndex(field.Index).SetZero()
+			defer func() {
+				if message, _ := recover().(string); !strings.Contains(message, field.Name+":<nil>") {
+					t.Fatalf("the missing guard was not reported: %q", message)
+				}
+			}()
+			peers.NewTransport(context.Background(), port.Raft(), time.Second, guards, nil)
+		})
 	}
 }
