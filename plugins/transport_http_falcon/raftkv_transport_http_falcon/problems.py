@@ -56,9 +56,9 @@ class Problem(Exception):
         self.headers = dict(headers or {})
         self.members = dict(members or {})
         if status == 401:
-            self.headers["www-authenticate"] = "Bearer"
+            self.headers.setdefault("www-authenticate", "Bearer")
         elif status in (429, 503):
-            self.headers["retry-after"] = _RETRY_AFTER_S
+            self.headers.setdefault("retry-after", _RETRY_AFTER_S)
 
     def body(self) -> bytes:
         return msgspec.json.encode(

@@ -92,3 +92,10 @@ def test_unusable_settings_of_gunicorn_are_refused(tmp_path: Path, gunicorn: str
 def test_gunicorns_variable_gets_a_warning(tmp_path: Path) -> None:
     """GUNICORN_CMD_ARGS is not ignored silently."""
     assert "warning: GUNICORN_CMD_ARGS is ignored" in check(tmp_path, GUNICORN_CMD_ARGS="--workers 3")[1]
+
+
+def test_on_reload_gets_a_warning(tmp_path: Path) -> None:
+    """A file with `on_reload` loads, although that hook never runs."""
+    status, text = check(tmp_path, gunicorn="def on_reload(server): ...")
+    assert status == 0
+    assert "warning: gunicorn's hook on_reload never runs" in text

@@ -387,6 +387,22 @@ def test_hooks_of_a_config_file_run_beside_ours(gunicorn: Start, tmp_path: Path)
 
 
 @pytest.mark.long
+def test_info_lines_of_hooks_are_logged(gunicorn: Start, tmp_path: Path) -> None:
+    """The log has the hooks' info lines and a warning about `on_reload`, but not gunicorn's own steps."""
+    (file := tmp_path / "gunicorn.conf.py").write_text(
+        "def when_ready(server): server.log.info('hook of the %s', 'master')\n"
+        "def post_worker_init(worker): worker.log.info('hook of a worker')\n"
+        "def on_reload(server): ..."
+    )
+    server = gunicorn(gunicorn_config_file=str(file))
+    assert server.stop() == 0
+    assert "hook of the master" in server.output()
+    assert "hook of a worker" in server.output()
+    assert server.output().count("gunicorn.error") == 2
+    assert "on_reload never runs" in server.output()
+
+
+@pytest.mark.long
 def test_user_signals_harm_no_process(tmp_path: Path) -> None:
     """After SIGUSR1 and SIGUSR2 to every process of a node, the same processes serve."""
     with Deployment(tmp_path, storage="memory").started() as node:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
+from types import MethodType
 from typing import Any
 
 import falcon
@@ -287,6 +289,55 @@ def test_a_failure_after_a_write_is_unknown(method: str, path: str, headers: Any
 
     result = asyncio.run(request())
     assert (result.status_code, result.json["outcome"]) == (status, outcome)
+
+
+class Refuser:
+    """Sets headers and raises an error in one of its hooks."""
+
+    def __init__(self, hook: str, error: Exception, headers: dict[str, str] | None = None) -> None:
+        async def refuse(_self: Refuser, req: Any, resp: Any, *_rest: Any) -> None:
+            resp.set_headers(headers or {})
+            if req.get_header("X-Write"):
+                await req.store.propose(commands.add(b"count", 1))
+            raise error
+
+        setattr(self, f"process_{hook}", MethodType(refuse, self))
+
+
+@pytest.mark.parametrize(
+    ("error", "headers", "name", "value"),
+    [
+        (falcon.HTTPTooManyRequests(retry_after=60), {"Retry-After": "5"}, "retry-after", "60"),
+        (falcon.HTTPServiceUnavailable(), {"Retry-After": "5"}, "retry-after", "5"),
+        (falcon.HTTPServiceUnavailable(), {}, "retry-after", "1"),
+        (falcon.HTTPUnauthorized(challenges=["Basic", "Digest"]), {}, "www-authenticate", "Basic, Digest"),
+        (falcon.HTTPUnauthorized(), {"WWW-Authenticate": "Basic"}, "www-authenticate", "Basic"),
+        (falcon.HTTPUnauthorized(), {}, "www-authenticate", "Bearer"),
+    ],
+)
+def test_refusal_keeps_its_headers(serve: Any, error: Exception, headers: Any, name: str, value: str) -> None:
+    """A header of the error wins over one of the response, and both win over the default."""
+    assert serve(Refuser("request", error, headers)).get("/v1/kv/a").headers[name] == value
+
+
+@pytest.mark.parametrize(
+    ("hook", "status", "method", "headers", "outcome", "retryable"),
+    [
+        ("request", 429, "PUT", {}, "not_applied", True),
+        ("resource", 503, "PUT", {}, "not_applied", True),
+        ("request", 403, "PUT", {}, "not_applied", False),
+        ("resource", 429, "PUT", {"X-Write": "1"}, "unknown", False),
+        ("response", 503, "PUT", {}, "unknown", False),
+        ("response", 429, "GET", {}, "not_applied", False),
+    ],
+)
+def test_refusal_is_retryable_only_before_the_responder(
+    serve: Any, *, hook: str, status: int, method: str, headers: Any, outcome: str, retryable: bool
+) -> None:
+    """Middleware's 429 and 503 are retryable unless the responder has run or the request has written."""
+    answer = serve(Refuser(hook, falcon.HTTPError(status))).request(method, "/v1/kv/a", None, headers)
+    problem = json.loads(answer.body)
+    assert (answer.status, problem["outcome"], problem["retryable"]) == (status, outcome, retryable)
 
 
 def test_the_test_kit_has_users() -> None:

@@ -79,6 +79,29 @@ def test_malformed_trace_headers_are_not_logged(
     assert "hidden" not in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("excluded", "traced"),
+    [
+        ("", ["/livez", "/metrics", "/v1/kv/{key}"]),
+        ("^/(livez|readyz|metrics)$", ["/v1/kv/{key}"]),
+        ("nothing, metrics ,", ["/livez"]),
+        ("*,http://127.0.0.1.*/livez", ["/metrics", "/v1/kv/{key}"]),
+    ],
+)
+def test_excluded_urls_get_no_span(
+    serve: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, excluded: str, traced: list[str]
+) -> None:
+    """A pattern may match the path or the URL. An empty one excludes nothing, and an invalid one gets a warning."""
+    provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", provider)
+    monkeypatch.setenv("OTEL_PYTHON_EXCLUDED_URLS", excluded)
+    served = serve(Tracing(None))
+    assert [served.get(path).status for path in ("/livez", "/metrics", "/v1/kv/metrics")] == [200, 200, 404]
+    assert [span.attributes["http.route"] for span in exporter.get_finished_spans()] == traced
+    assert ("'*' is ignored" in caplog.text) == excluded.startswith("*")
+
+
 def test_a_missing_exporter_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error lists the installed exporters."""
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "nothing")

@@ -18,7 +18,7 @@ from raftkv_transport_http_falcon.api.service import Service
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
-from raftkv_transport_http_falcon.serving.gunicorn_config import environment_warnings, read_gunicorn_config
+from raftkv_transport_http_falcon.serving.gunicorn_config import find_ignored_settings, read_gunicorn_config
 from raftkv_transport_http_falcon.serving.middleware import make_middleware
 from raftkv_transport_http_falcon.serving.plugin_routes import (
     add_route,
@@ -47,9 +47,8 @@ def dry_run(config: Config, registry: Registry) -> list[str]:
     """Load the routes, middleware and gunicorn configuration without serving, and return warnings."""
     table = next(selected.settings for selected in config.transports if selected.name == "http")
     settings = msgspec.convert(table, HttpSettings)
-    read_gunicorn_config(settings.gunicorn_config_file)
     warnings = [
-        *environment_warnings(),
+        *find_ignored_settings(read_gunicorn_config(settings.gunicorn_config_file)),
         *_check_routes(Service(config, settings, Counters(route_labels(), 1)), registry),
     ]
     for name, component in make_middleware(config, registry).items():

@@ -85,6 +85,11 @@ class _ResponseCheck:
 async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
     call: _Call = req.scope[_CALL]
     problem = to_problem(req, error)
+    if isinstance(error, falcon.HTTPError):
+        problem.retryable = problem.status in (429, 503) and not call.has_responder_run
+        # A plugin's headers, on the error or on the response, replace our defaults.
+        resp.set_headers(error.headers or {})
+        problem.headers = {name: resp.fields.get(name, value) for name, value in problem.headers.items()}
     if req.scope[WRITES] and error is not call.own_problem and problem.outcome == "not_applied":
         problem.outcome, problem.retryable = "unknown", False
     set_problem(req, resp, problem)
@@ -103,6 +108,7 @@ class _Call:
         self.parameters: dict[str, Any] = {}
         self.own_problem: Problem | None = None
         """The failure of one of our own responders, whose outcome is exact."""
+        self.has_responder_run = False
         self._router = router
         self._original_method, self._original_path = scope["method"], scope["path"]
         self._send = send
@@ -143,6 +149,7 @@ class _Call:
 
     async def respond(self, req: Request, resp: Response, /, **parameters: Any) -> None:
         assert self.handler is not None
+        self.has_responder_run = True
         headers = dict(resp.fields)
         respond = self._respond_for_plugin if self.handler.is_plugin else self._respond_for_api
         try:

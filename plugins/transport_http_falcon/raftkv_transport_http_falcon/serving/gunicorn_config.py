@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import reason_of
 
-__all__ = ["environment_warnings", "merge_settings", "read_gunicorn_config"]
+__all__ = ["find_ignored_settings", "merge_settings", "read_gunicorn_config"]
 
 _HONOURED: Final = frozenset(
     {
@@ -48,10 +48,16 @@ _REMEDIES: Final = {
 _REMEDY_OF: Final = {name: remedy for remedy, names in _REMEDIES.items() for name in names}
 
 
-def environment_warnings() -> list[str]:
-    if not os.environ.get("GUNICORN_CMD_ARGS"):
-        return []
-    return ["GUNICORN_CMD_ARGS is ignored; use the options of [transport.http], and gunicorn_config_file for hooks"]
+def find_ignored_settings(from_file: Mapping[str, Any]) -> list[str]:
+    """Return a warning for each setting of the environment or the file that is accepted but has no effect."""
+    warnings = []
+    if os.environ.get("GUNICORN_CMD_ARGS"):
+        warnings.append(
+            "GUNICORN_CMD_ARGS is ignored; use the options of [transport.http], and gunicorn_config_file for hooks"
+        )
+    if "on_reload" in from_file:
+        warnings.append("gunicorn's hook on_reload never runs, because a node does not reload; use on_starting")
+    return warnings
 
 
 def read_gunicorn_config(path: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ import logging
 import math
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -38,7 +39,7 @@ from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Connect, Site
 from raftkv_transport_http_falcon.serving.gunicorn_config import (
-    environment_warnings,
+    find_ignored_settings,
     merge_settings,
     read_gunicorn_config,
 )
@@ -173,8 +174,12 @@ class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
         super().setup(cfg)
         self.error_log.handlers.clear()
         self.error_log.propagate = True
-        if self.loglevel == logging.INFO:
-            self.error_log.setLevel(logging.WARNING)  # gunicorn logs every step at this level
+
+    def info(self, msg: object, *arguments: object, **options: Any) -> None:
+        """Log a hook's message. gunicorn logs each of its own steps here too, which only the level `debug` shows."""
+        caller = sys._getframe(1).f_globals.get("__name__", "")
+        if self.loglevel == logging.DEBUG or not caller.startswith("gunicorn."):
+            super().info(msg, *arguments, **options)
 
 
 def _after_fork(arbiter: Arbiter, worker: HttpWorker) -> None:
@@ -199,7 +204,7 @@ def serve(config: Config, connect: Connect) -> int:
     settings = msgspec.convert(table, HttpSettings)
     refresh = hold_files(settings, [settings.token_file, settings.join_token_file])
     from_file = read_gunicorn_config(settings.gunicorn_config_file)
-    for warning in environment_warnings():
+    for warning in find_ignored_settings(from_file):
         _logger.warning(warning)
     wait_for_node()
     start_heartbeat("transport http")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import threading
 from importlib.metadata import EntryPoint, entry_points
 from typing import Any, Final
@@ -34,6 +35,8 @@ _OTLP_EXPORTERS: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_prot
 _HEADER_PARSERS: Final = ("opentelemetry.baggage", "opentelemetry.trace.span")
 """Loggers that warn of each malformed header of any caller, and quote it."""
 
+_logger = logging.getLogger("raftkv.http")
+
 
 class Tracing:
     """OpenTelemetry middleware. Uses the tracer provider that a gunicorn hook has set, or else creates one."""
@@ -43,6 +46,7 @@ class Tracing:
             logging.getLogger(name).setLevel(logging.ERROR)
         self._is_configured = not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
         self._exporters = [] if self._is_configured else _find_exporters()
+        self._excluded = _read_excluded_urls()
         self._provider: TracerProvider | None = None
         self._tracer = trace.get_tracer("raftkv", __version__)
 
@@ -58,6 +62,8 @@ class Tracing:
             await asyncio.to_thread(flush.join, FLUSH_TIMEOUT_S)
 
     async def process_request(self, req: Request, _resp: Response) -> None:
+        if self._excluded and self._is_excluded(req):
+            return
         parent = propagate.extract(req.headers, context.Context())
         span = self._tracer.start_span(req.method, parent, trace.SpanKind.SERVER)
         req.scope[_SPAN] = span, context.attach(trace.set_span_in_context(span, parent))
@@ -65,13 +71,28 @@ class Tracing:
             req.scope[TRACE_ID] = trace.format_trace_id(span.get_span_context().trace_id)
 
     async def process_response(self, req: Request, resp: Response, _resource: object, _succeeded: bool) -> None:
-        if _SPAN not in req.scope:  # earlier middleware has responded
+        if _SPAN not in req.scope:  # it is excluded, or earlier middleware has responded
             return
         span, token = req.scope.pop(_SPAN)
         context.detach(token)
         if span.is_recording():
             _describe(span, req, resp.status_code)
         span.end()
+
+    def _is_excluded(self, req: Request) -> bool:
+        """Match the path, as OpenTelemetry's Falcon instrumentation does, and the URL, as its ASGI one does."""
+        url = f"{req.scheme}://{req.netloc}{req.path}"
+        return any(pattern.search(req.path) or pattern.search(url) for pattern in self._excluded)
+
+
+def _read_excluded_urls() -> list[re.Pattern[str]]:
+    patterns = []
+    for text in filter(None, map(str.strip, os.environ.get("OTEL_PYTHON_EXCLUDED_URLS", "").split(","))):
+        try:
+            patterns.append(re.compile(text))
+        except re.error as error:
+            _logger.warning("OTEL_PYTHON_EXCLUDED_URLS: %r is ignored (%s); write a regular expression", text, error)
+    return patterns
 
 
 def _describe(span: trace.Span, req: Request, status: int) -> None:
