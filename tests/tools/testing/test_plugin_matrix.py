@@ -23,12 +23,20 @@ def test_launcher_finds_the_tests_of_its_plugins() -> None:
     assert "tests/integration/test_plugin_matrix.py: 1\n" in done.stdout
 
 
-def test_name_of_a_python_alone_tests_the_default_plugins() -> None:
+@pytest.mark.parametrize("python", ["py", "py312", "py315", "py3.12", "3.12", "py314t"])
+def test_name_of_a_python_alone_tests_the_default_plugins(python: str) -> None:
     """`tox -e py312` does not pass without a test."""
-    assert find_tests("py312") == find_tests("lmdb-pysyncobj")
+    assert find_tests(python) == find_tests("lmdb-pysyncobj")
 
 
 def test_two_plugins_of_one_kind_are_refused() -> None:
     """The message names the kind."""
     with pytest.raises(SystemExit, match="must name one storage plugin"):
         find_tests("lmdb-memory-solo")
+
+
+@pytest.mark.parametrize(("name", "factor"), [("rocksdb-solo", "rocksdb"), ("py312-lmdb-pysync", "pysync")])
+def test_unknown_factor_is_refused(name: str, factor: str) -> None:
+    """A new or misspelt plugin is not replaced by the default."""
+    with pytest.raises(SystemExit, match=f"unknown factor '{factor}'; use .*lmdb"):
+        find_tests(name)
