@@ -66,7 +66,7 @@ class Database:
         self.reads: set[LmdbRead] = set()
         """The open read transactions."""
         self._writing = False
-        self._closed = False
+        self._closed = self._refuses_reads = False
         self._map_fixed = False
         self.may_exceed_limit = False
         """Whether the next write transaction may grow the file beyond `size_max`."""
@@ -90,7 +90,7 @@ class Database:
 
     def read(self) -> LmdbRead:
         with self.lock:
-            if self._closed:
+            if self._refuses_reads:
                 raise StorageError(_CLOSED)
             if self.read_ahead.until_s:
                 self.read_ahead.end_if_due()
@@ -305,12 +305,17 @@ class Database:
 
     # ---------------------------------------------------------------- shutdown
 
+    def retire(self) -> None:
+        """Refuse new read transactions, so that the store can be closed once `reads_open` is 0."""
+        with self.lock:
+            self._refuses_reads = True
+
     def close(self) -> None:
         """Close the store. This waits for an open write transaction, which its own thread must close."""
         with self.lock:
             if self._closed:
                 return
-            self._closed = True
+            self._closed = self._refuses_reads = True
             for read in self.reads:
                 read.ended = "ended with its storage, which was closed"
             self.reads.clear()

@@ -17,6 +17,7 @@ snapshot, so the file grows if one stays open during writes.
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,6 +52,8 @@ class LmdbStorage(Storage):
     value_bytes_max = LARGE_ROW_BYTES_MAX
 
     def __init__(self, directory: Path, settings: LmdbSettings) -> None:
+        self._switch_lock = threading.Lock()
+        """Keeps `activate` from replacing the database while another thread measures it."""
         self.commits_at_risk = 0 if settings.metasync else 1
         self._directory = directory
         self._settings = settings
@@ -117,7 +120,8 @@ class LmdbStorage(Storage):
         The reserve file already reduces the file system's free space; here it is also subtracted from the store's own
         size limit.
         """
-        pages = self._database.pages()
+        with self._switch_lock:
+            pages = self._database.pages()
         free, limit = pages.free_bytes + self._growth_bytes(pages), self._database.limit_bytes or 0
         held = self._reserve.size_bytes if self._reserve.held else 0
         if limit:
@@ -161,8 +165,10 @@ class LmdbStorage(Storage):
         self._database.check_readers()
 
     def figures(self) -> dict[str, int | float]:
+        with self._switch_lock:
+            metrics = self._database.metrics()
         return {
-            **self._database.metrics(),
+            **metrics,
             "generation": self.generation,
             "generations_retired": len(self._retired),
             "reserve_bytes": self._reserve.size_bytes if self._reserve.held else 0,
@@ -180,10 +186,10 @@ class LmdbStorage(Storage):
 
         The writer does this, because freeing a large file takes time.
         """
-        for database in self._retired:
+        for database in self._retired.copy():
             if not database.reads_open:
                 database.close()
-        self._retired = [database for database in self._retired if database.reads_open]
+                self._retired.remove(database)
 
 
 class _LmdbRestore(Restore):
@@ -207,7 +213,9 @@ class _LmdbRestore(Restore):
         live = Database(storage._generations.finish(), storage._settings)
         storage._generations.switch()
         storage._retired.append(storage._database)
-        storage._database, storage._restore, self._database = live, None, None
+        with storage._switch_lock:
+            storage._database, storage._restore, self._database = live, None, None
+        storage._retired[-1].retire()
         storage._generations.tidy()
         storage._close_retired()
 

@@ -1,0 +1,27 @@
+"""A read that overlaps with the activation of a restore."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
+from raftkv_storage_lmdb.plugin import LmdbSettings
+
+from raftkv_testing.storage import contents, fill
+
+
+def test_read_does_not_begin_on_a_replaced_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A thread that was preempted in `read` moves to the new store, because the writer may be closing the old one."""
+    with closing(LmdbStorage(tmp_path, LmdbSettings(reserve_bytes=0))) as storage, storage.read():
+        restore = storage.begin_restore()
+        fill(restore, {"kv": {b"new": b"1"}})
+        read_old = storage._database.read
+
+        def read_after_activation() -> object:
+            restore.activate()
+            return read_old()
+
+        monkeypatch.setattr(storage._database, "read", read_after_activation)
+        assert contents(storage) == {"kv": {b"new": b"1"}}
