@@ -10,7 +10,8 @@ claims, because capabilities that are not claimed are not tested:
       claimed      durable
       not claimed  shared_readers: 9 tests do not apply
 
-For a consensus engine that is not `simulatable`, it also lists each promise that applies but was NOT CHECKED.
+For a consensus engine that is not `simulatable`, it also lists each promise that applies but was NOT CHECKED. For a
+storage engine, it says so if power losses could not be simulated.
 
 The name of a capability selects its tests: `pytest -k durable`.
 """
@@ -48,19 +49,26 @@ class Contracts:
             self._found[parent.nodeid] = _described(parent.obj, f"{name} ({path})")
         item.extra_keyword_matches.update(getattr(getattr(item, "function", None), "needs_capabilities", ()))
 
+    def pytest_runtest_teardown(self, item: pytest.Item) -> None:
+        parent = item.getparent(pytest.Class)
+        unchecked = getattr(getattr(item, "instance", None), "unchecked", "")
+        if unchecked and parent is not None and parent.nodeid in self._found:
+            self._found[parent.nodeid].append(f"  NOT CHECKED  {unchecked}")
+
     def pytest_sessionfinish(self) -> None:
         if hasattr(self._config, "workeroutput"):
             self._config.workeroutput[_SENT] = self._found
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:
-        self._found.update(getattr(node, "workeroutput", {}).get(_SENT, {}))
+        for nodeid, lines in getattr(node, "workeroutput", {}).get(_SENT, {}).items():
+            self._found.setdefault(nodeid, []).extend(lines)
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         if self._found:
             terminalreporter.section("contracts")
         for nodeid in sorted(self._found):
-            for line in self._found[nodeid]:
+            for line in dict.fromkeys(self._found[nodeid]):
                 terminalreporter.write_line(line)
 
 

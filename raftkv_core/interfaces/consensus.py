@@ -501,6 +501,9 @@ class Consensus(ABC):
 
         This node must apply index I soon, even right after an election without writes (see `Machine.advance`). Raise
         Unavailable if no such index is available in time, or if the engine does not support the level.
+
+        Calls overlap. A call must not share a request that was sent before it began: the response may miss a write
+        that was acknowledged in between.
         """
 
     @abstractmethod

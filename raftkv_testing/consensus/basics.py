@@ -11,7 +11,7 @@ from raftkv_core.errors import ConfigError, InvalidRequest, NotApplied, OutcomeU
 from raftkv_core.interfaces.consensus import Level, Member, Position
 from raftkv_core.limits import ENTRY_BYTES_MAX
 from raftkv_testing.consensus.cluster import LIMIT_S, ClusterMember, ClusterUnderTest, until
-from raftkv_testing.consensus.kit import ConsensusKit, on_cluster, unless
+from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster, unless
 
 __all__ = ["BasicsContract"]
 
@@ -47,14 +47,15 @@ class BasicsContract(ConsensusKit):
 
     @on_cluster()
     async def test_a_damaged_entry_is_refused(self, cluster: ClusterUnderTest) -> None:
-        """An entry with a wrong checksum is NotApplied and reaches no node, because it would be replayed forever."""
+        """A corrupt entry is NotApplied and reaches no node, because it would be replayed forever."""
         for member in cluster.members.values():
-            damaged = bytearray(cluster.new_entry(member))
-            damaged[-1] ^= 1
-            submission = await member.submit(bytes(damaged))
-            assert isinstance(submission.error, NotApplied), (
-                f"a damaged entry was taken on {member}: `submit` refuses it with NotApplied (see `check_entry`)"
-            )
+            small, large = cluster.new_entry(member), cluster.new_entry(member, 300_000)
+            for damaged in (_flip_last_bit(small), _flip_last_bit(large), small[:-1], b""):
+                assert member.engine.place(damaged) is None, "`place` must return None for a damaged entry"
+                submission = await member.submit(damaged)
+                assert isinstance(submission.error, NotApplied), (
+                    f"a damaged entry was taken on {member}: `submit` refuses it with NotApplied (see `check_entry`)"
+                )
             await member.write()
 
     @on_cluster()
@@ -140,12 +141,12 @@ class BasicsContract(ConsensusKit):
     async def test_nothing_is_served_before_start_and_after_stop(self, cluster: ClusterUnderTest) -> None:
         """`submit` raises NotApplied and `read_index` Unavailable; `stop` without `start` is allowed."""
         cluster.first.make()
-        await _refuses(cluster.first, "before `start`")
+        await _refuses(cluster, cluster.first, "before `start`")
         await cluster.first.stop()
         await cluster.start()
         for member in cluster.members.values():
             await member.stop()
-            await _refuses(member, "after `stop`")
+            await _refuses(cluster, member, "after `stop`")
 
     @on_cluster()
     async def test_levels_that_are_not_claimed_are_unavailable(self, cluster: ClusterUnderTest) -> None:
@@ -209,6 +210,29 @@ class BasicsContract(ConsensusKit):
                 f"{member} names the members {member.engine.members()}, but they are {cluster.configured}"
             )
 
+    @unless("replicated")
+    @on_cluster(started=False)
+    async def test_member_has_its_advertised_address(self, cluster: ClusterUnderTest) -> None:
+        """A node that listens on another address still reports the advertised one."""
+        advertised = cluster.configured[0].address
+        cluster.first.bind = advertised.replace("127.0.0.1", "localhost")
+        await cluster.start()
+        engine = cluster.first.engine
+        addresses = {each.address for each in engine.members()} | {each.address for each in engine.member_statuses()}
+        assert addresses == {advertised}, f"a member's address is `advertise`, not `bind`: {addresses}"
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_new_entries_have_the_leaders_term(self, cluster: ClusterUnderTest) -> None:
+        """An entry has the term of the leader that accepted it, so no position is given to two entries."""
+        for _ in range(2):
+            leader = await cluster.leader()
+            position, term = (await leader.write()).applied, leader.engine.status().term
+            assert position is not None
+            assert position.term == term, f"the entry at {position} must have its leader's term {term}"
+            await leader.stop()
+            await leader.start()
+
     @on_cluster(base=Position(50, 4))
     async def test_a_log_may_begin_above_nothing(self, cluster: ClusterUnderTest) -> None:
         """A log can start above index 0, as after a change of engine: indexes continue, and terms never decrease."""
@@ -265,11 +289,16 @@ class BasicsContract(ConsensusKit):
             )
 
 
-async def _refuses(member: ClusterMember, when: str) -> None:
+def _flip_last_bit(entry: bytes) -> bytes:
+    return entry[:-1] + bytes([entry[-1] ^ 1])
+
+
+async def _refuses(cluster: ClusterUnderTest, member: ClusterMember, when: str) -> None:
     role = member.engine.status().role
     assert role in ("starting", "stopped"), f"{when} the role is starting or stopped, not {role}"
+    assert member.engine.place(cluster.new_entry(member)) is None, f"{when} `place` must return None"
     try:
-        await member.engine.submit(b"anything", 0.2)
+        await member.engine.submit(cluster.new_entry(member), 0.2)
     except NotApplied:
         pass
     else:

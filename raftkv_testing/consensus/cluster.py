@@ -77,6 +77,8 @@ class ClusterMember:
     def __init__(self, cluster: ClusterUnderTest, node: SimulatedNode | RealNode, stored: Stored) -> None:
         self.node_id = node.node_id
         self.running = False
+        self.bind = ""
+        """The address to listen on from the next start, if it is not the advertised address."""
         self._has_run = False
         self._cluster = cluster
         self._node = node
@@ -133,7 +135,16 @@ class ClusterMember:
         )
         life.on_end = self._ended
         vars(self).pop("engine", None)  # drop the stopped engine, even if creating the new one fails
-        self.engine = self._cluster.kit.make_member(life.context)
+        context = replace(
+            life.context,
+            bind=self.bind or life.context.bind,
+            describe=self.node_id.encode,
+            answer_member=self._answer_member,
+        )
+        self.engine = self._cluster.kit.make_member(context)
+
+    async def _answer_member(self, request: bytes) -> bytes:
+        return request + self.node_id.encode()
 
     async def start(self, *, bootstrap: Sequence[Member] | None = None, room: int | None = None) -> None:
         """Create and start the member; `bootstrap` lists the members of a new cluster."""
@@ -189,6 +200,11 @@ class ClusterMember:
 
     async def stop(self, *, transfer: bool = False) -> None:
         """Shut the member down gracefully, as a real node does."""
+        await self.stop_engine(transfer=transfer)
+        self.end_process()
+
+    async def stop_engine(self, *, transfer: bool = False) -> None:
+        """Call the engine's `stop`, and check that it and all pending calls end in time."""
         stopping = self.engine.stop(transfer=transfer, deadline_s=3.0)
         await within(stopping, "`stop` must end within its deadline", 3.0 + self.grace_s)
         self.machine.stopped = True
@@ -197,6 +213,9 @@ class ClusterMember:
             lambda: "`stop` must end the calls in flight: submit with OutcomeUnknown, read_index with Unavailable",
             self.grace_s,
         )
+
+    def end_process(self) -> None:
+        """Release the tasks, sockets and log that a stopped engine has left."""
         self._node.end()
 
     def kill(self) -> None:

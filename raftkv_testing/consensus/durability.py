@@ -6,8 +6,10 @@ import asyncio
 from contextlib import suppress
 
 from raftkv_core.errors import Unavailable
+from raftkv_core.interfaces.consensus import Position
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster
+from raftkv_testing.simulation.context import SEGMENT_BYTES
 
 __all__ = ["DurabilityContract"]
 
@@ -41,19 +43,54 @@ class DurabilityContract(ConsensusKit):
     @on_cluster(seeds=4)
     async def test_a_power_loss_loses_nothing_acknowledged(self, cluster: ClusterUnderTest) -> None:
         """All members lose power during writes; any majority then has every acknowledged entry."""
-        choice = cluster.simulation.random
+        await _lose_power_during_writes(cluster)
+
+    @needs("simulatable")
+    @on_cluster(base=Position(50, 4))
+    async def test_power_loss_after_a_change_of_engine_loses_nothing(self, cluster: ClusterUnderTest) -> None:
+        """A log that starts after existing data keeps every acknowledged entry through power losses."""
+        await _lose_power_during_writes(cluster)
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_stalled_disks_commit_nothing(self, cluster: ClusterUnderTest) -> None:
+        """While no disk responds, requests and `stop` end in time with true outcomes, and nothing is committed."""
+        leader = await cluster.leader()
+        await leader.write()
+        await cluster.settle()
+        last_index = leader.engine.status().last_index
+        for member in cluster.running:
+            member.node.executor.stalled = True
+        for _ in range(4):  # with and without `place`, and behind an unsynced entry
+            await leader.submit(timeout_s=0.02)
+        with suppress(Unavailable):
+            await leader.read_index("linearizable", timeout_s=0.02)
+        assert leader.engine.status().commit_index <= last_index, "`commit_index` must not count unsynced entries"
+        for status in leader.engine.member_statuses():
+            assert (status.match_index or 0) <= last_index, "`match_index` must not count unsynced entries"
+            assert (status.lag or 0) >= 0, f"a lag is negative: {status}"
+        for member in cluster.running:
+            member.node.executor.stalled = False
+        await leader.write_at_last()
+        await cluster.settle()
+        leader.node.executor.stalled = True
+        await leader.submit(timeout_s=0.02)
+        await leader.stop()
+
+    @needs("simulatable")
+    @on_cluster()
+    async def test_trim_keeps_the_next_entry(self, cluster: ClusterUnderTest) -> None:
+        """`trim` keeps the entry after its index, even if that entry ends a segment of the log."""
+        leader = await cluster.leader()
         for _ in range(3):
-            await _busy(cluster, choice.randrange(1, 30))
-            cluster.lose_power()
-            members = list(cluster.members.values())
-            choice.shuffle(members)
-            majority = members[: len(members) // 2 + 1]
-            await cluster.restart(majority)
-            await majority[0].write_at_last()
-            await cluster.restart()
-            await cluster.leader()
+            leader.machine.store()
+            for _ in range(3):
+                await leader.acknowledged(await leader.submit(cluster.new_entry(leader, SEGMENT_BYTES)))
             await cluster.settle()
-            cluster.referee.check()
+            leader.engine.trim(leader.machine.durable.index)
+            await leader.write()
+            await asyncio.sleep(0.05)
+            _assert_log_reaches_storage(leader)
 
     @needs("simulatable")
     @on_cluster()
@@ -99,11 +136,7 @@ class DurabilityContract(ConsensusKit):
         await leader.write()
         await cluster.settle()
         for member in cluster.members.values():
-            log, durable = member.life.log, member.machine.durable.index
-            assert log is None or log.base.index <= durable, (
-                f"the log of {member} begins after {log.base.index}, but its machine is durable up to {durable} only"
-                ": a log is never trimmed beyond `durable`"
-            )
+            _assert_log_reaches_storage(member)
         for member in cluster.running:
             await member.go_down()
         await cluster.restart()
@@ -120,6 +153,30 @@ class DurabilityContract(ConsensusKit):
         for follower in others[:1]:
             await _fails(cluster, follower)
         await cluster.settle()
+
+
+async def _lose_power_during_writes(cluster: ClusterUnderTest) -> None:
+    choice = cluster.simulation.random
+    for _ in range(3):
+        await _busy(cluster, choice.randrange(1, 30))
+        cluster.lose_power()
+        members = list(cluster.members.values())
+        choice.shuffle(members)
+        majority = members[: len(members) // 2 + 1]
+        await cluster.restart(majority)
+        await majority[0].write_at_last()
+        await cluster.restart()
+        await cluster.leader()
+        await cluster.settle()
+        cluster.referee.check()
+
+
+def _assert_log_reaches_storage(member: ClusterMember) -> None:
+    log, durable = member.life.log, member.machine.durable.index
+    assert log is None or log.base.index <= durable, (
+        f"the log of {member} begins after {log.base.index}, but its machine is durable up to {durable} only"
+        ": a log is never trimmed beyond `durable`"
+    )
 
 
 async def _fails(cluster: ClusterUnderTest, failing: ClusterMember) -> None:

@@ -60,11 +60,16 @@ def unless(capability: ConsensusCapability) -> Callable[[Test], Test]:
 def on_cluster(
     *, started: bool = True, seeds: int = 1, base: Position = NOTHING
 ) -> Callable[[Callable[[Any, ClusterUnderTest], Awaitable[None]]], Callable[[Any], None]]:
-    """Turn a coroutine `(self, cluster)` into a test that runs on a new cluster for each seed."""
+    """Turn a coroutine `(self, cluster)` into a test that runs on a new cluster for each seed.
+
+    Outside the simulation, where seeds have no effect, a test runs one cluster. A fixture can therefore reset the
+    state that an engine keeps in an external server.
+    """
 
     def make(work: Callable[[Any, ClusterUnderTest], Awaitable[None]]) -> Callable[[Any], None]:
         def test(self: ConsensusKit) -> None:
-            for seed in range(self.first_seed, self.first_seed + seeds):
+            count = seeds if "simulatable" in self.capabilities() else 1
+            for seed in range(self.first_seed, self.first_seed + count):
                 self.run(partial(work, self), started=started, seed=seed, base=base)
 
         # Not functools.wraps: pytest would then look for a fixture named `cluster`.

@@ -31,6 +31,18 @@ class ReadsContract(ConsensusKit):
         await _write_and_read(self, cluster, "linearizable")
 
     @needs("linearizable_reads")
+    @on_cluster()
+    async def test_overlapping_reads_see_acknowledged_writes(self, cluster: ClusterUnderTest) -> None:
+        """A read sees a write that was acknowledged while an earlier read was still in flight."""
+        await _overlap_reads_and_writes(cluster, "linearizable")
+
+    @needs("lease_reads")
+    @on_cluster()
+    async def test_overlapping_lease_reads_see_acknowledged_writes(self, cluster: ClusterUnderTest) -> None:
+        """A lease read sees a write that was acknowledged while an earlier read was still in flight."""
+        await _overlap_reads_and_writes(cluster, "lease")
+
+    @needs("linearizable_reads")
     @on_cluster(started=False)
     async def test_reads_work_right_after_an_election_without_writes(self, cluster: ClusterUnderTest) -> None:
         """A new leader that has written nothing can serve reads on every member."""
@@ -152,6 +164,27 @@ async def _write_and_read(kit: ConsensusKit, cluster: ClusterUnderTest, level: L
             await reader.read(level)
     await asyncio.gather(*(member.write() for member in cluster.members.values() for _ in range(5)))
     await asyncio.gather(*(member.read(level) for member in cluster.members.values() for _ in range(5)))
+
+
+async def _overlap_reads_and_writes(cluster: ClusterUnderTest, level: Level) -> None:
+    """Write from several tasks. Each acknowledgement starts a read on every member, which no write waits for."""
+    leader = await cluster.leader()
+    for follower in cluster.others(leader)[:1]:
+        cluster.slow_link(leader, follower, (0.02, 0.03))
+    reads: list[asyncio.Future[None]] = []
+
+    async def read(member: ClusterMember) -> None:
+        with suppress(Unavailable):
+            await member.read(level)
+
+    async def write(pause_s: float) -> None:
+        for _ in range(10):
+            await asyncio.sleep(pause_s)
+            await leader.write()
+            reads.extend(asyncio.ensure_future(read(member)) for member in cluster.running)
+
+    await asyncio.gather(*map(write, (0.0, 0.000_3, 0.002)))
+    await asyncio.gather(*reads)
 
 
 async def _read_until(event: asyncio.Future[ClusterMember], member: ClusterMember) -> None:

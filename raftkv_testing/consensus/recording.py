@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 import msgpack
 
@@ -27,6 +27,8 @@ from raftkv_core.interfaces.consensus import Entry, EntryKind, Position, Role
 from raftkv_testing.simulation.context import CLUSTER_ID, EPOCH, NOTHING, Stored
 
 __all__ = ["NOTHING", "RecordingMachine", "Referee", "Stored", "Submission"]
+
+_FULL_BATCH_BYTES: Final = 64 << 10
 
 
 @dataclass(eq=False)
@@ -197,6 +199,7 @@ class RecordingMachine:
         self.stopped = False
         """Whether the engine's `stop` has returned."""
         self._ended = False
+        self._holds_one_batch = False
         self._room = 1 << 30
         self._has_room = asyncio.Event()
         self._has_room.set()
@@ -209,6 +212,11 @@ class RecordingMachine:
         self.stored = Stored(self.applied, tuple(self.commands), self._engine_state, self.history_id)
         self._durable_moved.set()
         self._durable_moved = asyncio.Event()
+
+    def limit_to_one_batch(self) -> None:
+        """Empty the buffer, and shrink it so that each large batch fills it for a moment."""
+        self._holds_one_batch = True
+        self.room = _FULL_BATCH_BYTES
 
     def die(self) -> None:
         """End the process: later calls change nothing."""
@@ -245,6 +253,8 @@ class RecordingMachine:
         await self._has_room.wait()
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        if self.stopped:
+            self.referee.complain(f"{self.name} was handed entries after `stop` had returned: it ends the engine")
         if self._ended:
             return
         self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
@@ -257,11 +267,12 @@ class RecordingMachine:
             self.handed.append(entry)
             if entry.index > self.applied.index:
                 self._take(entry)
+        if self._holds_one_batch and sum(len(entry.data) for entry in entries) >= _FULL_BATCH_BYTES:
+            self.room = 0
+            asyncio.get_running_loop().call_later(0.001, self.limit_to_one_batch)
 
     def _may_apply(self, prev_index: int, entries: Sequence[Entry]) -> bool:
         name, complain = self.name, self.referee.complain
-        if self.stopped:
-            complain(f"{name} was handed entries after `stop` had returned: it ends the engine")
         if not self._room:
             complain(f"apply was called on {name} while `room` is 0: wait with `wait_for_room`")
         if prev_index > self.applied.index:
@@ -384,6 +395,11 @@ class RecordingMachine:
     def on_alone(self, alone: bool) -> None:
         if not self.dead:
             self.referee.note(self.name, "alone", alone)
+            if alone and self.applied.index < self.referee.acknowledged:
+                self.referee.complain(
+                    f"{self.name} called `on_alone(True)` at index {self.applied.index}, but "
+                    f"{self.referee.acknowledged} is acknowledged: apply all acknowledged entries first"
+                )
             (self.referee.alone.add if alone else self.referee.alone.discard)(self)
 
     def fatal(self, reason: str) -> None:

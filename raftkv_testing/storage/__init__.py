@@ -11,8 +11,8 @@ In the plugin's tests, with pytest and Hypothesis, next to a `conftest.py` that 
         settings = {"fast": True}                          # the table [storage.mine]; one class per relevant variant
 
 The engine's capabilities (`durable`, `shared_readers`) under these settings select the tests. Those tests run other
-processes, kill them at every step of critical operations, and fill the disk. A test suite cannot cut the power: it
-sees that the engine syncs, but the author must verify that it syncs the right files.
+processes, kill them at every step of critical operations, fill the disk, and simulate power losses.
+"Writing a plugin" in the manual lists the promises that the suite does not check.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from raftkv_testing.storage.model import ModelContract, storage_machine
 from raftkv_testing.storage.processes import ProcessesContract
 from raftkv_testing.storage.restores import RestoresContract
 from raftkv_testing.storage.snapshots import SnapshotsContract
+from raftkv_testing.storage.space import SpaceContract
+from raftkv_testing.storage.transactions import TransactionsContract
 
 __all__ = ["StorageContract", "StorageKit", "contents", "fill", "needs", "storage_machine"]
 
@@ -34,6 +36,8 @@ class StorageContract(
     ModelContract,
     DurableContract,
     ProcessesContract,
+    SpaceContract,
+    TransactionsContract,
     SnapshotsContract,
     RestoresContract,
     LongKeysContract,

@@ -1,18 +1,30 @@
-"""The storage contract, part five: the capability `durable`, tested with killed processes and a full disk.
+"""The storage contract, part five: the capability `durable`, tested with kills, power losses and a full disk.
 
-`kill -9` is not a power loss: the operating system still writes the data that it has accepted.
+After `kill -9`, the operating system still writes the data that it has accepted. A simulated power loss drops it.
 """
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
+
+import msgspec
 
 from raftkv_testing.storage.kit import StorageKit, contents, needs, quick_folder
 from raftkv_testing.storage.processes import Child
-from raftkv_testing.storage_child.roles import NEW, OLD, Rows, changed_rows, changes, numbered_rows, shown_rows
+from raftkv_testing.storage_child.roles import (
+    NEW,
+    OLD,
+    Origin,
+    Rows,
+    changed_rows,
+    changes,
+    numbered_rows,
+    shown_rows,
+)
 from raftkv_testing.storage_child.steps import DIED
 
 __all__ = ["DurableContract"]
@@ -20,6 +32,9 @@ __all__ = ["DurableContract"]
 
 class DurableContract(StorageKit):
     """Tests that a durable engine survives crashes and a full disk."""
+
+    unchecked = ""
+    """What the current test could not check, for the summary of the run."""
 
     @needs("durable")
     def test_a_killed_writer_leaves_whole_commits(self, directory: Path) -> None:
@@ -46,48 +61,40 @@ class DurableContract(StorageKit):
     def test_a_crash_in_a_commit_leaves_all_of_it_or_nothing(self) -> None:
         """If a process dies at any step of `commit` or `sync`, the next one finds the first commits complete,
         including all synced ones, and can add more."""
-        for report in self._reports("commits"):
-            when = _when(report)
-            found = self._found(report)
-            _assert_whole(found, when)
-            there = next(number for number in range(len(changes()) + 1) if changed_rows(number) == found)
-            committed, synced = report["done"]
-            _assert_kept(there, committed, synced, report["storage"]["at_risk"], when)
-            _assert_goes_on(report, found, when)
+        _for_each_origin(self._check_crashes_in_commits)
+
+    @needs("durable")
+    def test_power_loss_keeps_synced_commits(self) -> None:
+        """After `sync` or `activate`, the synced content of the files has every commit."""
+        _for_each_origin(partial(self._check_power_losses, "synced"))
+
+    @needs("durable")
+    def test_power_loss_takes_only_commits_at_risk(self) -> None:
+        """Without `sync`, the synced content of the files has whole commits, and lacks at most `commits_at_risk`."""
+        _for_each_origin(partial(self._check_power_losses, "unsynced"))
+
+    @needs("durable")
+    def test_sync_covers_commits_of_an_earlier_process(self) -> None:
+        """`sync` makes the commits of a killed process durable, even if this process has written nothing."""
+        _for_each_origin(partial(self._check_power_losses, "inherited"))
+
+    @needs("durable")
+    def test_corrupt_files_raise_storage_error(self) -> None:
+        """If opening or reading a corrupt store raises an exception, it is a StorageError other than StorageFull."""
+        for report in self._reports("corruption"):
+            assert report.get("error", DIED) == DIED, f"a corrupt store must raise StorageError, not {report}"
 
     @needs("durable")
     def test_what_is_called_durable_was_synced(self) -> None:
         """The engine asks the kernel to sync before `sync` returns, and as often as `commits_at_risk` promises. A
         kill cannot show that, as the kernel writes the data anyway."""
-        for report in self._reports("syncs"):
-            assert report.get("error", DIED) == DIED, f"it fails, without any crash: {report}"
-            assert not report.get("broken"), (
-                f"{report['broken']} before any fsync, fdatasync, msync or write with O_DSYNC: a power loss would"
-                " lose what the node has dropped from its log"
-            )
+        _for_each_origin(self._check_syncs)
 
     @needs("durable")
     def test_what_finds_no_room_never_happened(self) -> None:
         """On a full disk, `commit` or `sync` raises StorageFull. Such a commit has no effect. Once there is space
         again, this process and later ones can continue."""
-        for report in self._reports("full"):
-            full = report["full"]
-            assert "rows" in full, f"when there is room again, an engine that found none must go on: {full}"
-            call = full["refused"]
-            assert not call or full["error"] == "StorageFull", (
-                f"where there is no room, {call} must raise StorageFull, not {full['error']}: {full['message']}"
-            )
-            never = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
-            wanted = changed_rows(1 if call == "commit" else 2)
-            seen = shown_rows(full["rows"])
-            assert seen == wanted, f"{never}, but this process sees afterwards {_rows_short(seen)}"
-            wanted.setdefault("kv", {})[b"room"] = b"again"
-            found = self._found(report)
-            assert found == wanted, (
-                f"{never}, and when there was room again a row was committed and synced; but the next process finds"
-                f" {_rows_short(found)}"
-            )
-            _assert_goes_on(report, found, "on a full disk")
+        _for_each_origin(self._check_full_disk)
 
     @needs("durable")
     def test_a_crash_in_creation_leaves_a_store_or_none(self) -> None:
@@ -119,6 +126,55 @@ class DurableContract(StorageKit):
                 f"a reader that reopens must find the store that is valid, also {_when(report)}",
             )
 
+    def _check_crashes_in_commits(self, origin: Origin) -> None:
+        for report in self._reports("commits", origin):
+            when = _when(report)
+            found = self._found(report)
+            _assert_whole(found, when)
+            there = next(number for number in range(len(changes()) + 1) if changed_rows(number) == found)
+            committed, synced = report["done"]
+            _assert_kept(there, committed, synced, report["storage"]["at_risk"], when)
+            _assert_goes_on(report, found, when)
+
+    def _check_syncs(self, origin: Origin) -> None:
+        for report in self._reports("syncs", origin):
+            assert report.get("error", DIED) == DIED, f"it fails, without any crash: {report}"
+            assert not report.get("broken"), (
+                f"{report['broken']} before any fsync, fdatasync, msync or write with O_DSYNC: a power loss would"
+                " lose what the node has dropped from its log"
+            )
+
+    def _check_full_disk(self, origin: Origin) -> None:
+        for report in self._reports("full", origin):
+            full = report["full"]
+            assert "rows" in full, f"when there is room again, an engine that found none must go on: {full}"
+            call = full["refused"]
+            assert not call or full["error"] == "StorageFull", (
+                f"where there is no room, {call} must raise StorageFull, not {full['error']}: {full['message']}"
+            )
+            never = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
+            wanted = changed_rows(1 if call == "commit" else 2)
+            seen = shown_rows(full["rows"])
+            assert seen == wanted, f"{never}, but this process sees afterwards {_rows_short(seen)}"
+            wanted.setdefault("kv", {})[b"room"] = b"again"
+            found = self._found(report)
+            assert found == wanted, (
+                f"{never}, and when there was room again a row was committed and synced; but the next process finds"
+                f" {_rows_short(found)}"
+            )
+            _assert_goes_on(report, found, "on a full disk")
+
+    def _check_power_losses(self, role: str, origin: Origin) -> None:
+        for report in self._reports(role, origin, "power_losses"):
+            if "unchecked" in report:
+                self.unchecked = f"Power losses, because {report['unchecked']}."
+                return
+            assert "error" not in report, f"the engine fails without any fault: {report}"
+            when, found = f"a power loss after {report['after']}", report["found"]
+            assert "rows" in found, f"{when} leaves a store that cannot be read: {found}"
+            is_allowed = found["rows"] in report["allowed"]
+            assert is_allowed, f"{when} loses durable commits: sync every file that they are in"
+
     def _activations(self, role: str) -> list[dict[str, Any]]:
         reports = []
         seen = set()
@@ -140,10 +196,10 @@ class DurableContract(StorageKit):
         )
         return reports
 
-    def _reports(self, role: str) -> Iterator[dict[str, Any]]:
+    def _reports(self, role: str, origin: Origin = "fresh", module: str = "crashes") -> Iterator[dict[str, Any]]:
         folder = quick_folder()
         try:
-            with Child(role, self.spec(folder), module="crashes") as child:
+            with Child(role, msgspec.structs.replace(self.spec(folder), origin=origin), module=module) as child:
                 while (report := child.receive()) is not None:
                     yield report
         finally:
@@ -176,6 +232,15 @@ class DurableContract(StorageKit):
         )
         assert storage["generation_then"] == storage["generation"] + 1, "a later activation must count one up"
         return found
+
+
+def _for_each_origin(check: Callable[[Origin], None]) -> None:
+    """Run a check on a fresh, a reopened and a restored store."""
+    for origin in get_args(Origin):
+        try:
+            check(origin)
+        except AssertionError as error:
+            raise AssertionError(f"in a {origin} store: {error}") from error
 
 
 def _when(report: dict[str, Any]) -> str:

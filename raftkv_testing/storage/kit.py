@@ -21,9 +21,19 @@ from raftkv_core._util.schema import to_plain, to_typed
 from raftkv_core.errors import StorageError
 from raftkv_core.hookspecs import StoragePlugin
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Storage, StorageCapability
-from raftkv_testing.storage_child.roles import Rows, Spec
+from raftkv_testing.storage_child.roles import Rows, Spec, fill
 
-__all__ = ["Rows", "StorageKit", "assert_rows", "contents", "fill", "needs", "quick_folder", "raises"]
+__all__ = [
+    "Rows",
+    "StorageKit",
+    "assert_activates",
+    "assert_rows",
+    "contents",
+    "fill",
+    "needs",
+    "quick_folder",
+    "raises",
+]
 
 Test = TypeVar("Test", bound=Callable[..., Any])
 
@@ -144,9 +154,10 @@ def assert_rows(source: Storage | Restore | ReadTransaction, wanted: Rows, rule:
     assert found == wanted, rule
 
 
-def fill(target: Storage | Restore, rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
-    """Put rows in one commit."""
-    with target.write() as txn:
-        for table, added in rows.items():
-            txn.put_many(table, added.items())
-        txn.commit()
+def assert_activates(storage: Storage, restore: Restore, wanted: Rows, rule: str) -> None:
+    """Check that activating `restore` leaves exactly the rows `wanted`; see `assert_rows`."""
+    try:
+        restore.activate()
+    except StorageError as error:
+        raise AssertionError(f"{rule}, but activate fails: {error!r}") from error
+    assert_rows(storage, wanted, rule)

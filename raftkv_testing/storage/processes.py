@@ -15,7 +15,7 @@ import msgspec
 
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage.kit import StorageKit, contents, fill, needs, raises
+from raftkv_testing.storage.kit import StorageKit, assert_activates, contents, fill, needs, raises
 from raftkv_testing.storage_child.roles import NEW, OLD, Rows, Spec, shown_rows
 
 __all__ = ["Child", "ProcessesContract"]
@@ -201,6 +201,30 @@ class ProcessesContract(StorageKit):
             fill(storage, {"kv": {b"%d" % number: b"after"}})
         with self._reader(directory) as reader:
             assert reader.rows("newest") == contents(storage), "readers that died must not keep others from reading"
+
+    @needs("shared_readers")
+    def test_reader_ignores_unfinished_work(self, directory: Path, storage: Storage) -> None:
+        """A reader that opens during a write transaction and a restore neither sees nor disturbs them."""
+        fill(storage, OLD)
+        restore = storage.begin_restore()
+        fill(restore, NEW)
+        with storage.write() as txn:
+            txn.put("kv", b"uncommitted", b"v")
+            with self._reader(directory) as reader:
+                assert reader.rows("newest") == OLD, "a reader must see only the commits of the live store"
+                reader.ask("close")
+            txn.commit()
+        assert_activates(storage, restore, NEW, "a reader must leave an unfinished restore alone")
+
+    @needs("shared_readers")
+    def test_closed_reader_refuses(self, directory: Path, storage: Storage) -> None:
+        """A reader may be closed twice. Its open transactions and new ones then raise StorageError."""
+        fill(storage, OLD)
+        with self._reader(directory) as reader:
+            reader.ask("begin")
+            assert [reader.ask("close") for _ in range(2)] == ["done", "done"], "a reader may be closed twice"
+            for word in ("pinned", "newest"):
+                assert "error" in reader.ask(word), "a closed reader and its transactions must raise StorageError"
 
     @contextmanager
     def _reader(self, directory: Path) -> Iterator[Child]:

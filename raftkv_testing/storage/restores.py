@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from pathlib import Path
 
 from raftkv_core.errors import StorageError
-from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage.kit import StorageKit, assert_rows, contents, fill, needs, raises
+from raftkv_core.interfaces.storage import TABLES, Restore, Storage
+from raftkv_testing.storage.kit import StorageKit, assert_activates, assert_rows, contents, fill, needs, raises
 from raftkv_testing.storage_child.roles import NEW, OLD
 
 __all__ = ["RestoresContract"]
@@ -114,6 +115,68 @@ class RestoresContract(StorageKit):
             "activate must switch to the restore that it belongs to"
         )
 
+    def test_ended_restore_does_not_affect_the_next(self, storage: Storage) -> None:
+        """A restore that was discarded, replaced or activated cannot change or discard a newer restore."""
+        for ending in ("discarded", "replaced", "activated"):
+            ended = storage.begin_restore()
+            if ending == "discarded":
+                ended.discard()
+                _assert_refuses(ended, ending)
+            elif ending == "activated":
+                ended.activate()
+            current = storage.begin_restore()
+            fill(current, NEW)
+            if ending != "activated":
+                _assert_refuses(ended, ending)
+            ended.discard()
+            assert_activates(storage, current, NEW, f"discard of a restore that was {ending} must do nothing")
+        unfinished = storage.begin_restore()
+        storage.close()
+        _assert_refuses(unfinished, "discarded by close")
+
+    def test_restore_is_independent_of_the_writer(self, storage: Storage) -> None:
+        """A restore has its own transactions on all tables, and survives every call of the writer thread."""
+        rows = {table: {b"k": table.encode()} for table in TABLES}
+        with ThreadPoolExecutor(1) as filler, storage.write() as live:
+            live.put("kv", b"live", b"v")
+            restore = filler.submit(storage.begin_restore)
+            filling = filler.submit(lambda: fill(restore.result(), rows))
+            wait([filling], 1.0)  # an engine with a single file may wait for the commit
+            live.commit()
+        filling.result()
+        with restore.result().write() as txn:
+            txn.put("kv", b"uncommitted", b"v")
+            with raises(StorageError, "a restore has at most one write transaction"):
+                restore.result().write()
+        for call in (storage.sync, storage.maintain, storage.release_reserve, storage.exceed_limit):
+            call()
+        assert_activates(
+            storage, restore.result(), rows, "a restore must keep exactly its commits during maintenance"
+        )
+
+    def test_reader_threads_continue_during_activate(self, storage: Storage) -> None:
+        """Each read that overlaps with `activate` succeeds, and sees the old store or the new one."""
+        fill(storage, OLD)
+        stop = threading.Event()
+
+        def read_until_stopped() -> None:
+            while not stop.wait(0.000_1):
+                assert contents(storage) in (OLD, NEW), "a snapshot has neither the old rows nor the new ones"
+                storage.space()
+                storage.figures()
+
+        with ThreadPoolExecutor(2) as threads:
+            readers = [threads.submit(read_until_stopped) for _ in range(2)]
+            try:
+                for rows in (NEW, OLD) * 15:
+                    restore = storage.begin_restore()
+                    fill(restore, rows)
+                    restore.activate()
+            finally:
+                stop.set()
+        for reader in readers:
+            assert reader.exception() is None, f"readers must continue during activate: {reader.exception()!r}"
+
     def test_a_closed_storage_drops_its_restore(self, directory: Path) -> None:
         """Closing the storage discards an unfinished restore; the next restore is empty."""
         storage = self.make(directory)
@@ -202,7 +265,7 @@ class RestoresContract(StorageKit):
         storage = self.make(directory)
         first = storage.generation
         fill(storage, OLD)
-        for round_ in range(1, 4):
+        for round_ in range(1, 12):  # past generation 10, which sorts before 9 as text
             restore = storage.begin_restore()
             fill(restore, {"kv": {b"round": b"%d" % round_}})
             restore.activate()
@@ -215,3 +278,10 @@ class RestoresContract(StorageKit):
             )
             assert storage.generation == first + round_, "durable: the generation must survive a reopening"
         storage.close()
+
+
+def _assert_refuses(restore: Restore, ending: str) -> None:
+    with raises(StorageError, f"write of a restore that was {ending}"):
+        restore.write()
+    with raises(StorageError, f"activate of a restore that was {ending}"):
+        restore.activate()

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import resource
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -20,23 +21,32 @@ from typing import Any, Final
 
 import msgspec
 
-from raftkv_core.interfaces.storage import Restore, Storage
+from raftkv_core.errors import StorageError, StorageFull
+from raftkv_core.interfaces.storage import Storage
 from raftkv_testing.storage_child.filters import die_at_a_sync, no_room
 from raftkv_testing.storage_child.roles import (
     NEW,
     OLD,
     Change,
-    Rows,
     Spec,
     change,
     changes,
     commit_number,
+    fill,
     print_report,
     shown,
 )
-from raftkv_testing.storage_child.steps import Death, Parent, Process, alone, kill_at, stop_before_each_line
+from raftkv_testing.storage_child.steps import (
+    Death,
+    Parent,
+    Process,
+    alone,
+    keep_until_exit,
+    kill_at,
+    stop_before_each_line,
+)
 
-__all__ = ["activation", "activation_beside_a_reader", "commits", "creation", "full", "syncs"]
+__all__ = ["activation", "activation_beside_a_reader", "commits", "corruption", "creation", "full", "syncs"]
 
 _Run = Callable[[list[int]], object]
 """The operation to interrupt. It records its progress in its argument: [commits made, commits synced]."""
@@ -88,6 +98,13 @@ def syncs(spec: Spec) -> None:
     """
     for with_sync in (True, False):
         print_report(alone(partial(_find_missing_sync, spec, Path(spec.directory) / str(with_sync), with_sync)))
+
+
+def corruption(spec: Spec) -> None:
+    """Report the errors of reading a store whose large files were overwritten: completely, or their second half."""
+    for intact in (0.0, 0.5):
+        directory = Path(spec.directory) / str(intact)
+        print_report(alone(partial(_read_corrupt_store, spec, directory, intact)))
 
 
 def _at_each_step(
@@ -153,16 +170,16 @@ def _write(prepare: _Prepare, directory: Path, traced: bool, parent: Parent) -> 
 
 def _ready_to_activate(spec: Spec, directory: Path) -> _Run:
     storage = spec.storage(directory)
-    _fill(storage, OLD)
+    fill(storage, OLD)
     storage.sync()
     restore = storage.begin_restore()
-    _fill(restore, NEW)
+    fill(restore, NEW)
     return lambda _done: restore.activate()
 
 
 def _ready_to_commit(spec: Spec, directory: Path) -> _Run:
     first, *others = changes()
-    storage = spec.storage(directory)
+    storage = spec.prepare(directory)
     _commit(storage, first)
     storage.sync()
 
@@ -182,7 +199,7 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
     Afterwards, commit one more row with a working disk.
     """
     first, second, _third = changes()
-    storage = spec.storage(directory)
+    storage = spec.prepare(directory)
     _commit(storage, first)
     storage.sync()
     found: dict[str, Any] = {"refused": None}
@@ -198,13 +215,9 @@ def _refused(spec: Spec, directory: Path, taken_bytes: int, _parent: Parent) -> 
     no_room(commit_and_sync, taken_bytes)
     with storage.read() as txn:
         found["rows"] = shown(txn)
-    _fill(storage, {"kv": {b"room": b"again"}})
+    fill(storage, {"kv": {b"room": b"again"}})
     storage.sync()
     return found
-
-
-_open_engines: list[object] = []
-"""Engines that live until the process exits. A sync in a destructor must not count as the sync of a commit."""
 
 
 def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Parent) -> dict[str, Any]:
@@ -212,8 +225,7 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
 
     If it survives, return the durability guarantee that the engine broke; "" if there is none to test.
     """
-    storage = spec.storage(directory)
-    _open_engines.append(storage)
+    storage = keep_until_exit(spec.prepare(directory))
     commit_number(storage, 1)  # the first commit may sync for other reasons, such as a new file
     storage.sync()
     at_risk = storage.commits_at_risk
@@ -226,6 +238,26 @@ def _find_missing_sync(spec: Spec, directory: Path, with_sync: bool, _parent: Pa
         return {"broken": f"commits_at_risk is {at_risk}, but {count} commit(s) returned"}
     storage.sync()
     return {"broken": "durable is claimed, but a commit and sync() returned"}
+
+
+def _read_corrupt_store(spec: Spec, directory: Path, intact: float, _parent: Parent) -> dict[str, Any]:
+    storage = spec.storage(directory)
+    fill(storage, {"kv": {b"%04d" % number: b"%d " % number * 40 for number in range(1_000)}})
+    storage.close()
+    for path in directory.rglob("*"):
+        if path.is_file() and (size := path.stat().st_size) > SMALL_BYTES:
+            with path.open("r+b") as file:
+                start = file.seek(int(size * intact))
+                file.write(b"\xff" * min(size - start, 1 << 20))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a C library may crash on such files
+    try:
+        storage = spec.storage(directory)
+        with storage.read() as txn:
+            shown(txn)
+    except StorageError as error:
+        if isinstance(error, StorageFull):
+            raise
+    return {}
 
 
 def _witness(spec: Spec, directory: Path, parent: Parent) -> Any:
@@ -269,9 +301,9 @@ def _use(spec: Spec, directory: Path, _parent: Parent) -> dict[str, Any]:
     storage = spec.storage(directory)
     with storage.read() as txn:
         found: dict[str, Any] = {"rows": shown(txn), "generation": storage.generation}
-    _fill(storage, OLD)
+    fill(storage, OLD)
     restore = storage.begin_restore()
-    _fill(restore, NEW)
+    fill(restore, NEW)
     restore.activate()
     storage.sync()
     storage.close()
@@ -285,7 +317,7 @@ def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str
     storage = spec.storage(directory)
     with storage.read() as txn:
         found: dict[str, Any] = {"rows": shown(txn), "at_risk": storage.commits_at_risk}
-    _fill(storage, {"lease": {key: b"later"}})
+    fill(storage, {"lease": {key: b"later"}})
     storage.sync()
     if key == b"second":
         storage.close()
@@ -295,13 +327,6 @@ def _go_on(spec: Spec, directory: Path, key: bytes, _parent: Parent) -> dict[str
     return found
 
 
-def _fill(target: Storage | Restore, rows: Rows) -> None:
-    with target.write() as txn:
-        for table, added in rows.items():
-            txn.put_many(table, added.items())
-        txn.commit()
-
-
 def _commit(storage: Storage, made: list[Change]) -> None:
     with storage.write() as txn:
         change(txn, made)
@@ -309,5 +334,5 @@ def _commit(storage: Storage, made: list[Change]) -> None:
 
 
 if __name__ == "__main__":
-    roles = {role.__name__: role for role in (creation, activation, activation_beside_a_reader, commits, full, syncs)}
-    roles[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))
+    roles = (creation, activation, activation_beside_a_reader, commits, corruption, full, syncs)
+    {role.__name__: role for role in roles}[sys.argv[1]](msgspec.json.decode(sys.argv[2], type=Spec))

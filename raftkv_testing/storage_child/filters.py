@@ -1,8 +1,8 @@
 """Filters of system calls (seccomp), which show what an engine does in any language.
 
 `no_room` is a full disk for one thread. Writes through a memory map, or from the engine's own threads, still succeed.
-`die_at_a_sync` shows whether an engine asks the disk to sync. A filter cannot be removed, and does nothing if the
-kernel has no seccomp.
+`die_at_a_sync` shows whether an engine asks the disk to sync, and `notify_at_a_sync` which files it syncs. A filter
+cannot be removed, and does nothing if the kernel has no seccomp.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ import ctypes
 import errno
 import os
 import platform
+import re
 import resource
 import struct
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
-__all__ = ["die_at_a_sync", "no_room"]
+__all__ = ["die_at_a_sync", "no_room", "notify_at_a_sync", "scope_of_sync"]
 
 _SIZED: Final = {"x86_64": (1, 18), "aarch64": (64, 68)}
 """write, pwrite64: the third argument is the number of bytes."""
@@ -34,9 +35,10 @@ _SECCOMP: Final = {"x86_64": 317, "aarch64": 277}
 _PR_SET_SECCOMP: Final = 22
 _PR_SET_NO_NEW_PRIVS: Final = 38
 _FILTER: Final = 2
-_SET_FILTER, _IN_ALL_THREADS = 1, 1
+_SET_FILTER, _IN_ALL_THREADS, _NEW_LISTENER = 1, 1, 8
 _LOAD, _IF_EQUAL, _IF_GREATER, _IF_ANY_BIT, _RETURN = 0x20, 0x15, 0x25, 0x45, 0x06
 _KILL: Final = 0x80000000
+_NOTIFY: Final = 0x7FC00000
 _ALLOW: Final = 0x7FFF0000
 _REFUSE: Final = 0x00050000 | errno.ENOSPC
 _CALL_AT: Final = 0
@@ -84,9 +86,33 @@ def _refuse_writes(taken_bytes: int) -> None:
 def die_at_a_sync() -> bool:
     """Let the kernel kill this process as soon as one of its threads syncs, or opens a file for synced writes. Return
     False if a sync could pass unseen: without seccomp, or if such a file is open already."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    return not _has_a_synced_file() and _filter_syncs(_KILL, _IN_ALL_THREADS) == 0
+
+
+def notify_at_a_sync() -> int | None:
+    """Let the kernel pause this thread and later ones at each sync, until another process responds on the returned
+    descriptor. Return None if the kernel cannot do that."""
+    version = [int(number) for number in re.findall(r"\d+", platform.release())]
+    if version < [5, 5]:  # a paused call could not continue
+        return None
+    listener = _filter_syncs(_NOTIFY, _NEW_LISTENER)
+    return listener if listener >= 0 else None
+
+
+def scope_of_sync(call: int) -> Literal["file", "all", "unknown"]:
+    """Return what a filtered system call makes durable: the file of its first argument, any file, or later writes."""
+    fsync, fdatasync, msync, sync, syncfs, *_ = _SYNCS[platform.machine()]
+    if call in (fsync, fdatasync):
+        return "file"
+    return "all" if call in (msync, sync, syncfs) else "unknown"
+
+
+def _filter_syncs(action: int, flags: int) -> int:
+    """Install a filter that takes `action` at each sync. Return the result of `seccomp`, or -1 on failure."""
     machine = platform.machine()
-    if machine not in _SYNCS or _has_a_synced_file():
-        return False
+    if machine not in _SYNCS:
+        return -1
     syncs = _SYNCS[machine]
     program = [
         _instruction(_LOAD, _CALL_AT),
@@ -96,14 +122,13 @@ def die_at_a_sync() -> bool:
         _instruction(_LOAD, _THIRD_ARGUMENT_AT),
         _instruction(_IF_ANY_BIT, os.O_DSYNC, then=1),
         _instruction(_RETURN, _ALLOW),
-        _instruction(_RETURN, _KILL),
+        _instruction(_RETURN, action),
     ]
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     library, number = ctypes.CDLL(None), ctypes.c_ulong
     filter_ = _Program(len(program), b"".join(program))
     library.prctl(_PR_SET_NO_NEW_PRIVS, number(1), number(0), number(0), number(0))
-    arguments = number(_SECCOMP[machine]), number(_SET_FILTER), number(_IN_ALL_THREADS), ctypes.byref(filter_)
-    return bool(library.syscall(*arguments) == 0)
+    arguments = number(_SECCOMP[machine]), number(_SET_FILTER), number(flags), ctypes.byref(filter_)
+    return int(library.syscall(*arguments))
 
 
 def _has_a_synced_file() -> bool:

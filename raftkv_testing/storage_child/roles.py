@@ -11,26 +11,29 @@ from __future__ import annotations
 import base64
 import itertools
 import sys
+from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import Any, Final, Literal, NoReturn
 
 import msgspec
 
 from raftkv_core._util.schema import to_typed
 from raftkv_core.errors import StorageError
-from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Storage, StorageReader, WriteTransaction
+from raftkv_core.interfaces.storage import TABLES, ReadTransaction, Restore, Storage, StorageReader, WriteTransaction
 
 __all__ = [
     "NEW",
     "OLD",
     "Change",
+    "Origin",
     "Rows",
     "Spec",
     "change",
     "changed_rows",
     "changes",
     "commit_number",
+    "fill",
     "numbered_rows",
     "print_report",
     "shown",
@@ -46,6 +49,8 @@ Rows = dict[str, dict[bytes, bytes]]
 """Rows by table; empty tables are omitted."""
 Change = tuple[str, bytes, bytes | None]
 """Table, key and row; None removes the row."""
+Origin = Literal["fresh", "reopened", "restored"]
+"""How the store under test was opened. Engines often have separate code, and so separate options, for each way."""
 
 
 class Spec(msgspec.Struct):
@@ -59,6 +64,7 @@ class Spec(msgspec.Struct):
     schema: str
     settings: dict[str, Any]
     directory: str
+    origin: Origin = "fresh"
 
     def engine(self) -> type[Storage]:
         found: type[Storage] = _named(self.load)
@@ -67,11 +73,29 @@ class Spec(msgspec.Struct):
     def storage(self, directory: Path | None = None) -> Storage:
         return self.engine()(directory or Path(self.directory), self.checked())
 
+    def prepare(self, directory: Path) -> Storage:
+        """Create an empty store of this `origin`."""
+        storage = self.storage(directory)
+        if self.origin == "reopened":
+            storage.close()
+            storage = self.storage(directory)
+        elif self.origin == "restored":
+            storage.begin_restore().activate()
+        return storage
+
     def reader(self, directory: Path | None = None) -> StorageReader:
         return self.engine().open_reader(directory or Path(self.directory), self.checked())
 
     def checked(self) -> Any:
         return to_typed(self.settings, _named(self.schema))
+
+
+def fill(target: Storage | Restore, rows: Mapping[str, Mapping[bytes, bytes]]) -> None:
+    """Put rows in one commit."""
+    with target.write() as txn:
+        for table, added in rows.items():
+            txn.put_many(table, added.items())
+        txn.commit()
 
 
 def commit_number(storage: Storage, number: int) -> None:
@@ -206,10 +230,7 @@ def committer(spec: Spec) -> NoReturn:
 def holder(spec: Spec) -> None:
     """Commit the rows OLD, and keep the storage open until standard input ends."""
     storage = spec.storage()
-    with storage.write() as txn:
-        for table, rows in OLD.items():
-            txn.put_many(table, rows.items())
-        txn.commit()
+    fill(storage, OLD)
     print_report("done")
     sys.stdin.read()
     storage.close()

@@ -21,7 +21,19 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
-__all__ = ["DIED", "Appended", "Death", "Parent", "Process", "alone", "kill_at", "stop_before_each_line"]
+from raftkv_core.interfaces.storage import Storage
+
+__all__ = [
+    "DIED",
+    "Appended",
+    "Death",
+    "Parent",
+    "Process",
+    "alone",
+    "keep_until_exit",
+    "kill_at",
+    "stop_before_each_line",
+]
 
 DIED: Final = "died without a word"
 
@@ -81,8 +93,15 @@ class Process:
 
     def ask(self) -> Any:
         """Let the fork continue, and return its next message."""
-        os.write(self._write_fd, b"g")
+        self.resume()
         return self.receive()
+
+    def resume(self) -> None:
+        os.write(self._write_fd, b"g")
+
+    def fileno(self) -> int:
+        """Return the descriptor on which the fork's messages arrive."""
+        return self._answers.fileno()
 
     def end(self) -> None:
         os.kill(self._pid, signal.SIGKILL)
@@ -97,6 +116,15 @@ def alone(run: Callable[[Parent], Any]) -> Any:
     reported = process.receive()
     process.end()
     return reported
+
+
+_open_engines: list[Storage] = []
+
+
+def keep_until_exit(storage: Storage) -> Storage:
+    """Keep an engine alive, so that a sync in its destructor does not count as the sync of a commit."""
+    _open_engines.append(storage)
+    return storage
 
 
 def _run_child(parent: Parent, run: Callable[[Parent], Any]) -> NoReturn:

@@ -7,6 +7,7 @@ import random
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from raftkv_consensus_solo.solo_consensus import SoloConsensus
@@ -22,6 +23,7 @@ from raftkv_core.interfaces.consensus import (
     Machine,
     Member,
     Position,
+    SurvivingLog,
 )
 from raftkv_core.limits import ENTRY_BYTES_MAX
 from tests.server.node.journal import Journal
@@ -247,6 +249,12 @@ class BeginsItsLogAnew(Journal):
         await super().start(machine)
 
 
+class SkipsASurvivingEntry(Journal):
+    async def surviving_log(self) -> SurvivingLog:
+        log = await super().surviving_log()
+        return replace(log, read=lambda index: log.read(index + 1))
+
+
 class IgnoresItsHistory(Journal):
     def set_history(self, history_id: bytes) -> None:
         pass
@@ -266,6 +274,27 @@ class ReadsLocallyAfterATimeout(ReferenceRaft):
             return await super().read_index(level, timeout_s)
         except Unavailable:
             return self.machine.applied.index
+
+
+class JoinsReadsInFlight(ReferenceRaft):
+    """Saves round trips by sharing the response to an earlier read."""
+
+    reading: asyncio.Future[int] | None = None
+
+    async def read_index(self, level: Level, timeout_s: float) -> int:
+        if self.reading is None or self.reading.done():
+            self.reading = asyncio.ensure_future(super().read_index(level, timeout_s))
+        return await asyncio.shield(self.reading)
+
+
+class DescribesItself(ReferenceRaft):
+    async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
+        return self.context.describe()
+
+
+class RespondsToItself(ReferenceRaft):
+    async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:
+        return await self.context.answer_member(request)
 
 
 class LeaderReadsLocally(ReferenceRaft):

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+from inspect import getmembers
+from pathlib import Path
 from typing import ClassVar, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +16,7 @@ from raftkv_testing.consensus import ConsensusContract
 from tests.server.node.journal import Journal
 from tests.testing import broken_engines as broken
 from tests.testing.reference_raft import ReferenceRaft
+from tests.testing.template_mistakes import CONSENSUS, Mistake
 
 ONE: tuple[ConsensusCapability, ...] = ("linearizable_reads", "lease_reads", "simulatable")
 SEVERAL: tuple[ConsensusCapability, ...] = ("replicated", "membership", *ONE)
@@ -33,11 +38,13 @@ class TestReference(ConsensusContract):
     plugin: ClassVar = _plugin(ReferenceRaft, SEVERAL)
     test_a_member_catches_up_over_a_thin_link = None  # it has no flow control and no pre-vote, and rightly fails
     long_tests = (
-        "test_a_snapshot_may_outlast_every_timeout",
         "test_a_lease_is_over_before_another_leads",
         "test_a_power_loss_loses_nothing_acknowledged",
         "test_a_rolling_restart_loses_no_write",
+        "test_a_snapshot_may_outlast_every_timeout",
         "test_a_transfer_gives_the_lease_up",
+        "test_backlog_is_applied_in_batches",
+        "test_power_loss_after_a_change_of_engine_loses_nothing",
         "test_random_faults_break_nothing",
         "test_the_same_seed_does_the_same",
     )
@@ -53,6 +60,11 @@ class Broken(NamedTuple):
 
 
 BROKEN = [
+    Broken(broken.JoinsReadsInFlight, SEVERAL, "test_overlapping_reads_see_acknowledged_writes", "must see every"),
+    Broken(broken.JoinsReadsInFlight, SEVERAL, "test_overlapping_lease_reads_see_acknowledged_writes", "must see"),
+    Broken(broken.DescribesItself, SEVERAL, "test_peer_requests_reach_the_named_member", "`ask_description` of"),
+    Broken(broken.RespondsToItself, SEVERAL, "test_peer_requests_reach_the_named_member", "`ask_member` of"),
+    Broken(broken.SkipsASurvivingEntry, (), "test_stopped_member_reports_its_persisted_state", "must yield all"),
     Broken(
         broken.CallsUnknownNotApplied,
         NOT_SIMULATED,
@@ -331,6 +343,30 @@ def test_a_broken_engine_is_caught(case: Broken) -> None:
     contract = _contract(case.engine, case.claims)()
     with pytest.raises(AssertionError, match=case.says):
         getattr(contract, case.test)()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mistake", CONSENSUS, ids=lambda mistake: mistake.name)
+def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test for the broken promise fails, and names the promise."""
+    module = import_module(mistake.plant("raftkv_consensus_solo.solo_consensus", tmp_path, monkeypatch))
+    with pytest.raises(AssertionError, match=mistake.message):
+        getattr(_contract(module.SoloConsensus, ONE)(), mistake.test)()
+
+
+def test_each_real_test_runs_one_cluster() -> None:
+    """An author's fixture can reset an external server between clusters. Simulated tests still try several seeds."""
+
+    def count_clusters(claims: tuple[ConsensusCapability, ...], test: str) -> int:
+        contract = _contract(ReferenceRaft, claims)()
+        contract.run = Mock()
+        getattr(contract, test)()
+        return contract.run.call_count
+
+    real = (*NOT_SIMULATED, "membership", "observers", "lease_reads")
+    tests = [name for name, _ in getmembers(_contract(ReferenceRaft, real), callable) if name.startswith("test_")]
+    assert {count_clusters(real, test) for test in tests} == {1}
+    assert count_clusters(SEVERAL, "test_a_leader_that_dies_is_replaced") == 2
 
 
 @pytest.mark.parametrize("test", ["test_a_lost_log_is_refused", "test_a_foreign_log_is_refused"])

@@ -122,3 +122,23 @@ def test_unchecked_promises_are_shown(author: pytest.Pytester) -> None:
     result = author.runpytest_subprocess("--collect-only", "-q")
     result.stdout.fnmatch_lines(["*::test_a_member_that_was_away_catches_up", "  NOT CHECKED  An isolated leader *"])
     result.stdout.no_fnmatch_line("*NOT CHECKED*lease*")
+
+
+@pytest.mark.parametrize("options", [(), ("-n", "2")], ids=["one process", "xdist"])
+def test_unsimulated_power_losses_are_shown(author: pytest.Pytester, options: tuple[str, ...]) -> None:
+    """The summary says once that an engine with O_DSYNC was not checked against power losses."""
+    author.makepyfile(
+        direct="""
+        import os
+        from raftkv_storage_memory import memory_storage
+
+        class MemoryStorage(memory_storage.MemoryStorage):
+            def __init__(self, directory, settings):
+                os.open(directory, os.O_CREAT | os.O_WRONLY | os.O_DSYNC)
+        """
+    )
+    durable = CONTRACT.replace("frozenset()", 'frozenset({"durable"})')
+    author.makepyfile(durable.replace("raftkv_storage_memory.memory_storage", "direct"))
+    result = author.runpytest_subprocess("-k", "test_power_loss", *options)
+    result.assert_outcomes(passed=2)
+    assert result.stdout.str().count("  NOT CHECKED  Power losses, because") == 1

@@ -26,6 +26,7 @@ from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.storage import StorageCapability
 from raftkv_testing.storage import StorageContract, storage_machine
 from raftkv_testing.storage.model import _copy_at_one_moment
+from tests.testing.template_mistakes import DEFERRED_SYNC, STORAGE, Mistake
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
@@ -370,6 +371,7 @@ def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatc
     contract = _of_broken_storages("TidiesUp", monkeypatch)
     _run(contract, "test_a_reader_leaves_the_directory_alone", tmp_path / "readers")
     _run(contract, SYNCED, tmp_path / "syncs")
+    _run(contract, "test_power_loss_keeps_synced_commits", tmp_path / "power")
     storage = contract.make(tmp_path / "storage")
     try:
         for number in range(100):
@@ -387,6 +389,28 @@ def test_the_comparison_with_a_dictionary_crashes(monkeypatch: pytest.MonkeyPatc
     rules = "a crash must leave the rows of the last sync|the generation must be one more after each activate"
     with pytest.raises(FAILED, match=rules):
         run_state_machine_as_test(storage_machine(contract.make, durable=True), settings=quickly)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mistake", STORAGE, ids=lambda mistake: mistake.name)
+def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The test for the broken promise fails, and names the promise."""
+    contract = _of_edited_template(mistake, tmp_path, monkeypatch)
+    with pytest.raises(FAILED, match=mistake.message):
+        _run(contract, mistake.test, tmp_path / "run")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("test", sorted({mistake.test for mistake in STORAGE}))
+def test_sound_variant_of_the_template_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An engine whose commits become durable only in `sync` passes the tests that catch the mistakes."""
+    _run(_of_edited_template(DEFERRED_SYNC, tmp_path, monkeypatch), test, tmp_path / "run")
+
+
+def _of_edited_template(mistake: Mistake, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    module = mistake.plant("raftkv_storage_sqlite.sqlite_storage", folder, monkeypatch)
+    schema = import_module("raftkv_storage_sqlite.plugin").SqliteSettings
+    return _contract("durable", "shared_readers", load=f"{module}:SqliteStorage", schema=schema)
 
 
 def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
@@ -428,7 +452,7 @@ def test_what_is_not_claimed_is_not_tested() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps"])
+@pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps", "power_losses"])
 def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
     """They must run where only the core and the engine are installed, and start quickly."""
     program = (

@@ -19,15 +19,23 @@ class TestOnFakeSidecar(ConsensusContract):
 
     plugin = replace(SIDECAR, capabilities=lambda _settings: frozenset({"linearizable_reads"}))
     test_changes_of_membership_are_refused_by_name = None  # the engine passes changes on, whatever it claims here
+    test_stopped_member_reports_its_persisted_state = None  # needs calls that only the real sidecar has
     long_tests = (
         "test_a_foreign_log_is_refused",
         "test_a_log_may_begin_above_nothing",
         "test_a_new_cluster_begins_by_bootstrap_only",
         "test_a_term_is_never_used_twice",
         "test_apply_waits_for_room",
+        "test_backlog_is_applied_in_batches",
+        "test_hints_do_not_stop_replication",
+        "test_member_statuses_match_the_cluster",
         "test_reads_work_right_after_an_election_without_writes",
         "test_replay_waits_for_room",
+        "test_requests_during_replay_are_safe",
         "test_roles_are_told",
+        "test_short_replays_are_complete",
+        "test_stop_closes_the_log",
+        "test_stop_ends_pending_work",
         "test_the_largest_entry_passes",
         "test_what_is_in_flight_at_a_stop_has_an_honest_outcome",
     )

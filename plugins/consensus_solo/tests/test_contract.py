@@ -13,10 +13,14 @@ class TestContract(ConsensusContract):
     """Every part of the contract that applies to a single node."""
 
     plugin = SOLO
-    long_tests = ("test_random_faults_break_nothing",)
+    long_tests = (
+        "test_backlog_is_applied_in_batches",
+        "test_random_faults_break_nothing",
+    )
 
 
 class TestOnRealFiles(ConsensusContract):
     """The same tests, where possible, on real files with the log's own thread."""
 
     plugin = replace(SOLO, capabilities=lambda _settings: frozenset({"linearizable_reads", "lease_reads"}))
+    long_tests = ("test_backlog_is_applied_in_batches",)
