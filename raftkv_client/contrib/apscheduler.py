@@ -32,6 +32,7 @@ from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
 from raftkv_client.client import Client
+from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.job_runs import DueJob, Runs, encode, next_run_s
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, log
@@ -174,6 +175,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
         return [job]
 
     def _work(self) -> None:
+        leave_trace()
         try:
             while self._is_running():
                 for job in self._runs.take_due(datetime.now(self._scheduler.timezone)):
