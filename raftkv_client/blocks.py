@@ -17,6 +17,9 @@ from raftkv_client.ownership import Acquisition
 
 __all__ = ["Block", "PairedExit", "take_block"]
 
+_LOOKUP_HELPERS: Final = ("_lookup_special", "_descriptor_get")
+"""The functions through which `ExitStack` looks up `__exit__` from Python 3.15 on."""
+
 
 class Block:
     """One execution of a `with` statement, and the lock acquisition that it made."""
@@ -51,6 +54,8 @@ class PairedExit:
 
     def __get__(self, instance: object, owner: type | None = None) -> Callable[..., Any]:
         frame = sys._getframe().f_back
+        while frame and frame.f_code.co_name in _LOOKUP_HELPERS:
+            frame = frame.f_back
         block = _NOT_ENTERED[id(frame)] = Block(frame)
         method = self._make_exit(block)
         return method if instance is None else MethodType(method, instance)

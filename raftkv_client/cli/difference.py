@@ -7,9 +7,10 @@ confirm("Change 1 key?", yes=yes)
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
+from operator import eq
 from typing import Annotated, Any, Final, NamedTuple
 
 import typer
@@ -64,7 +65,8 @@ def _excerpts(values: list[str]) -> list[str]:
     """Truncate long values to an excerpt around their first difference."""
     start = 0
     if len(values) == 2 and max(map(len, values)) > _VALUE_LETTERS_MAX:
-        start = max(0, len(os.path.commonprefix(values)) - _CONTEXT_LETTERS)  # noqa: RUF071 - texts, not paths
+        common_letters = sum(takewhile(bool, map(eq, *values)))
+        start = max(0, common_letters - _CONTEXT_LETTERS)
     end = start + _VALUE_LETTERS_MAX
     return [f"{'...' * (start > 0)}{value[start:end]}{'...' * (len(value) > end)}" or '""' for value in values]
 
