@@ -50,8 +50,10 @@ class SyncedFiles:
 
             def observed(parent: Parent) -> None:
                 listener = notify_at_a_sync()
-                socket.send_fds(theirs, [b"."], [] if listener is None else [listener])
-                work(parent)
+                if listener is not None:
+                    socket.send_fds(theirs, [b"."], [listener])
+                    os.close(listener)  # or a sync would wait forever after the parent was killed
+                    work(parent)
 
             process = Process(observed)
             stack.callback(process.end)

@@ -460,3 +460,24 @@ def test_the_programs_for_other_processes_need_no_test_library(module: str) -> N
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
+
+
+SYNC_WITHOUT_OBSERVER = """
+import os, pathlib
+from raftkv_testing.storage_child.synced_files import SyncedFiles
+
+def work(parent):
+    parent.send({"started": True})
+    while True:
+        os.fsync(os.open(".", os.O_RDONLY))
+
+for _ in SyncedFiles(pathlib.Path()).run(work):
+    os._exit(0)
+"""
+
+
+@pytest.mark.long
+def test_engine_exits_when_the_observer_of_its_syncs_dies(tmp_path: Path) -> None:
+    """A failed check kills the observer and reads its output to the end, so the engine must not wait in a sync."""
+    command = [sys.executable, "-c", SYNC_WITHOUT_OBSERVER]
+    subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, timeout=60)
