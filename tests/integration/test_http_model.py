@@ -49,8 +49,8 @@ def test_all_nodes_answer_as_the_model_does(nodes: list[ClusterNode], data: st.D
     """This holds for any requests, nodes and order. At the end, all nodes show the same history."""
     api = emptied(nodes[0])
     requests, places = requests_to(api), st.integers(0, len(nodes) - 1)
-    for _ in range(data.draw(weighted((1, st.integers(1, 30)), (3, st.integers(30, 40))), "requests")):
-        agree(api, nodes[data.draw(places, "node")], data.draw(requests))
+    for _ in range(data.draw(weighted((1, st.integers(1, 30)), (3, st.integers(30, 40))), label="requests")):
+        agree(api, nodes[data.draw(places, label="node")], data.draw(requests))
     for node in nodes:
         for request in everything(api):
             agree(api, node, request)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import pytest
+import typer
+from typer.core import TyperCommand
 
 from raftkv_core.registry import Registry
 from raftkv_core.registry.loading import load_object
 from raftkv_server.cli.lazy import as_command
 from tests.support.commands import said_here
+
+CONTEXT = typer.Context(TyperCommand("any"))
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +24,9 @@ def options():
 
 def test_no_option_takes_only_seconds(options) -> None:
     """A plain float would be a duration that refuses units."""
-    assert [option.opts for option in options if "float" in option.type.name] == []
+    usages = [record[0].lower() for option in options if (record := option.get_help_record(CONTEXT))]
+    assert any(" <int" in usage for usage in usages)
+    assert [usage for usage in usages if "float" in usage] == []
 
 
 @pytest.mark.parametrize(
@@ -29,7 +35,7 @@ def test_no_option_takes_only_seconds(options) -> None:
 )
 def test_durations_become_seconds(options, text: str, seconds: float) -> None:
     """Fractions are kept, with a unit and without."""
-    parsed = {(each.opts[0], each.type.convert(text, each, None)) for each in options if each.metavar == "DURATION"}
+    parsed = {(each.opts[0], each.process_value(CONTEXT, text)) for each in options if each.metavar == "DURATION"}
     assert parsed == {(flag, seconds) for flag in ("--timeout", "--ttl", "--wait", "--quiet", "--linger")}
 
 
