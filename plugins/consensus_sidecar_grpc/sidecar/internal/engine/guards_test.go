@@ -106,8 +106,10 @@ func TestNoVoteWhileAWitnessIsAwaited(t *testing.T) {
 			t.Fatal(err)
 		}
 		voter.again()
-		if granted := requestVote(voter, farAhead); granted != (awaited == nil) {
-			t.Fatalf("awaited witnesses: %v, vote granted: %v", awaited, granted)
+		if awaited == nil { // the first request may use a pooled connection from before the restart
+			waitFor(t, "the vote", func() bool { return requestVote(voter, farAhead) })
+		} else if requestVote(voter, farAhead) {
+			t.Fatal("the member voted before it had met the witness")
 		}
 		voter.stop()
 	}
