@@ -43,6 +43,8 @@ TRANSFER_FSYNC_S_MAX: Final = 1.0
 AFTER_SNAPSHOT_S: Final = 5.0
 """For this long after a snapshot or backup, the newest fsyncs may still be those that it slowed."""
 IDLE_S: Final = 3
+STUCK_S: Final = 30
+"""How long a leader waits for a busy voter without progress. On a slow link, one chunk can take many seconds."""
 ABSTAIN_S: Final = 5.0
 BACKOFF_S: Final = 5.0
 BACKOFF_S_MAX: Final = 300.0
@@ -83,7 +85,8 @@ def choose_move(reason: str, facts: Facts, reports: Reports, *, tolerates_slowne
         # The fault may block reports too. But a leader that still commits must not count on a member that is down.
         is_overdue = facts.commit_stalled_s >= 2 * STALL_S or (facts.no_requests_s >= 2 * STALL_S and not responses)
         # Nor must a leader that will commit again once a busy voter has caught up, as from a snapshot.
-        needs_busy_voter = 1 + waiting < majority <= 1 + len(responses)
+        working = sum(report.stuck_s < STUCK_S for report in responses.values())
+        needs_busy_voter = 1 + waiting < majority <= 1 + working
         if is_overdue and not needs_busy_voter:
             waiting += len(reports) - len(responses)
         return Move(steps_down=True) if is_majority(waiting) else None

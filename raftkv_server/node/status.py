@@ -279,6 +279,7 @@ class NodeStatus:
             can_lead=can_lead(self()),
             fsyncs_s=collector.facts.fsyncs_s,
             idle_s=collector.idle_s,
+            stuck_s=collector.stuck_s,
             leader_priority=self.config.node.leader_priority,
             leader_held_s=self.leadership.held_s(),
         )

@@ -91,6 +91,7 @@ class ReadParts:
         await self.barrier.close()
 
     def _sample_health(self) -> Sample:
+        snapshot = self._state.incoming.status()
         return Sample(
             self._consensus.engine.status(),
             voters=len(self._consensus.voter_ids()),
@@ -98,7 +99,9 @@ class ReadParts:
             leader_commit_index=self.lag_monitor.wanted,
             behind_s=self.lag_monitor.behind_s or 0,
             barrier_wait_s=self.lag_monitor.barrier_wait_s,
-            is_installing=bool(self._state.incoming.reason()),
+            is_installing=snapshot is not None,
+            snapshot_left_bytes=snapshot["total_bytes"] - snapshot["done_bytes"] if snapshot else None,
+            refuses_snapshot=bool(snapshot and snapshot["lacking_bytes"]),
             hung_storage=self.hang_monitor.reason(),
             is_leaderless=self._is_leaderless(),
         )

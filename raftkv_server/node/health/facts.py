@@ -6,6 +6,7 @@ Durations are counted in polls and not read from a clock, so that a suspended pr
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Final, NamedTuple
 
 from raftkv_core.interfaces.consensus import ConsensusStatus
@@ -32,7 +33,9 @@ class Sample(NamedTuple):
     behind_s: float = 0
     barrier_wait_s: float = 0
     is_installing: bool = False
-    """Whether it receives or installs a snapshot."""
+    """Whether it receives or installs a snapshot, or has refused one."""
+    snapshot_left_bytes: int | None = None
+    refuses_snapshot: bool = False
     hung_storage: str = ""
     is_leaderless: bool = False
     """Whether the member has had no leader for seconds. A lack of new entries then says nothing about its health."""
@@ -45,14 +48,16 @@ class FactCollector:
         self.facts = Facts()
         self.idle_s = 0.0
         """How long the member has had no entries to receive, sync or apply."""
+        self.stuck_s = 0.0
+        """How long the member has been busy without progress; infinite while it lacks the space for a snapshot."""
         self._previous: Sample | None = None
         self._elapsed_s = 0.0
         self._fsyncs: deque[tuple[float, float]] = deque(maxlen=FSYNC_POLLS_KEPT)
         """The time of a poll, and the fsync latency that it saw."""
 
     def add(self, sample: Sample) -> None:
-        before, now, facts = (self._previous or sample).engine, sample.engine, self.facts
-        self._previous = sample
+        previous, self._previous = self._previous or sample, sample
+        before, now, facts = previous.engine, sample.engine, self.facts
         self._elapsed_s += POLL_INTERVAL_S
         if latency_s := _fsync_latency_s(before, now):
             self._fsyncs.append((self._elapsed_s, latency_s))
@@ -64,6 +69,10 @@ class FactCollector:
         is_working = is_applying or sample.is_installing or now.figures.get("waiting_s", 0) > POLL_INTERVAL_S
         is_receiving = now.last_index != before.last_index or has_changed("bulk_bytes_received")
         self.idle_s = _extend(self.idle_s, not (is_working or is_receiving))
+        has_advanced = is_receiving or sample.applied_index != previous.applied_index
+        if sample.snapshot_left_bytes == 0 or sample.snapshot_left_bytes != previous.snapshot_left_bytes:
+            has_advanced = True  # the installation of a complete snapshot reports no progress
+        self.stuck_s = inf if sample.refuses_snapshot else _extend(self.stuck_s, is_working and not has_advanced)
 
         leads = now.role == "leader" and now.term == before.term and sample.voters > 1
         follows = now.role in ("follower", "candidate", "observer") and not sample.is_leaderless

@@ -1,5 +1,6 @@
 """A member's samples become a verdict, which reaches its log, its status, its workers and the other members."""
 
+from math import inf
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -10,7 +11,7 @@ from raftkv_core.interfaces.consensus import ConsensusStatus, Member
 from raftkv_server.auth.checks import NoChecks
 from raftkv_server.frontend import worker
 from raftkv_server.node.damage.copies import ask_health
-from raftkv_server.node.health.facts import Sample
+from raftkv_server.node.health.facts import FactCollector, Sample
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
@@ -75,6 +76,28 @@ CASES = {
 def test_verdict(sample_at, changes):
     """Each fault is named within seconds, and ordinary load or an election impairs no member."""
     assert verdicts(sample_at) == changes
+
+
+PROGRESS = {
+    "idle": (lambda _: sample(), 0),
+    "snapshot arrives": (lambda t: sample(is_installing=True, snapshot_left_bytes=100 - t), 0),
+    "snapshot is being installed": (lambda _: sample(is_installing=True, snapshot_left_bytes=0), 0),
+    "snapshot stalls": (lambda _: sample(is_installing=True, snapshot_left_bytes=100), 5),
+    "snapshot is refused": (lambda t: sample(refuses_snapshot=True, figures={"bulk_bytes_received": t}), inf),
+    "space was added": (lambda t: sample(is_installing=True, refuses_snapshot=t < 4, snapshot_left_bytes=9 - t), 0),
+    "backlog is applied": (lambda t: sample(applied=t), 0),
+    "storage hangs": (lambda _: sample(applied=1), 5),
+    "fsync hangs": (lambda t: sample(figures={"waiting_s": 2 + t}), 5),
+}
+
+
+@pytest.mark.parametrize(("sample_at", "stuck_s"), PROGRESS.values(), ids=PROGRESS)
+def test_busy_member_without_progress_is_stuck(sample_at, stuck_s):
+    """Only work that does not advance counts."""
+    collector = FactCollector()
+    for second in range(5):
+        collector.add(sample_at(second))
+    assert collector.stuck_s == stuck_s
 
 
 def test_flapping_impairment_is_logged_once_a_minute():

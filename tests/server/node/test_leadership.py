@@ -125,6 +125,8 @@ MOVES = {
     "followers receive a large entry": (STALLED, [BUSY, BUSY], None),
     "one follower is down and one catches up": (Facts(commit_stalled_s=60), [None, BUSY], None),
     "two of five are down and one catches up": (Facts(commit_stalled_s=60), [None, None, FAST, BUSY], None),
+    "needed voter is stuck": (Facts(commit_stalled_s=10), [None, None, FAST, replace(BUSY, stuck_s=30)], STEP_DOWN),
+    "one follower is down and one is stuck": (Facts(commit_stalled_s=60), [None, replace(BUSY, stuck_s=60)], None),
     "needed older member may be catching up": (Facts(commit_stalled_s=60), [None, None, FAST, OLDER], None),
     "three of five are cut off and one is busy": (Facts(commit_stalled_s=10), [None, None, None, BUSY], STEP_DOWN),
     "two of five are cut off and none is busy": (Facts(commit_stalled_s=10), [None, None, FAST, FAST], STEP_DOWN),
