@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.background.abandoned import limit_releases, wait_for_releases
-from raftkv_client.background.failback import start_checks
+from raftkv_client.background.probes import start_checks, start_uplink_probe
 from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.request_log import is_logging_requests
@@ -57,6 +57,7 @@ class Client:
         """
         nodes = Nodes(urls, token, token_file, ca_file)
         nodes.check_avoided = start_checks
+        nodes.repeats.probe_uplink = partial(start_uplink_probe, nodes.current)
         urls = [nodes.local.address] if nodes.local else urls  # a pickled copy may run in another working directory
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout

@@ -1,1 +1,1 @@
-"""Background work: renewing leases and locks, retrying their releases, and checking impaired members."""
+"""Background work: renewing leases and locks, retrying their releases, and probing members and the uplink."""

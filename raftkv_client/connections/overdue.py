@@ -7,7 +7,9 @@ On an overloaded link or server a repeat only adds load, so repeats have a budge
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Callable
 from typing import Final, Literal, Protocol
 
 from raftkv_client.connections.routes import Route
@@ -26,6 +28,7 @@ REFILL_INTERVAL_S: Final = 10.0
 QUICK_WIN_S: Final = 1.0
 SLOW_LINK_BYTES_PER_S: Final = 10_000
 UPLOAD_SHARE_MAX: Final = 0.8
+UPLINK_PROBE_INTERVAL_S: Final = 3.0
 
 Repeat = Literal["always", "overlap", "replace", "never"]
 """How a silent request is repeated. `overlap` and `replace` need a token; `replace` closes the first connection."""
@@ -51,15 +54,24 @@ class RepeatBudget:
 
     def __init__(self) -> None:
         self._full_at = 0.0
+        self.probe_uplink: Callable[[RepeatBudget], None] = lambda _budget: None
+        self.byte_s = math.inf
+        """The time to send one byte, once the latest probe of the uplink has measured it."""
+        self._probed_at = -math.inf
 
     def take(self, repeat: Repeat, request_bytes: int, timeout_s: float, left_s: float) -> bool:
         """Return whether a silent request with `left_s` of its `timeout_s` may be repeated now, and count that."""
         if repeat in ("always", "never"):
             return repeat == "always"
-        # A proxy or tunnel accepts a body at once, so only its size indicates that it may still be in transit.
-        upload_s = min(request_bytes / SLOW_LINK_BYTES_PER_S, timeout_s * UPLOAD_SHARE_MAX)
+        waited_s = timeout_s - left_s
+        if waited_s < min(request_bytes / SLOW_LINK_BYTES_PER_S, timeout_s * UPLOAD_SHARE_MAX):
+            if clock() - self._probed_at >= max(UPLINK_PROBE_INTERVAL_S, waited_s / 3):  # probes use the link too
+                self._probed_at, self.byte_s = clock(), math.inf
+                self.probe_uplink(self)
+            if waited_s < request_bytes * self.byte_s:  # the request may still be in transit
+                return False
         with process_mutex():
-            if timeout_s - left_s < upload_s or self._full_at - clock() > (TOKENS_MAX - 1) * REFILL_INTERVAL_S:
+            if self._full_at - clock() > (TOKENS_MAX - 1) * REFILL_INTERVAL_S:
                 return False
             self._full_at = max(self._full_at, clock()) + REFILL_INTERVAL_S
             return True

@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from raftkv_client import AsyncClient, Client, OutcomeUnknown, Unavailable
-from raftkv_client.background import failback
+from raftkv_client.background import probes
 from raftkv_client.connections import addresses, attempts, overdue, retry_rules, routes, sockets
 from raftkv_client.steps import batches, keepalive, leases
 from raftkv_core import commands
@@ -208,10 +208,20 @@ def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance,
         return decisions[-1]
 
     monkeypatch.setattr(overdue, "clock", lambda: 0.0)
+    monkeypatch.setattr(probes, "start_daemon", lambda _probe: None)
     monkeypatch.setattr(overdue, "TOKENS_MAX", tokens)
     monkeypatch.setattr(overdue.RepeatBudget, "take", record_decision)
     use(balancer.url, lambda client: resolve(call(client)))
     assert (balancer.requests, set(decisions)) == (["overloaded"], {False})
+
+
+@pytest.mark.usefixtures("short_attempts")
+def test_large_write_on_a_fast_link_leaves_a_hung_member(balance, use, db, monkeypatch):
+    """The write does not wait for as long as a slow link would need."""
+    monkeypatch.setattr(overdue, "SLOW_LINK_BYTES_PER_S", 1)
+    monkeypatch.setattr(overdue, "UPLOAD_SHARE_MAX", 2)
+    use(balance("hung", "healthy").url, lambda client: resolve(client.put("k", b"x" * 20_000)))
+    assert db.get("k").value == b"x" * 20_000
 
 
 @pytest.mark.usefixtures("short_attempts")
@@ -233,8 +243,8 @@ def test_successful_repeats_do_not_use_up_the_budget(balance, use, monkeypatch):
 def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
     """It stays away while the first URL is impaired, failing or only briefly healthy."""
     near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
-    monkeypatch.setattr(failback, "clock", lambda: now)
-    monkeypatch.setattr(failback, "start_daemon", lambda check: check())
+    monkeypatch.setattr(probes, "clock", lambda: now)
+    monkeypatch.setattr(probes, "start_daemon", lambda check: check())
     states = ["impaired", "healthy", "healthy", "failing", "healthy", "impaired", *["healthy"] * 6]
 
     async def work(client):
@@ -246,6 +256,23 @@ def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
 
     use([near.url, far.url], work)
     assert len(far.requests) == len(states) - 3
+
+
+def test_client_does_not_flap_to_a_ready_member_that_fails_requests(balance, use, monkeypatch):
+    """A member that passes its check but fails the first request after the return is not tried at every check."""
+    near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
+    monkeypatch.setattr(probes, "clock", lambda: now)
+    monkeypatch.setattr(probes, "start_daemon", lambda check: check())
+
+    async def work(client):
+        nonlocal now
+        await resolve(client.add("n"))
+        for _ in range(3):
+            near.states, now = ["healthy", "failing"], now + 6
+            await resolve(client.add("n"))
+
+    use([near.url, far.url], work)
+    assert near.requests.count("failing") == 1
 
 
 def test_impaired_member_is_left_for_another_url(balance, use):

@@ -50,3 +50,19 @@ def test_budget_limits_repeats_except_renewals(monkeypatch):
 def test_large_request_is_repeated_before_its_timeout():
     """An upload to a hung member still fails over."""
     assert [overdue.RepeatBudget().take("overlap", 900_000, 30, left_s) for left_s in (7, 5)] == [False, True]
+
+
+@pytest.mark.parametrize(("bytes_per_s", "repeated_at", "probes"), [(1e6, 6, [6]), (46_000, 20, [6, 9, 14])])
+def test_large_request_gets_the_time_that_its_link_needs(monkeypatch, bytes_per_s, repeated_at, probes):
+    """The link is probed at growing intervals, until the request must have arrived."""
+    budget, now, probed_at = overdue.RepeatBudget(), 6, []
+    monkeypatch.setattr(overdue, "clock", lambda: now)
+
+    def probe(budget):
+        probed_at.append(now)
+        budget.byte_s = 1 / bytes_per_s
+
+    budget.probe_uplink = probe
+    while not budget.take("overlap", 900_000, 30, 30 - now):
+        now += 1
+    assert (now, probed_at) == (repeated_at, probes)

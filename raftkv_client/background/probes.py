@@ -1,22 +1,26 @@
-"""Returns a client to an earlier URL that it left as impaired. A thread checks that member, which may hang."""
+"""Probes that guide failover: whether an earlier URL has recovered, and whether an upload may still be in transit."""
 
 from __future__ import annotations
 
+import os
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
 from raftkv_client.connections.nodes import Node, Nodes
+from raftkv_client.connections.overdue import RepeatBudget
 from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.connections.wire import Request
 from raftkv_client.forks import is_uwsgi_master, start_daemon
 from raftkv_client.system import clock
 
-__all__ = ["start_checks"]
+__all__ = ["start_checks", "start_uplink_probe"]
 
 CHECK_INTERVAL_S: Final = 5.0
 HEALTHY_MIN_S: Final = 20.0
 """How long a member must pass all checks, so that the client does not follow an intermittent fault back and forth."""
+PADDING_BYTES: Final = 4_000  # half of what proxies usually allow for headers
+UPLINK_TIMEOUT_S: Final = 2.0
 
 
 def start_checks(nodes: Nodes) -> None:
@@ -38,4 +42,20 @@ def _check(nodes: Nodes, node: Node) -> None:
     elif not is_healthy:
         nodes.avoided[node] = clock()
     elif clock() - nodes.avoided.get(node, clock()) >= HEALTHY_MIN_S:
+        nodes.avoided.pop(node, None)  # or a member that is ready but fails requests would be tried at every check
         nodes.leave(nodes.current, node, "the earlier URL has recovered")
+
+
+def start_uplink_probe(node: Node, budget: RepeatBudget) -> None:
+    """Time a padded request on a thread. An upload's own socket shows no progress, as a proxy accepts it at once."""
+    with suppress(RuntimeError):  # the program is ending
+        start_daemon(partial(_measure_uplink, node, budget))
+
+
+def _measure_uplink(node: Node, budget: RepeatBudget) -> None:
+    padded = Request("GET", "/livez", {"raftkv-padding": os.urandom(PADDING_BYTES // 2).hex()})
+    with suppress(OSError), closing(BlockingPool()) as pool:  # the next probe may reach a member that does not hang
+        pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)  # handshakes are not timed
+        began = clock()
+        if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status == 200:
+            budget.byte_s = (clock() - began) / PADDING_BYTES
