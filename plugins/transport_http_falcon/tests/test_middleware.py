@@ -340,6 +340,35 @@ def test_refusal_is_retryable_only_before_the_responder(
     assert (answer.status, problem["outcome"], problem["retryable"]) == (status, outcome, retryable)
 
 
+@pytest.mark.parametrize(
+    ("status", "text", "kept"),
+    [
+        (403, "over quota", {"detail": "over quota"}),
+        (429, '{"limit": 5, "outcome": "not_applied"}', {"limit": 5}),
+        (500, "", {"code": "internal_server_error"}),
+    ],
+)
+@pytest.mark.parametrize("is_raised", [False, True])
+def test_error_response_after_a_write_is_unknown(
+    serve: Any, status: int, text: str, kept: dict[str, Any], is_raised: bool
+) -> None:
+    """Middleware's own error response gets the outcome `unknown` after a write, and is otherwise unchanged."""
+
+    class Replacer:
+        async def process_response(self, _req: Any, resp: Any, *_rest: Any) -> None:
+            resp.retry_after = 60
+            if is_raised:
+                raise falcon.HTTPStatus(status, text=text)
+            resp.status, resp.text = status, text
+
+    served = serve(Replacer())
+    answer = served.request("PUT", "/v1/kv/a", b"1", {})
+    assert (answer.status, answer.headers["retry-after"]) == (status, "60")
+    assert json.loads(answer.body).items() >= {"outcome": "unknown", "retryable": False, **kept}.items()
+    assert served.get("/v1/kv/a").body == text.encode()
+    assert served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": "*"}).body == text.encode()
+
+
 def test_the_test_kit_has_users() -> None:
     """With `falcon.testing`, a user's permissions apply as on a node."""
 

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import falcon
 import falcon.asgi
+import msgspec
 
 from raftkv_core.errors import RequestError, StorageDamaged, StorageError
 from raftkv_server.frontend import to_request_error
@@ -16,7 +17,7 @@ from raftkv_transport_http_falcon.connections.exchange import internal_error
 from raftkv_transport_http_falcon.connections.request_log import FAILURE
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of
 
-__all__ = ["answer_errors", "set_problem", "to_problem"]
+__all__ = ["add_unknown_outcome", "answer_errors", "set_problem", "to_problem"]
 
 _logger = SafeLogger("raftkv.http")
 
@@ -36,6 +37,19 @@ def set_problem(req: Request, resp: Response, problem: Problem) -> None:
     resp.set_headers(problem.headers)
     resp.content_type = CONTENT_TYPE
     resp.data = problem.body()
+
+
+async def add_unknown_outcome(req: Request, resp: Response) -> None:
+    """Turn an error response into a problem with the outcome `unknown`. Keep its headers, and its fields or text."""
+    body = await resp.render_body() or b""
+    problem = to_problem(req, falcon.HTTPError(resp.status_code))
+    problem.outcome, problem.headers = "unknown", {}
+    try:
+        problem.members = msgspec.json.decode(body, type=dict) | {"outcome": "unknown", "retryable": False}
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        problem.detail = body.decode(errors="replace") or problem.detail
+    resp.delete_header("content-encoding")
+    set_problem(req, resp, problem)
 
 
 def to_problem(req: Request, error: Exception) -> Problem:

@@ -23,11 +23,11 @@ from raftkv_transport_http_falcon.api.keyspace.kv import KeyResource
 from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.connections.exchange import REFUSAL, SAFE, WRITES, Scope
-from raftkv_transport_http_falcon.connections.request_log import CLIENT_CLOSED
+from raftkv_transport_http_falcon.connections.request_log import CLIENT_CLOSED, FAILURE
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
 from raftkv_transport_http_falcon.problems import Problem, from_error
 from raftkv_transport_http_falcon.serving.asgi import FREE_BODY, Message
-from raftkv_transport_http_falcon.serving.errors import answer_errors, set_problem, to_problem
+from raftkv_transport_http_falcon.serving.errors import add_unknown_outcome, answer_errors, set_problem, to_problem
 from raftkv_transport_http_falcon.serving.routes import Handler, Router
 from raftkv_transport_http_falcon.serving.write_tracking import CURRENT_SCOPE, track_writes
 
@@ -115,7 +115,7 @@ class _Call:
         self._store: LimitedStore | None = None
         self._streams: list[object] = []
         self._hold_s = 0.0
-        self._is_cancelled = self._is_response_authorized = False
+        self._is_cancelled = self._is_response_authorized = self._has_api_written = False
 
     async def authorize(self, req: Request, resp: Response) -> None:
         """Find the route for the final method and path, and check the caller's access. Raises if it is denied."""
@@ -175,6 +175,7 @@ class _Call:
             req.store = self._store
         try:
             await handler.responder(req, resp, **parameters)
+            self._has_api_written = handler.changes and _is_success(resp.status_code)
         except Exception as error:  # noqa: BLE001 - `to_problem` logs a defect
             self.note_rate_limit(error)
             self.own_problem = to_problem(req, error)
@@ -208,6 +209,8 @@ class _Call:
 
     async def check_response(self, req: Request, resp: Response) -> None:
         """Authorize a response that middleware has supplied. Raises if the caller may not have it."""
+        if self._has_api_written and resp.status_code >= 400 and FAILURE not in req.scope:
+            await add_unknown_outcome(req, resp)  # clients would take middleware's error to mean "not applied"
         if self._is_response_authorized:
             return
         self._streams += resp.stream, resp.sse
