@@ -79,6 +79,29 @@ class DurabilityContract(ConsensusKit):
 
     @needs("simulatable")
     @on_cluster()
+    async def test_backlog_excludes_unsynced_entries(self, cluster: ClusterUnderTest) -> None:
+        """When a full buffer has capacity again, the synced entries are applied, but not the unsynced ones."""
+        leader = await cluster.leader()
+        await leader.write()
+        await cluster.settle()
+        for member in cluster.running:
+            member.machine.room = 0
+        await leader.submit(timeout_s=0.1)
+        await asyncio.sleep(0.1)
+        for member in cluster.running:
+            member.node.executor.stalled = True
+        await leader.submit(timeout_s=0.02)
+        await asyncio.sleep(0.02)
+        for member in cluster.running:
+            member.machine.room = 1 << 30
+        await asyncio.sleep(0.02)
+        cluster.referee.check()
+        for member in cluster.running:
+            member.node.executor.stalled = False
+        await leader.write_at_last()
+
+    @needs("simulatable")
+    @on_cluster()
     async def test_trim_keeps_the_next_entry(self, cluster: ClusterUnderTest) -> None:
         """`trim` keeps the entry after its index, even if that entry ends a segment of the log."""
         leader = await cluster.leader()

@@ -45,6 +45,8 @@ class SyncedFiles:
 
     def run(self, work: Callable[[Parent], None]) -> Iterator[Any]:
         """Call `work` in a fork, and yield each message that it waits on, or its error. Raises Unobservable."""
+        if Path("/proc/self").resolve().name != str(os.getpid()):
+            raise Unobservable("/proc is missing or belongs to another PID namespace")
         with ExitStack() as stack:
             ours, theirs = map(stack.enter_context, socket.socketpair())
 

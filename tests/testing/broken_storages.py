@@ -172,6 +172,18 @@ class WritesRowsTogether(JournalsEachRow):
         os.write(self._journal, b"".join(map(_framed, self.records(changed))))
 
 
+class CommitsSecondHalfLater(Journal):
+    """Writes a commit's table `meta` with the next commit, so a kill at any moment leaves half a commit."""
+
+    def __init__(self, directory: Path, settings: Any) -> None:
+        super().__init__(directory, settings)
+        self._second_half: dict[bytes, bytes] = {}
+
+    def append(self, changed: Any) -> None:
+        super().append({**changed, "meta": self._second_half})
+        self._second_half = changed["meta"]
+
+
 class LeavesATornRecord(Journal):
     """A start stops at an incomplete record, and appends behind it."""
 

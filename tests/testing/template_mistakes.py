@@ -360,6 +360,12 @@ CONSENSUS = [
         "forgets_rest_of_backlog", BACKLOG, "never applied", [("if unapplied and", "if not run and unapplied and")]
     ),
     Mistake(
+        "applies_unsynced_backlog",
+        "test_backlog_excludes_unsynced_entries",
+        "when its log had synced up to",
+        [("self._synced(self._log.synced_index)", "self._synced(self._log.last_index)")],
+    ),
+    Mistake(
         "unsynced_term",
         "test_term_is_durable_before_leading",
         "never used twice",

@@ -26,6 +26,7 @@ from raftkv_core.hookspecs import NoSettings, StoragePlugin
 from raftkv_core.interfaces.storage import StorageCapability
 from raftkv_testing.storage import StorageContract, storage_machine
 from raftkv_testing.storage.model import _copy_at_one_moment
+from raftkv_testing.storage_child.synced_files import SyncedFiles, Unobservable
 from tests.testing.template_mistakes import DEFERRED_SYNC, STORAGE, Mistake
 
 ROOT = Path(__file__).resolve().parent.parent.parent
@@ -306,7 +307,7 @@ ENGINES = [
     FalseClaim("NeverSyncs", SYNCED, r"a commit and sync\(\) returned before any fsync"),
     FalseClaim("SyncsAfterTheCommit", SYNCED, "commits_at_risk is 0, but 1 commit.* before any fsync"),
     FalseClaim("SyncsInItsDestructor", SYNCED, "commits_at_risk is 0, but 1 commit.* before any fsync"),
-    FalseClaim("CommitsInTwoHalves", "test_a_killed_writer_leaves_whole_commits", "whole or not at all", 20),
+    FalseClaim("CommitsSecondHalfLater", "test_a_killed_writer_leaves_whole_commits", "whole or not at all"),
     FalseClaim("CommitsInTwoHalves", COMMIT, "whole or not at all"),
     FalseClaim("JournalsEachRow", COMMIT, "whole or not at all"),
     FalseClaim("WritesRowsTogether", COMMIT, "amid a write to journal, .* there is a mixture"),
@@ -460,6 +461,15 @@ def test_the_programs_for_other_processes_need_no_test_library(module: str) -> N
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "set()"
+
+
+def test_syncs_are_unobservable_with_a_foreign_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """If /proc has other process ids, as under `unshare --pid`, no power loss is simulated."""
+    other_pid = os.getpid() + 1
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: other_pid)
+        with pytest.raises(Unobservable, match="PID namespace"):
+            list(SyncedFiles(tmp_path).run(lambda _parent: None))
 
 
 SYNC_WITHOUT_OBSERVER = """
