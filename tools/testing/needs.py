@@ -84,6 +84,9 @@ MACHINE: Mapping[str, Need] = {
         lambda: _runs("unshare", "--net", "--time", "sh", "-c", _FILTER),
     ),
     "safe_path": Need("needs Python 3.11", lambda: hasattr(sys.flags, "safe_path")),
+    "budget_python": Need(
+        "needs Python 3.15, whose bytecodes the budget counts", lambda: sys.version_info[:2] == (3, 15)
+    ),
     "loop_devices": Need("needs loop devices", lambda: _runs("losetup", "--find")),
     "go": Need("needs Go", lambda: shutil.which("go") is not None),
     "sidecar": Need("needs the sidecar, but Go or its modules could not be downloaded", _has_sidecar),

@@ -1,0 +1,1 @@
+"""Counts the Python calls and bytecodes of requests, for `benchmarks.budget`."""
