@@ -76,17 +76,17 @@ class SteppedLoop(uvloop.Loop):
     def time(self) -> float:
         return self._now_s
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
         if when <= self._now_s:
             return self.call_soon(callback, *args, context=context)
         timer = _Timer(when, next(self._numbers), partial(callback, *args))
         heapq.heappush(self._timers, timer)
         return timer
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
-    def run_in_executor(self, _executor: Any, func: Any, *args: Any) -> Any:
+    def run_in_executor(self, _executor: Any, func: Any, *args: Any) -> Any:  # type: ignore[override]
         async def run() -> Any:
             return func(*args)
 
