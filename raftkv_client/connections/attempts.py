@@ -191,6 +191,15 @@ class _RetryState:
     error: RequestError
     """The error of the last attempt, until `prepare_retry` has judged it."""
 
+    # These defaults change only when an attempt fails, so they are not set for each request.
+    refusals = 0
+    """The number of attempts that were rate-limited."""
+    _has_unknown_attempt = False
+    """Whether an attempt other than `overdue` may have been applied."""
+    _timeouts = 0
+    _response_s = 0.0
+    """The least time for a further attempt, once a node has refused the write."""
+
     def __init__(self, nodes: Nodes, call: Call[Any], clock: Callable[[], float], began: float, until: float) -> None:
         self._nodes = nodes
         self._call = call
@@ -199,15 +208,8 @@ class _RetryState:
         self._until = until
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
-        self.refusals = 0
-        """The number of attempts that were rate-limited."""
         self.overdue: Overdue | None = None
-        self._has_unknown_attempt = False
-        """Whether an attempt other than `overdue` may have been applied."""
         self._is_in_flight = False
-        self._timeouts = 0
-        self._response_s = 0.0
-        """The least time for a further attempt, once a node has refused the write."""
 
     @property
     def _may_be_applied(self) -> bool:

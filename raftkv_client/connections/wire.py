@@ -95,13 +95,13 @@ class Response:
                 return False
         if self._is_chunked:
             return self._read_chunks()
-        if self._left == _UNTIL_CLOSE or len(self._rest) <= self._left:
-            self.body += self._rest
-            if self._left != _UNTIL_CLOSE:
-                self._left -= len(self._rest)
-            self._rest.clear()
-            return self._left == 0
-        raise BrokenAnswer("more data arrived than the answer announced")
+        if self._left != _UNTIL_CLOSE:
+            if len(self._rest) > self._left:
+                raise BrokenAnswer("more data arrived than the answer announced")
+            self._left -= len(self._rest)
+        self.body += self._rest
+        self._rest.clear()
+        return self._left == 0
 
     def _read_head(self) -> bool:
         """Parse the headers. Returns False as long as they are incomplete."""
@@ -112,8 +112,8 @@ class Response:
             return False
         first, *lines = self._rest[:end].decode("latin-1").split("\r\n")
         del self._rest[: end + 4]
-        version, _, status = first.partition(" ")
-        if version not in ("HTTP/1.1", "HTTP/1.0") or not status[:3].isdigit():
+        version, status = first[:9], first[9:12]
+        if version not in ("HTTP/1.1 ", "HTTP/1.0 ") or not status.isdigit():
             raise NoHttp("the server does not speak HTTP")
         if status[0] == "1":  # a 1xx response; the final response follows
             return True
@@ -121,8 +121,8 @@ class Response:
         for line in lines:  # no comprehension: until Python 3.12, each costs a function call
             name, _, text = line.partition(":")
             headers[name.lower()] = text.strip(" \t")
-        self.status = int(status[:3])
-        self.is_reusable = version == "HTTP/1.1" and headers.get("connection", "").lower() != "close"
+        self.status = int(status)
+        self.is_reusable = version == "HTTP/1.1 " and headers.get("connection", "").lower() != "close"
         if self.status in (204, 304):
             self._left = 0
         elif "transfer-encoding" in headers:

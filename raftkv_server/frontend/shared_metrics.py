@@ -64,6 +64,10 @@ class SharedMetrics:
         except ValueError:  # a wrong count must not fail a request
             SafeLogger("raftkv.transport").exception("the counter %s cannot be %d", name, value)
 
+    def view(self, names: Sequence[str]) -> memoryview[int]:
+        """Return this worker's counters for consecutive `names`, for counting by index without a call."""
+        return self._own[self._columns[names[0]] : self._columns[names[-1]] + 1]
+
     def count_refused(self) -> None:
         """Count a connection that was refused because there were too many."""
         self["connections_refused_total"] += 1

@@ -66,14 +66,15 @@ class Applier(ApplyContext):
                     principals,
                     self.quotas,
                 )
-            if (done := len(outcomes)) < len(commands):
-                if self.is_pause_due():
-                    return self._pause_and_execute(commands[done], at)
-                outcome = self.execute(commands[done], at)
-                if not isinstance(outcome, Outcome):
-                    return outcome
-                outcomes.append(outcome)
-                self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
+            if (done := len(outcomes)) == len(commands):
+                break
+            if self.is_pause_due():
+                return self._pause_and_execute(commands[done], at)
+            outcome = self.execute(commands[done], at)
+            if not isinstance(outcome, Outcome):
+                return outcome
+            outcomes.append(outcome)
+            self.work += self.keys.touched + (self.keys.touched_bytes + self.keys.compared_bytes) // ROW_BYTES
         return None
 
     # one return per outcome

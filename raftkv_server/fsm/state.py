@@ -415,12 +415,12 @@ class StateMachine(Applier):
     def _set_applied(self, at: Position) -> None:
         state = self.state
         index = at.index
-        crossed = index // DIGEST_EVERY_INDEXES > state.index // DIGEST_EVERY_INDEXES
+        is_digest_due = index % DIGEST_EVERY_INDEXES == 0 and index > state.index
         state.index, state.term = self.applied = at
         while self._engine_pending and self._engine_pending[0][1].index <= index:
             self._engine_state, _at = self._engine_pending.popleft()
             self.buffer.put("meta", ENGINE_KEY, bytes((FORMAT, 0)) + self._engine_state)
-        if crossed and index % DIGEST_EVERY_INDEXES == 0:
+        if is_digest_due:
             self.quotas.write_usage()
             meta = self._meta()
             self._digests[index] = (meta.digest, meta.digest_local)

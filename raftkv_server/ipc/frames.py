@@ -16,6 +16,7 @@ import asyncio
 import select
 from collections.abc import Callable
 from functools import cached_property
+from struct import Struct
 from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
@@ -28,7 +29,8 @@ __all__ = ["UNDECODABLE", "FrameError", "FrameProtocol"]
 UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """The exceptions that a msgspec decoder raises for malformed input."""
 
-_HEAD: Final = 4
+_LENGTH: Final = Struct(">I")
+_HEAD: Final = _LENGTH.size
 
 FrameT = TypeVar("FrameT")
 MessageT = TypeVar("MessageT")
@@ -97,7 +99,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
             for part in parts:
                 self.flush(*part)
             return
-        frame[:_HEAD] = (len(frame) - _HEAD).to_bytes(_HEAD, "big")
+        _LENGTH.pack_into(frame, 0, len(frame) - _HEAD)
         self._transport.write(frame)
 
     def close(self) -> None:
@@ -171,14 +173,14 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
         view = memoryview(buffer)
         try:
             while end - at >= _HEAD:
-                length = int.from_bytes(view[at : at + _HEAD], "big")
+                (length,) = _LENGTH.unpack_from(view, at)
                 if length > self._frame_bytes_max:
                     raise FrameError(f"a frame of {length} bytes; at most {self._frame_bytes_max} are allowed")
-                if end - at - _HEAD < length:
+                start = at + _HEAD
+                if start + length > end:
                     break
-                at += _HEAD
-                self.frame_received(self._decoder.decode(view[at : at + length]))
-                at += length
+                at = start + length
+                self.frame_received(self._decoder.decode(view[start:at]))
                 if self._transport is None or self._transport.is_closing():
                     return
         except (FrameError, *UNDECODABLE) as error:

@@ -16,7 +16,7 @@ from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Store, Usage
-from raftkv_core.values import History, Outcome, Quota
+from raftkv_core.values import History, Outcome, Quota, new
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
@@ -82,7 +82,7 @@ class ReadingStore:
                 record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
                     newest, level, self._resolve_timeout(timeout_s), (key,)
                 )
-                return record, ReadInfo(level, state.revision, state.index)
+                return record, new(ReadInfo, (level, state.revision, state.index))
         return await self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,

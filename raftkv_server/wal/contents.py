@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Final
 
 from raftkv_core.errors import LogDamaged
-from raftkv_core.values import Entry, Position
+from raftkv_core.values import Entry, Position, new
 from raftkv_server.wal.format import HEADER_BYTES, decode_content, decode_entries, decode_header
 from raftkv_server.wal.pointer import REPLACE
 from raftkv_server.wal.segments import Segment
@@ -211,7 +211,7 @@ class Contents:
 
     @property
     def last(self) -> Position:
-        return Position(self.last_index, self._terms.last)
+        return new(Position, (self.last_index, self._terms.last))
 
     def term_at(self, index: int) -> int | None:
         if not self.base.index <= index <= self.last_index:

@@ -113,12 +113,13 @@ class _RealFile:
         # RWF_DSYNC would do both in one call. It was not faster when measured, even with a busy event loop, and not
         # every file system honours it.
         size = len(data)
-        descriptor, view = self._descriptor, memoryview(data)
         if sync and self._direct >= 0 and not (offset | size) % _DIRECT_ALIGN and size <= _DIRECT_BYTES_MAX:
             if self._aligned is None:
                 self._aligned = mmap.mmap(-1, _DIRECT_BYTES_MAX)
             self._aligned[:size] = data
             descriptor, view = self._direct, memoryview(self._aligned)[:size]
+        else:
+            descriptor, view = self._descriptor, memoryview(data)
         done = 0
         while done < size:
             try:

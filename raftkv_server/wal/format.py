@@ -150,16 +150,18 @@ def encode_frame(
         # The length plus one, so that 0 can mean that there is no vote.
         parts.append(_STATE.pack(state.term, 0 if state.vote is None else len(vote) + 1))
         parts.append(vote)
-    parts += [_RECORD.pack(term, kind, len(data)) for _, term, kind, data in entries]
-    parts += [data for _, _, _, data in entries]
-    frame = bytearray().join(parts)
-    padding = -len(frame) % FRAME_ALIGN
-    if prior_synced and len(frame) + padding + FRAME_ALIGN <= room_bytes:
+    payloads = []
+    for _index, term, kind, data in entries:
+        parts.append(_RECORD.pack(term, kind, len(data)))
+        payloads.append(data)
+    frame = bytearray().join(parts + payloads)
+    size = len(frame)
+    padding = -size % FRAME_ALIGN
+    if prior_synced and size + padding + FRAME_ALIGN <= room_bytes:
         flags |= _ROOM_AFTER
-    with memoryview(frame) as view:
-        payload_crc = zlib.crc32(view[HEADER_BYTES:], seed)
+    payload_crc = zlib.crc32(memoryview(frame)[HEADER_BYTES:], seed)
     _HEADER.pack_into(
-        frame, 0, MAGIC, 0, payload_crc, len(frame) - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
+        frame, 0, MAGIC, 0, payload_crc, size - HEADER_BYTES, sequence, first_index, len(entries), flags, FORMAT
     )
     struct.pack_into("<I", frame, 4, zlib.crc32(frame[_CRC_END:HEADER_BYTES], seed))
     frame.extend(bytes(padding))

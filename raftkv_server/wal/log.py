@@ -303,10 +303,6 @@ class DurableLog(Contents):
         """
         if self._ended is not None:
             return
-        if isinstance(report, Failed):
-            self.full = report.full
-            self._fail(report.reason)
-            return
         if isinstance(report, Written):
             self._groups += 1
             self._grouped_entries += report.last - report.first + 1
@@ -316,6 +312,10 @@ class DurableLog(Contents):
             self.on_sync_time(report.seconds)
             if report.reset_count == self._writer.reset_count:
                 self._enter(report)
+        elif isinstance(report, Failed):
+            self.full = report.full
+            self._fail(report.reason)
+            return
         else:
             self._resets -= 1
             if report.reset_count == self._writer.reset_count:

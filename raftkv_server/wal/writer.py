@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import SyncExecutor
 from raftkv_server.wal.format import Ballot, encode_frame, segment_seed
@@ -30,7 +32,7 @@ GROUP_BYTES_MAX: Final = 1 << 20
 """Size limit of a group commit. A single entry may be larger."""
 
 
-class Written(NamedTuple):
+class Written(Struct, frozen=True):
     """Reports that a batch of entries is on disk as one frame, replacing any entries from index `first` on."""
 
     reset_count: int
@@ -130,7 +132,7 @@ class Writer:
             self._entries.extend(entries)
             self._state = state or self._state
             self._changed = True
-            self.wake()
+            self._schedule()
 
     def cut(self, index: int, prior_term: int) -> None:
         """Truncate the entries from `index` on. `prior_term` is the term of the entry before."""
@@ -157,14 +159,18 @@ class Writer:
             self._trims_and_resets.append(
                 partial(self._reset, self.reset_count, self.ticket, base, state, history_id)
             )
-            self.wake()
+            self._schedule()
 
     def wake(self) -> None:
         """Schedule the writer's next step on the executor, unless one is already scheduled."""
         with self._lock:
-            if not (self._scheduled or self._stopped):
-                self._scheduled = True
-                self._executor.submit(self._step)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        """Like `wake`, for callers that hold the lock."""
+        if not (self._scheduled or self._stopped):
+            self._scheduled = True
+            self._executor.submit(self._step)
 
     def stop(self) -> None:
         """Stop the writer after its current step."""
@@ -200,7 +206,7 @@ class Writer:
         with self._lock:
             self._scheduled = False
             if ahead or self._changed or self._trims_and_resets:
-                self.wake()
+                self._schedule()
 
     def _fail(self, reason: str, *, full: bool = False) -> None:
         self._stopped = True

@@ -46,7 +46,7 @@ def quorum_value(others: Sequence[N], mine: N) -> N:
     part of that majority.
     """
     needed = (len(others) + 1) // 2
-    return sorted(others, reverse=True)[needed - 1] if needed else mine
+    return sorted(others)[-needed] if needed else mine
 
 
 class Replicator(Votes):

@@ -294,8 +294,9 @@ class Wire:
         if link is None or (transport := link.transport) is None or transport.is_closing():
             return False
         data = _encode([message])
-        link.write(len(data).to_bytes(LENGTH_BYTES, "big") + data)
-        self.traffic.sent_bytes += LENGTH_BYTES + len(data)
+        frame = len(data).to_bytes(LENGTH_BYTES, "big") + data
+        link.write(frame)
+        self.traffic.sent_bytes += len(frame)
         if transport.get_write_buffer_size() > self.queue_bytes_max:
             transport.abort()  # the peer reads nothing any more, or far too slowly
         return True

@@ -119,7 +119,7 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
-            if self._machine.state.form < PERSONS_FORMAT and _AS_USER in operations:
+            if _AS_USER in operations and self._machine.state.form < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
                 operations = [command[1] for command in commands]
             if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
@@ -133,8 +133,12 @@ class Admission:
             puts = operations.count(Op.PUT) == len(commands) and self._are_within_limits(commands)
         except IndexError:
             puts = False
-        puts = puts and self.write_gate is None
-        if puts and not self._machine.is_sealed and not (self._space.may_refuse and self._space.growth_refused()):
+        if (
+            puts
+            and self.write_gate is None
+            and not self._machine.is_sealed
+            and not (self._space.may_refuse and self._space.growth_refused())
+        ):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
             self._one_by_one(sink, token, commands, deadline)

@@ -8,10 +8,13 @@ classes only track which sink waits for which command. `Dispatcher` decides when
 from __future__ import annotations
 
 import asyncio
+import builtins
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final, Protocol
+
+from msgspec import Struct
 
 from raftkv_core import limits
 from raftkv_core.commands import Outcome
@@ -57,50 +60,35 @@ class FutureSink:
             self.future.set_exception(error)
 
 
-class Batch:
+class Batch(Struct, eq=False):
     """Commands that one caller proposes together, and the object (`sink`) that receives their results.
 
     `weights` holds each command's memory cost: the most records that applying it may hold. The total weight of a log
     entry is limited. None means that every command has weight 1.
     """
 
-    __slots__ = (
-        "bytes",
-        "commands",
-        "cost",
-        "deadline",
-        "ended",
-        "growth",
-        "queued_at",
-        "renews",
-        "sink",
-        "token",
-        "weights",
-    )
+    sink: Sink
+    token: int
+    """The number by which `sink` identifies the first command."""
+    commands: Sequence[builtins.bytes]
+    deadline: float
+    """In `Clock.boottime` seconds."""
+    weights: Sequence[int] | None = None
+    bytes: int = 0
+    """The size of the commands in a log entry, computed from `commands`."""
+    cost: int = 0
+    """The rows that the batch's only command may examine, if `costly.py` throttles it; otherwise 0."""
+    growth: Callable[[], int] | None = None
+    """Returns by how much `cost` may have grown since it was set."""
+    queued_at: float = inf
+    """When the proposer queued a client's batch, in `Clock.boottime` seconds."""
+    renews: bool = False
+    """Whether all its commands renew leases."""
+    ended: bool = False
+    """Whether the batch has failed and its sink was informed."""
 
-    def __init__(
-        self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float, weights: Sequence[int] | None = None
-    ) -> None:
-        """Create a batch whose outcomes or errors are delivered to `sink`.
-
-        `token` is the number by which `sink` identifies the first command. `deadline` is in `Clock.boottime` seconds.
-        """
-        self.sink = sink
-        self.token = token
-        self.commands = commands
-        self.deadline = deadline
-        self.weights = weights
-        self.bytes = sum(map(len, commands)) + COMMAND_OVERHEAD_BYTES * len(commands)
-        self.cost = 0
-        """The rows that the batch's only command may examine, if `costly.py` throttles it; otherwise 0."""
-        self.growth: Callable[[], int] | None = None
-        """Returns by how much `cost` may have grown since it was set."""
-        self.queued_at = inf
-        """When the proposer queued a client's batch, in `Clock.boottime` seconds."""
-        self.renews = False
-        """Whether all its commands renew leases."""
-        self.ended = False
-        """Whether the batch has failed and its sink was informed."""
+    def __post_init__(self) -> None:
+        self.bytes = sum(map(len, self.commands)) + COMMAND_OVERHEAD_BYTES * len(self.commands)
 
     def fitting(self, room_commands: int, room_bytes: int, room_weight: int) -> int:
         """Return how many leading commands fit within limits on count, bytes and weight (memory cost)."""
@@ -133,39 +121,25 @@ class Batch:
         return len(self.commands)
 
 
-class Proposal:
+class Proposal(Struct, eq=False):
     """One proposed log entry: its commands, and the callers' batches that wait for their results."""
 
-    __slots__ = (
-        "again",
-        "batches",
-        "began",
-        "bytes",
-        "commands",
-        "in_doubt",
-        "position",
-        "restored_index",
-        "sequence",
-        "totals",
-    )
-
-    def __init__(self, batches: list[Batch], commands: Sequence[bytes], size: int) -> None:
-        self.batches = batches
-        self.commands = commands
-        self.bytes = size
-        self.sequence = 0
-        self.began = 0.0
-        """Loop time at which the entry was submitted to the consensus engine."""
-        self.totals: WaitTotals | None = None
-        """The node's cumulative fsync and storage wait times when the entry was submitted."""
-        self.position: Position | None = None
-        """Position that `Consensus.submit` returned."""
-        self.restored_index = 0
-        """Index of the last installed snapshot when the engine got the proposal."""
-        self.in_doubt = False
-        """Whether the entry may never be applied, and so does not count towards the limit on entries in flight."""
-        self.again = True
-        """Whether the entry's commands may be proposed again if they were not applied."""
+    batches: list[Batch]
+    commands: Sequence[builtins.bytes]
+    bytes: int
+    sequence: int = 0
+    began: float = 0.0
+    """Loop time at which the entry was submitted to the consensus engine."""
+    totals: WaitTotals | None = None
+    """The node's cumulative fsync and storage wait times when the entry was submitted."""
+    position: Position | None = None
+    """Position that `Consensus.submit` returned."""
+    restored_index: int = 0
+    """Index of the last installed snapshot when the engine got the proposal."""
+    in_doubt: bool = False
+    """Whether the entry may never be applied, and so does not count towards the limit on entries in flight."""
+    again: bool = True
+    """Whether the entry's commands may be proposed again if they were not applied."""
 
     def resolve(self, outcomes: list[Outcome]) -> None:
         """Deliver the applied entry's outcomes, one per command, to the callers that proposed them."""
@@ -203,12 +177,12 @@ def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: in
         room_bytes = min(room_bytes, max(bytes_max, len(queue[0].commands[0]) + COMMAND_OVERHEAD_BYTES))
     room_weight = ENTRY_WEIGHT_MAX
     horizon = now + ENOUGH_TIME_S
-    earliest = latest = min(queue[0].deadline, horizon)
+    earliest, latest = inf, -inf
     skipped: list[Batch] = []
     while queue:
         batch = queue.popleft()
         deadline = min(batch.deadline, horizon)
-        if not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
+        if batches and not latest - OVERDUE_S_MAX <= deadline <= earliest + OVERDUE_S_MAX:
             skipped.append(batch)
             continue
         count = len(batch.commands)

@@ -102,7 +102,8 @@ class Dispatcher:
         `latency_s` is None if the entry was not applied.
         """
         backlog = self._backlog
-        self.byte_window.end(proposal, latency_s, self._deadlines.now())
+        if self.byte_window.in_flight or self.byte_window.passing:
+            self.byte_window.end(proposal, latency_s, self._deadlines.now())
         if backlog.queue or backlog.costly.lines:
             self.schedule()
         if latency_s is None:
@@ -149,7 +150,7 @@ class Dispatcher:
         if backlog.bytes > BYTES_MIN:
             self._dispatch_by_bytes(now)
         elif (
-            GROUP_RATIO * queued >= in_flight.active_commands
+            GROUP_RATIO * queued >= in_flight.commands - in_flight.commands_in_doubt
             or is_overdue
             or queued >= GROUP_COMMANDS
             or backlog.bytes - in_flight.bytes >= GROUP_BYTES
@@ -157,7 +158,7 @@ class Dispatcher:
             if self._group_timer is not None:
                 self._group_timer.cancel()
                 self._group_timer = None
-            while backlog.queue and in_flight.active_entries < self._window:
+            while backlog.queue and len(in_flight.proposals) - in_flight.entries_in_doubt < self._window:
                 self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
         elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
             self._start_group_timer()
@@ -165,11 +166,11 @@ class Dispatcher:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
-        window, backlog = self.byte_window, self._backlog
+        window, backlog, in_flight = self.byte_window, self._backlog, self._in_flight
         if hopeless := window.take_hopeless(backlog.queue, now):
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
-        while self._in_flight.active_entries < self._window + len(window.passing) and (
+        while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
             proposal := window.take_next(backlog.queue, now)
         ):
             self._send(self.history_id, proposal)

@@ -23,9 +23,9 @@ class InFlight:
         self.proposals: dict[int, Proposal] = {}
         self.commands = 0
         self.bytes = 0
-        self.active_entries = 0
-        """Proposals that count towards the dispatcher's window: all except those that may never be applied."""
-        self.active_commands = 0
+        self.entries_in_doubt = 0
+        """Proposals that may never be applied, and so do not count towards the dispatcher's window."""
+        self.commands_in_doubt = 0
         self.applied = Position(0, 0)
         """The position of the state machine."""
         self.restored_index = 0
@@ -40,17 +40,15 @@ class InFlight:
         self.proposals[proposal.sequence] = proposal
         self.commands += len(proposal.commands)
         self.bytes += proposal.bytes
-        self.active_entries += 1
-        self.active_commands += len(proposal.commands)
 
     def remove(self, proposal: Proposal) -> None:
         """Stop tracking a proposal that was applied or has failed."""
         del self.proposals[proposal.sequence]
         self.commands -= len(proposal.commands)
         self.bytes -= proposal.bytes
-        if not proposal.in_doubt:
-            self.active_entries -= 1
-            self.active_commands -= len(proposal.commands)
+        if proposal.in_doubt:
+            self.entries_in_doubt -= 1
+            self.commands_in_doubt -= len(proposal.commands)
 
     def set_in_doubt(self, proposal: Proposal) -> bool:
         """Stop counting a proposal against the limit on entries in flight, as it may never be applied.
@@ -60,8 +58,8 @@ class InFlight:
         if proposal.in_doubt or proposal.sequence not in self.proposals:
             return False
         proposal.in_doubt = True
-        self.active_entries -= 1
-        self.active_commands -= len(proposal.commands)
+        self.entries_in_doubt += 1
+        self.commands_in_doubt += len(proposal.commands)
         return True
 
     def list_passed(self) -> list[Proposal]:

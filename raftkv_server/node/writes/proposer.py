@@ -37,6 +37,7 @@ from raftkv_core.errors import (
     node_stopping,
 )
 from raftkv_core.interfaces.consensus import Consensus, Position
+from raftkv_core.values import new
 from raftkv_server.fsm.state import AppliedEntry
 from raftkv_server.node.writes.backlog import Backlog
 from raftkv_server.node.writes.batches import OVERDUE_S_MAX, Batch, FutureSink, Proposal
@@ -230,7 +231,7 @@ class Proposer:
         proposal.began = self._loop.time()
         if (slow_writes := self._stats.slow_writes) is not None:
             proposal.totals = slow_writes.sample(proposal.began)
-        origin = ProposalId(self._node_id, self._incarnation, proposal.sequence)
+        origin = new(ProposalId, (self._node_id, self._incarnation, proposal.sequence))
         data = encode_entry(history_id, origin, proposal.commands)
         try:
             proposal.position = self.engine.place(data)

@@ -34,9 +34,10 @@ class Grpc:
 
     def request(self, exchange: Exchange, kind: type[RequestT]) -> RequestT:
         body = exchange.body
-        if len(body) < 5 or _PREFIX.unpack_from(body)[1] != len(body) - 5:
+        length = len(body) - 5
+        if length < 0 or _PREFIX.unpack_from(body)[1] != length:
             raise InvalidRequest("this method takes exactly one message", code="malformed")
-        exchange.worker.metrics[RECEIVED_BYTES] += len(body) - 5
+        exchange.worker.grpc_counts[RECEIVED_BYTES] += length
         return _message(kind, body[5:], body[0])
 
     def requests(self, exchange: Exchange, kind: type[RequestT], count_max: int) -> list[RequestT]:
@@ -49,7 +50,7 @@ class Grpc:
             if at + 5 + length > len(body):
                 break
             found.append(_message(kind, body[at + 5 : at + 5 + length], is_compressed))
-            exchange.worker.metrics[RECEIVED_BYTES] += length
+            exchange.worker.grpc_counts[RECEIVED_BYTES] += length
             at += 5 + length
         exchange.take(at)
         if not found and exchange.is_complete and exchange.body:
@@ -58,8 +59,9 @@ class Grpc:
 
     def answer(self, exchange: Exchange, response: Message) -> None:
         serialized = response.SerializeToString()
-        exchange.worker.metrics[self._handled[0]] += not exchange.is_answered
-        exchange.worker.metrics[SENT_BYTES] += len(serialized)
+        counts = exchange.worker.grpc_counts
+        counts[self._handled[0]] += not exchange.is_answered
+        counts[SENT_BYTES] += len(serialized)
         exchange.answer(_BEGIN, _PREFIX.pack(0, len(serialized)) + serialized, _OK)
 
     async def answer_long(self, exchange: Exchange, response: LongRange) -> None:
@@ -70,24 +72,24 @@ class Grpc:
             exchange.send(part)
             await exchange.drained()
         exchange.send(summary)
-        exchange.worker.metrics[SENT_BYTES] += response.size_bytes + len(summary)
+        exchange.worker.grpc_counts[SENT_BYTES] += response.size_bytes + len(summary)
         self.end(exchange)
 
     def send(self, exchange: Exchange, response: bytes, _kind: type[Message]) -> None:
         if not exchange.has_begun:
             exchange.begin(_BEGIN)
-        exchange.worker.metrics[SENT_BYTES] += len(response)
+        exchange.worker.grpc_counts[SENT_BYTES] += len(response)
         exchange.send(_PREFIX.pack(0, len(response)) + response)
 
     def end(self, exchange: Exchange) -> None:
-        exchange.worker.metrics[self._handled[0]] += not exchange.is_answered
+        exchange.worker.grpc_counts[self._handled[0]] += not exchange.is_answered
         if exchange.has_begun:
             exchange.end(_OK)
         else:
             exchange.answer(_NOTHING, b"")
 
     def refuse(self, exchange: Exchange, failure: Failure) -> None:
-        exchange.worker.metrics[self._handled[failure.status]] += not exchange.is_answered
+        exchange.worker.grpc_counts[self._handled[failure.status]] += not exchange.is_answered
         status = (
             (b"grpc-status", b"%d" % failure.status),
             (b"grpc-message", printable(failure.text)),

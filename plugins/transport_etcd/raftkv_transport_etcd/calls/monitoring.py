@@ -17,7 +17,7 @@ from raftkv_transport_etcd.calls.memory import resident_bytes
 from raftkv_transport_etcd.calls.routes import BaseRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.heads import Fields
-from raftkv_transport_etcd.counters import CALL_COUNTERS, RECEIVED_BYTES, SENT_BYTES
+from raftkv_transport_etcd.counters import CALL_COUNTERS, GRPC_COUNTS, RECEIVED_BYTES, SENT_BYTES
 from raftkv_transport_etcd.failures import GrpcStatus
 from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION, VERSION, quota_of
 from raftkv_transport_etcd.services.health import LIVE_CHECKS, READY_CHECKS, Health
@@ -149,18 +149,19 @@ def _etcd_metrics(status: Mapping[str, Any]) -> Iterator[Any]:
 def _calls(metrics: SharedMetrics) -> Iterator[Any]:
     from prometheus_client.metrics_core import CounterMetricFamily  # noqa: PLC0415 - most workers never show metrics
 
+    totals = [metrics.total(name) for name in GRPC_COUNTS]
     names = ["grpc_type", "grpc_service"]
     started = CounterMetricFamily("grpc_server_started", "Calls that have started", labels=names)
     handled = CounterMetricFamily("grpc_server_handled", "Completed calls", labels=[*names, "grpc_code"])
     for labels, counters in CALL_COUNTERS.items():
         for status, code in _CODES.items():
-            handled.add_metric([*labels, code], metrics.total(counters.handled[status]))
-        started.add_metric(labels, metrics.total(counters.started))
+            handled.add_metric([*labels, code], totals[counters.handled[status]])
+        started.add_metric(labels, totals[counters.started])
     yield started
     yield handled
     for direction, counter in ("received", RECEIVED_BYTES), ("sent", SENT_BYTES):
         name = f"etcd_network_client_grpc_{direction}_bytes"
-        yield CounterMetricFamily(name, f"Bytes of gRPC messages {direction}", metrics.total(counter))
+        yield CounterMetricFamily(name, f"Bytes of gRPC messages {direction}", totals[counter])
 
 
 def _query_of(exchange: Exchange) -> dict[str, list[str]]:

@@ -25,6 +25,7 @@ from raftkv_server.frontend.connections import (
 )
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.connections.frames import PREFACE
+from raftkv_transport_etcd.counters import GRPC_COUNTS
 from raftkv_transport_etcd.plugin import EtcdSettings
 
 __all__ = ["ClientSocket", "HttpVersion", "Worker"]
@@ -40,6 +41,8 @@ class Worker:
     def __init__(self, settings: EtcdSettings, metrics: SharedMetrics) -> None:
         self.settings = settings
         self.metrics = metrics
+        self.requests_total = metrics.view(["requests_total"])
+        self.grpc_counts = metrics.view(GRPC_COUNTS)
         self.loop = asyncio.get_running_loop()
         self.connections: set[ClientSocket] = set()
         self.shares: Shares[ClientSocket] = Shares(self.connections)

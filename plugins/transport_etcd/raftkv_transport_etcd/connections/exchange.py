@@ -164,9 +164,9 @@ class Exchange(ABC):
 
     def open(self) -> None:
         worker = self.worker
-        worker.metrics["requests_total"] += 1
+        worker.requests_total[0] += 1
         if (counters := self.route.counters) is not None:
-            worker.metrics[counters.started] += 1
+            worker.grpc_counts[counters.started] += 1
         worker.open_count += 1
         self.connection.open_count += 1
         streams_max = worker.settings.streams_max
@@ -219,7 +219,7 @@ class Exchange(ABC):
         if not self.is_answered:
             self.is_answered = True
             if (counters := self.route.counters) is not None:
-                self.worker.metrics[counters.cancelled] += 1
+                self.worker.grpc_counts[counters.cancelled] += 1
             self._interrupt()
         if self._buffered_bytes and self not in self.worker.running:
             self._set_buffered_bytes(0)

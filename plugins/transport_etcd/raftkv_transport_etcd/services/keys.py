@@ -64,10 +64,10 @@ class Keys:
         return response
 
     async def txn(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
-        if self._node.newest_sent and (gets := transactions.plain_gets(request)):
+        if self._node.has_sent_revision and (gets := transactions.plain_gets(request)):
             return await self._get_all(store, gets)
         command = transactions.command_of(request, self._operations_max)
-        if not self._node.newest_sent:  # Go's locks wait for ever if their key has revision 1
+        if not self._node.has_sent_revision:  # Go's locks wait for ever if their key has revision 1
             await self._node.revision()
         if only_reads(command):
             outcome = await transactions.execute(store.query, command)

@@ -37,6 +37,11 @@ class Node:
         self._cluster_id = 0
 
     @property
+    def has_sent_revision(self) -> bool:
+        """Whether any worker of this node has returned a revision, so the store has one."""
+        return self._revision > 0 or self.newest_sent > 0
+
+    @property
     def newest_sent(self) -> int:
         """The highest revision that any worker of this node has returned. Serializable reads are never older."""
         return self._metrics.highest("_revision")

@@ -45,7 +45,7 @@ class Ranges:
 
     async def range(self, store: Store, request: pb.RangeRequest) -> pb.RangeResponse | LongRange:
         check_range(request)
-        if not self._node.newest_sent:
+        if not self._node.has_sent_revision:
             await self._make_first_revision(request)
         if not is_one_key(request.key, request.range_end):
             selection = self._select(store, request)
@@ -71,7 +71,7 @@ class Ranges:
         As in etcd, only the last response has the header, `count` and `more`.
         """
         check_range(request)
-        if not self._node.newest_sent:
+        if not self._node.has_sent_revision:
             await self._make_first_revision(request)
         selection, part = self._select(store, request), b""
         async for rows in selection:

@@ -30,6 +30,7 @@ __all__ = [
 
 Row = tuple[bytes, Record]
 
+_SORT_ORDERS: Final = frozenset(RangeRequest.SortOrder.values())
 ORDERS: Final[dict[int, Callable[[Row], Any]]] = {
     RangeRequest.KEY: lambda row: row[0],
     RangeRequest.VERSION: lambda row: row[1].version,
@@ -59,13 +60,13 @@ def _storable(bound: bytes) -> bytes | None:
 
 def is_one_key(key: bytes, range_end: bytes) -> bool:
     """Return whether a request addresses a single key. An overlong key counts as an empty range, not an error."""
-    return not range_end and _storable(key) == key
+    return not range_end and len(key) <= LONG_KEY_BYTES_MAX
 
 
 def check_range(request: RangeRequest) -> None:
     if not request.key:
         raise InvalidRequest("the key must not be empty", code="empty_key")
-    if request.sort_target not in ORDERS or not RangeRequest.NONE <= request.sort_order <= RangeRequest.DESCEND:
+    if request.sort_target not in ORDERS or request.sort_order not in _SORT_ORDERS:
         raise InvalidRequest("unknown sort order or sort target", code="bad_sort")
 
 

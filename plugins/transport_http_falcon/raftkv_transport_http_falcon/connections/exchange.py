@@ -222,7 +222,7 @@ class Exchange:
         if STREAMED_BODY in scope and not scope[STREAMED_BODY].is_whole:
             self.keep_alive = False
         length = headers.pop("content-length", None)  # Falcon states it for OPTIONS and for a plugin's HEAD
-        lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
+        lines = "\r\n".join([*map(": ".join, headers.items()), ""])
         if lines.count("\n") != len(headers):
             raise ValueError("a response header contains a line break")
         if status in _BODYLESS:

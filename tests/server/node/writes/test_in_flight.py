@@ -13,4 +13,15 @@ def test_late_unknown_outcome_does_not_enlarge_the_window():
     in_flight.add(second)
     in_flight.remove(first)
     assert not in_flight.set_in_doubt(first)
-    assert (in_flight.active_entries, in_flight.active_commands) == (1, 2)
+    assert (len(in_flight.proposals), in_flight.commands) == (1, 2)
+    assert (in_flight.entries_in_doubt, in_flight.commands_in_doubt) == (0, 0)
+
+
+def test_entry_in_doubt_frees_its_slot_only_until_it_is_removed():
+    """The window returns to its size once an entry in doubt is applied or has failed."""
+    in_flight, proposal = InFlight(), Proposal([], [b"a", b"b"], 2)
+    in_flight.add(proposal)
+    in_flight.set_in_doubt(proposal)
+    assert (in_flight.entries_in_doubt, in_flight.commands_in_doubt) == (1, 2)
+    in_flight.remove(proposal)
+    assert (in_flight.entries_in_doubt, in_flight.commands_in_doubt) == (0, 0)
