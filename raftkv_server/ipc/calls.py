@@ -305,11 +305,10 @@ class Calls:
         report that state. Only a fully assembled node provides it.
         """
         self._store = store
-        functions = {method: _bind(store, method) for method in _CALLS if hasattr(RowStore, method)}
-        functions.update(members=self._members, add_member=self._add_member)
+        self._methods = {method: _bind(store, method) for method in _CALLS if hasattr(RowStore, method)}
+        self._methods.update(members=self._members, add_member=self._add_member)
         if sealing is not None:
-            functions.update(seal=sealing.seal, sealed=_untimed(sealing.now))
-        self._methods = {name: (msgspec.msgpack.Decoder(_CALLS[name]), each) for name, each in functions.items()}
+            self._methods.update(seal=sealing.seal, sealed=_untimed(sealing.now))
 
     async def run(self, method: str, arguments: msgspec.Raw, timeout_s: float) -> Any:
         """Run a method. Raises InvalidRequest if the method is unknown or its arguments are malformed, and all errors
@@ -319,12 +318,11 @@ class Calls:
                 f"the node does not know method {method!r}: it runs an older release; restart it",
                 code="unknown_method",
             )
-        decoder, function = self._methods[method]
         try:
-            call = decoder.decode(arguments)
+            call = msgspec.msgpack.decode(arguments, type=_CALLS[method])
         except UNDECODABLE as error:
             raise InvalidRequest(f"{method}: {error}", code="malformed") from error
-        return await function(**msgspec.structs.asdict(call), timeout_s=timeout_s)
+        return await self._methods[method](**msgspec.structs.asdict(call), timeout_s=timeout_s)
 
     async def _members(self, timeout_s: float) -> Any:  # noqa: ARG002
         return list(await self._store.members())
