@@ -12,6 +12,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_ops.up.layout import Node
 from raftkv_server.frontend.listener_settings import ListenerSettings
+from raftkv_server.frontend.sockets import OTHER_FILES
 
 __all__ = ["with_one_worker"]
 
@@ -21,7 +22,8 @@ _MEMORY_LIMITS: Final = ("bodies_bytes_max", "answers_bytes_max")
 def with_one_worker(node: Node, registry: Registry) -> Node:
     """Return the node with one worker for each transport whose `workers` the user has not set.
 
-    That worker gets the limits of all workers that it replaces. The node's file stays as it is, for `raftkv serve`.
+    That worker gets the limits of all workers that it replaces; if it cannot, they all stay. The node's file stays as
+    it is, for `raftkv serve`.
     """
     transports = [_merge_workers(each, registry) for each in node.config.transports]
     return replace(node, config=structs.replace(node.config, transports=transports))
@@ -33,6 +35,8 @@ def _merge_workers(transport: Selected, registry: Registry) -> Selected:
     if not isinstance(settings, ListenerSettings) or settings.workers:
         return transport
     settings.fit_to_cpu_limit()
+    if not _fits_file_limit(settings.connections_max * settings.workers):
+        return transport
     table = {**transport.settings, "workers": 1}
     for name in (*settings.scaled_limits, *_MEMORY_LIMITS):
         if hasattr(settings, name):
@@ -42,3 +46,11 @@ def _merge_workers(transport: Selected, registry: Registry) -> Selected:
     except ConfigError:  # the user's limits add up to more than one worker may have
         return transport
     return structs.replace(transport, settings=table)
+
+
+def _fits_file_limit(connections: int) -> bool:
+    """Return whether one process may open that many connections."""
+    import resource  # noqa: PLC0415 - Windows lacks it, and has no workers
+
+    _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return hard == resource.RLIM_INFINITY or connections + OTHER_FILES <= hard

@@ -1,5 +1,7 @@
 """The nodes of `raftkv up` have one worker for each transport, with unchanged totals."""
 
+import resource
+
 import pytest
 
 from raftkv_core import system
@@ -13,6 +15,7 @@ def transports(tmp_path, monkeypatch):
     """Return the settings of `http` and `etcd` on eight cores, with the given variables."""
     monkeypatch.setattr(system, "visible_cores", lambda: 8)
     monkeypatch.setattr(system, "cpu_limit", lambda: 8)
+    monkeypatch.setattr(resource, "getrlimit", lambda _kind: (1_024, 524_288))
 
     def load(**environ):
         registry = Registry.discover()
@@ -35,3 +38,9 @@ def test_users_settings_keep_several_workers(transports):
     http, etcd = transports(RAFTKV_TRANSPORT__HTTP__WORKERS="3", RAFTKV_TRANSPORT__ETCD__CONNECTIONS_MAX="50000")
     assert (http.worker_count, http.bodies_bytes_max) == (3, 64 << 20)
     assert (etcd.worker_count, etcd.connections_max) == (8, 50_000)
+
+
+def test_low_limit_of_open_files_keeps_several_workers(transports, monkeypatch):
+    """The limit applies to each process, so one worker could not accept the connections of all."""
+    monkeypatch.setattr(resource, "getrlimit", lambda _kind: (1_024, 4_096))
+    assert [(each.worker_count, each.connections_max) for each in transports()] == [(8, 1_600), (8, 1_600)]
