@@ -132,8 +132,16 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
 
 
 def _is_clock_behind(txn: ReadTransaction, time_ms: int, now_ms: int) -> bool:
-    """Return whether `time_ms` is in the future by this node's clock, but in the past by a recorded time."""
-    return time_ms > now_ms + PRESENT_MS and any(recorded_ms > time_ms for _revision, recorded_ms in read_times(txn))
+    """Return whether `time_ms` is in the future by this node's clock, but may be past by the recorded times."""
+    present_ms, was_ahead = now_ms + PRESENT_MS, False
+    if time_ms <= present_ms:
+        return False
+    for _revision, recorded_ms in read_times(txn):
+        is_ahead = recorded_ms > present_ms
+        if recorded_ms > time_ms or (was_ahead and not is_ahead):
+            return True
+        was_ahead = is_ahead
+    return False
 
 
 def _compacted(message: str, compacted: int) -> Compacted:

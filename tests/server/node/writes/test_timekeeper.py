@@ -217,6 +217,16 @@ def test_clock_in_the_past_hides_no_earlier_revision(leader: Leader, now_s: floa
     assert leader.revision_at(1_005_000) == 1
 
 
+def test_time_after_the_last_correct_date_is_ambiguous_while_the_clock_is_behind(leader: Leader) -> None:
+    """That time is in the future by the node's clock, but must not silently give the newest revision."""
+    leader.put(10)
+    leader.wall_s = 0.0
+    leader.put()
+    assert leader.revision_at(1_005_000) == 1
+    with pytest.raises(Refused, match="clock was wrong"):
+        revision_at(Pending(leader.node.machine), 1_005_000, 2_000, strict=True)
+
+
 def test_a_new_leader_states_when_it_saw_the_change(leader: Leader) -> None:
     """A follower proposes nothing, and a long election does not make the time late."""
     leader.keeper.leads = False
