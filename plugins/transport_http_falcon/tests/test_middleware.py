@@ -14,6 +14,7 @@ import pytest
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 
 from plugins.transport_http_falcon.tests.conftest import Endpoint
+from raftkv_client import Client
 from raftkv_core import commands
 from raftkv_core.values import raise_for_status
 from raftkv_testing.deployment import Deployment
@@ -367,6 +368,20 @@ def test_error_response_after_a_write_is_unknown(
     assert json.loads(answer.body).items() >= {"outcome": "unknown", "retryable": False, **kept}.items()
     assert served.get("/v1/kv/a").body == text.encode()
     assert served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": "*"}).body == text.encode()
+
+
+@pytest.mark.parametrize("status", [408, 429, 502, 503, 504])
+def test_client_retries_a_transient_status_after_a_write(serve: Any, status: int) -> None:
+    """The retry returns the result of the first attempt."""
+    failures = [status]
+
+    class FailsOnce:
+        async def process_response(self, req: Any, resp: Any, *_rest: Any) -> None:
+            if failures and req.method != "GET":
+                resp.status, resp.text = failures.pop(), "the audit log is busy"
+
+    with Client(f"127.0.0.1:{serve(FailsOnce()).port}") as client:
+        assert (client.add("n"), failures) == (1, [])
 
 
 def test_the_test_kit_has_users() -> None:

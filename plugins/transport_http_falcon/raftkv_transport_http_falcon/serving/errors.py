@@ -43,6 +43,9 @@ async def add_unknown_outcome(req: Request, resp: Response) -> None:
     """Turn an error response into a problem with the outcome `unknown`. Keep its headers, and its fields or text."""
     body = await resp.render_body() or b""
     problem = to_problem(req, falcon.HTTPError(resp.status_code))
+    if problem.status in (408, 429, 502, 503, 504) and b'"outcome"' not in body:
+        req.scope[FAILURE] = problem.code, "unknown"
+        return  # clients treat it like a proxy's page: the outcome is unknown, and a retry returns the result
     problem.outcome, problem.headers = "unknown", {}
     try:
         problem.members = msgspec.json.decode(body, type=dict) | {"outcome": "unknown", "retryable": False}
