@@ -187,5 +187,6 @@ def _proxy_error(status: int) -> RequestError:
     """Return the exception for an error page from a proxy or another server. The node may have got the request."""
     is_passing = status in (408, 429, 502, 503, 504)
     what = f"this does not answer like a RaftKV node (HTTP {status}); check the URL and any proxy in between"
-    kind = OutcomeUnknown if is_passing else InvalidRequest
-    return kind(what, code="foreign_answer", outcome="unknown" if is_passing else "not_applied", retryable=is_passing)
+    if is_passing or (status >= 500 and status not in (501, 505, 511)):  # these three refuse the request itself
+        return OutcomeUnknown(what, code="foreign_answer", outcome="unknown", retryable=is_passing)
+    return InvalidRequest(what, code="foreign_answer")

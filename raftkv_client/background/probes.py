@@ -48,8 +48,9 @@ def _check(nodes: Nodes, node: Node) -> None:
 
 def start_uplink_probe(node: Node, budget: RepeatBudget) -> None:
     """Time a padded request on a thread. An upload's own socket shows no progress, as a proxy accepts it at once."""
-    with suppress(RuntimeError):  # the program is ending
-        start_daemon(partial(_measure_uplink, node, budget))
+    if not is_uwsgi_master():
+        with suppress(RuntimeError):  # the program is ending
+            start_daemon(partial(_measure_uplink, node, budget))
 
 
 def _measure_uplink(node: Node, budget: RepeatBudget) -> None:
@@ -57,5 +58,5 @@ def _measure_uplink(node: Node, budget: RepeatBudget) -> None:
     with suppress(OSError), closing(BlockingPool()) as pool:  # the next probe may reach a member that does not hang
         pool.exchange(node, Request("GET", "/livez").encode(node.head), UPLINK_TIMEOUT_S)  # handshakes are not timed
         began = clock()
-        if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status == 200:
-            budget.byte_s = (clock() - began) / PADDING_BYTES
+        if pool.exchange(node, padded.encode(node.head), UPLINK_TIMEOUT_S).status < 500:  # a proxy may hide this path
+            budget.byte_s = max(0.0, clock() - began - node.round_trip_s) / PADDING_BYTES

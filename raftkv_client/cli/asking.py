@@ -317,7 +317,10 @@ class CliClient(Client):
         """
         answer = self.exchange_once(method, target, body)
         if answer.status >= 300:
-            raise client.error_of(answer.status, bytes(answer.body))
+            error = client.error_of(answer.status, bytes(answer.body))
+            if method == "GET" and error.code == "foreign_answer" and not error.retryable:  # a read changes nothing
+                raise client.InvalidRequest(str(error), code=error.code)
+            raise error
         return answer
 
     def exchange_once(self, method: str, target: str, body: bytes = b"") -> Response:
@@ -343,7 +346,7 @@ def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -
     """Return a new error with a command-line hint, or None if there is no hint. Its class sets the exit code."""
     if error.code == "wrong_address":
         return client.InvalidRequest(str(error), code=error.code)
-    if error.code == "foreign_answer" and not error.retryable:
+    if error.code == "foreign_answer" and not error.retryable and error.outcome == "not_applied":
         return client.ClientError(f"{url}: {error}")
     if error.code == "not_found":
         remedy = "give the right address with --url, or upgrade the node if it is older than this command"

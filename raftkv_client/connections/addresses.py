@@ -37,7 +37,7 @@ class Race:
         self.pending: dict[int, tuple[Node, socket.socket]] = {}
         self._node = node
         self._untried = sorted(addresses, key=lambda each: node.routes.rank(each[4]))
-        self._next = 0.0
+        self._next = self._joined_at = 0.0
         self._until = time.monotonic() + timeout
         self._rivals = rivals.without(node).nodes
         self._rivals_at = time.monotonic() + rivals.after_s if self._rivals else math.inf
@@ -74,6 +74,7 @@ class Race:
 
     def join(self, node: Node, addresses: Addresses) -> None:
         """Start a non-blocking connect to each of these addresses."""
+        self._joined_at = time.monotonic()
         for family, kind, protocol, _name, address in addresses:
             try:
                 sock = socket.socket(family, kind, protocol)
@@ -96,6 +97,7 @@ class Race:
                 self._fail(number, code)
             elif node is self._node:
                 del self.pending[number]
+                node.round_trip_s = min(node.round_trip_s, time.monotonic() - self._joined_at)
                 return sock
             else:
                 raise Overtaken(node)

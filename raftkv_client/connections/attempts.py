@@ -25,7 +25,6 @@ import os
 import sys
 import time
 from collections.abc import Callable, Generator, Mapping
-from functools import lru_cache, partial
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
@@ -33,7 +32,7 @@ from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
-from raftkv_client.connections.overdue import Overdue, Repeat, RepeatBudget, Silent, choose_repeat
+from raftkv_client.connections.overdue import Overdue, Repeat, Silent, choose_repeat
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
 from raftkv_client.connections.tracing import is_tracing, trace_attempt
@@ -255,7 +254,7 @@ class _RetryState:
                 return share_s, self._rivals
         if self.overdue and self.overdue.is_open:
             return share_s, Rivals((), overdue=self.overdue)
-        return left_s, _limit_silence(share_s if share_s < left_s else math.inf, nodes.repeats, call.repeat)
+        return left_s, nodes.limit_silence(share_s if share_s < left_s else math.inf, call.repeat)
 
     def check_origin(self, answer: Response) -> None:
         """Check that a response is from the current cluster, and note if it belongs to an earlier, slow attempt.
@@ -353,7 +352,8 @@ class _RetryState:
         elif call.needs_outcome:
             self._response_s = max(self._response_s, retry_needs_s(self.request, self._clock() - call.sent))
         if error.outcome == "unknown" and call.only_reads:  # a proxy's page; a read changes nothing
-            self.error = Unavailable(str(error), code=error.code, retryable=error.retryable)
+            kind = InvalidRequest if error.code == "foreign_answer" and not error.retryable else Unavailable
+            self.error = kind(str(error), code=error.code, retryable=error.retryable)
         elif error.outcome == "unknown" and self._is_in_flight:  # otherwise it has become `overdue`
             self._has_unknown_attempt = True
         self._is_in_flight = False
@@ -409,11 +409,6 @@ def _parse_response(call: Call[T], node: Node, answer: Response) -> T:
         return call.read(answer)
     except (KeyError, TypeError, ValueError) as foreign:
         raise InvalidRequest(f"{node.url} does not answer like a RaftKV node", code="foreign_answer") from foreign
-
-
-@lru_cache(maxsize=256)
-def _limit_silence(silence_s: float, budget: RepeatBudget, repeat: Repeat) -> Rivals:
-    return Rivals((), silence_s=silence_s, may_repeat=partial(budget.take, repeat))
 
 
 def _observe_exchange(exchange: Exchange, call: Call[Any], progress: _RetryState) -> Steps[Response]:

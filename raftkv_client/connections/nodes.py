@@ -6,12 +6,13 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
-from raftkv_client.connections.overdue import OpenConnection, Overdue, RepeatBudget
+from raftkv_client.connections.overdue import OpenConnection, Overdue, Repeat, RepeatBudget
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
 from raftkv_client.connections.routes import MoveBudget, Route, Routes
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
@@ -31,7 +32,7 @@ again.
 class Node:
     """One node of a cluster."""
 
-    __slots__ = ("has_answered", "head", "host", "local", "port", "routes", "tls", "url")
+    __slots__ = ("has_answered", "head", "host", "local", "port", "round_trip_s", "routes", "tls", "url")
 
     def __init__(self, url: str, host: str, port: int, tls: TlsFiles | None, local: LocalStore | None = None) -> None:
         self.url = url
@@ -43,6 +44,8 @@ class Node:
         self.head = ""
         """Header lines for every request to this node."""
         self.has_answered = False
+        self.round_trip_s = math.inf
+        """The shortest time that a connect has taken, which estimates the latency of the idle link."""
         self.routes = Routes()
 
     def is_removed(self) -> bool:
@@ -125,6 +128,7 @@ class Nodes:
         self.check_avoided: Callable[[Nodes], None] = lambda _nodes: None
         self.checked_at = -math.inf
         self.repeats = RepeatBudget()
+        self.limit_silence = lru_cache(maxsize=16)(partial(_limit_silence, self.repeats))
         self.sequence_numbers = SequenceNumbers()
         self.is_patient = False
         """Whether time spent rate-limited is excluded from the timeout of every call."""
@@ -228,6 +232,10 @@ class Nodes:
         if self._tls is None:
             self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
+
+
+def _limit_silence(budget: RepeatBudget, silence_s: float, repeat: Repeat) -> Rivals:
+    return Rivals((), silence_s=silence_s, may_repeat=partial(budget.take, repeat))
 
 
 def _to_header_value(token: str) -> str:

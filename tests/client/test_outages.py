@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import socket
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
@@ -14,7 +16,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from raftkv_client import AsyncClient, Client, OutcomeUnknown, Unavailable
+from raftkv_client import AsyncClient, Client, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_client.background import probes
 from raftkv_client.connections import addresses, attempts, overdue, retry_rules, routes, sockets
 from raftkv_client.steps import batches, keepalive, leases
@@ -77,6 +79,8 @@ class Member(BaseHTTPRequestHandler):
         if self.state == "loses responses":
             self.close_connection = True
             return
+        if isinstance(self.state, int):  # a proxy's own error page
+            status, headers, body = self.state, {"content-length": 0}, b""
         self.send_response_only(status)
         for name, value in headers.items():
             self.send_header(name, value)
@@ -213,6 +217,60 @@ def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance,
     monkeypatch.setattr(overdue.RepeatBudget, "take", record_decision)
     use(balancer.url, lambda client: resolve(call(client)))
     assert (balancer.requests, set(decisions)) == (["overloaded"], {False})
+
+
+@pytest.mark.parametrize("status", [500, 524])
+def test_proxy_failure_after_a_write_is_unknown(balance, use, db, status):
+    """The write is not repeated, and a read raises the same error as for any other foreign response."""
+    url = balance(status).url
+    with pytest.raises(OutcomeUnknown) as raised:
+        use(url, lambda client: resolve(client.add("n")))
+    assert (raised.value.outcome, raised.value.retryable, db.get("n").value) == ("unknown", False, b"1")
+    with pytest.raises(InvalidRequest):
+        use(url, lambda client: resolve(client.get("n")))
+
+
+def test_closed_client_is_freed(balance, use):
+    """No cache keeps its node, whose TLS context can take a megabyte."""
+
+    async def work(client):
+        await resolve(client.get("k"))
+        return weakref.ref(client._operations.nodes.current.routes)
+
+    reference = use(balance("healthy").url, work)
+    gc.collect()
+    assert reference() is None
+
+
+def test_latency_does_not_count_as_upload_time(balance, monkeypatch):
+    """A distant member's link can still be fast."""
+    monkeypatch.setattr(probes, "start_daemon", lambda probe: probe())
+    monkeypatch.setattr(probes, "clock", iter([0, DEADLINE_S]).__next__)
+    monkeypatch.setattr(probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
+    with Client(balance("healthy").url) as client:
+        nodes = client._operations.nodes
+        nodes.repeats.probe_uplink(nodes.repeats)
+    assert nodes.repeats.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / probes.PADDING_BYTES
+
+
+def test_uwsgi_master_does_not_probe_the_uplink(monkeypatch):
+    """A thread in the master could make its workers hang."""
+    started = []
+    monkeypatch.setattr(probes, "is_uwsgi_master", lambda: True)
+    monkeypatch.setattr(probes, "start_daemon", started.append)
+    probes.start_uplink_probe(None, overdue.RepeatBudget())
+    assert not started
+
+
+@pytest.mark.parametrize(("status", "is_measured"), [(404, True), (403, True), (502, False)])
+def test_uplink_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status, is_measured):
+    """Only a proxy that cannot reach its backend says nothing about the link."""
+    monkeypatch.setattr(probes, "start_daemon", lambda probe: probe())
+    monkeypatch.setattr(probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
+    with Client(balance(status).url) as client:
+        budget = client._operations.nodes.repeats
+        budget.probe_uplink(budget)
+    assert (budget.byte_s != float("inf")) is is_measured
 
 
 @pytest.mark.usefixtures("short_attempts")

@@ -379,6 +379,16 @@ def test_something_else_answers(answer: bytes) -> None:
     assert b"does not answer like a RaftKV node" in result.stderr
 
 
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [(("put", "a", "1"), ExitCode.OUTCOME_UNKNOWN), (("get", "a"), ExitCode.ERROR), (("status",), ExitCode.ERROR)],
+)
+def test_proxy_failure_is_unknown_only_for_a_write(arguments: tuple[str, ...], code: int) -> None:
+    """The proxy may have forwarded the write."""
+    with answering(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n") as url:
+        assert run_at(url, *arguments).returncode == code
+
+
 @pytest.mark.parametrize("url", ["127.0.0.1", "ftp://127.0.0.1", "http://", "http://a:b", "http://a/x"])
 def test_urls_that_are_none(url: str) -> None:
     """Invalid URLs are exit code 2."""
