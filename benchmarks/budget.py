@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from benchmarks.rig.peers import python_path
+from raftkv_server.process.python_build import this_python
 from tools.go.programs import ROOT
 from tools.testing.needs import missing
 
@@ -93,6 +94,7 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
+    print(this_python(), flush=True)
     costs: dict[str, Cost] = {}
     for engine in ENGINES:
         costs |= measure_costs(engine, options.tree.resolve())

@@ -50,7 +50,7 @@ async def _node(manner: int, data: bytes) -> str:
     object.__setattr__(server._services, "logger", _Logger())
     methods = server._services.calls._methods
     for name in methods.keys() - {"query"}:  # only decoded: the store in memory lacks the checks of a real one
-        methods[name] = methods[name][0], lambda **_arguments: asyncio.sleep(0)
+        methods[name] = lambda **_arguments: asyncio.sleep(0)
     connection = server._accept()
     peer = Peer(connection)
     connection.data_received(_framed(_encode([_HELLO])))
