@@ -187,9 +187,10 @@ class Runs:
                 return self._advance(job, entry, now)
         except InvalidRequest as error:
             log.error("the store refuses the record of the job %r, so it does not start: %s", key, error)
-        except OutcomeUnknown:
-            log.error("a run of the job %r may be recorded; if so, it is lost", key)
-            raise
+        except OutcomeUnknown as error:
+            log.error("a run of the job %r may be recorded; if so, it is lost: %s", key, error)
+            if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this job's record
+                raise
         except ClientError:
             raise
         except Exception:  # noqa: BLE001 - a trigger may raise anything, and the other jobs must start

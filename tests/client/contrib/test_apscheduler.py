@@ -26,6 +26,7 @@ from apscheduler.triggers.cron import CronTrigger
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
 from raftkv_client.contrib.job_runs import encode
+from raftkv_client.errors import error_of
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.client.contrib.schedulers import JOB, ByHand
 from tests.support.commands import said_here
@@ -424,3 +425,23 @@ def test_future_run_is_reported_with_a_working_remedy(start, db, store_url, capl
     else:
         scheduler.resume_job("job")
     assert scheduler.get_job("job").next_run_time <= now() + HOUR
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_job_whose_record_a_proxy_fails_does_not_stop_other_jobs(
+    start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch, is_applied: bool
+) -> None:
+    """A proxy that cannot buffer to its disk fails only large requests."""
+    scheduler, txn = start(), db.txn
+    scheduler.add_job(JOB, "interval", hours=2, id="large", next_run_time=now() - HOUR)
+    scheduler.add_job(JOB, id="small")
+
+    def fail_once(*arguments: Any) -> None:
+        monkeypatch.setattr(db, "txn", txn)
+        if is_applied:
+            txn(*arguments)
+        raise error_of(500, b"")
+
+    monkeypatch.setattr(db, "txn", fail_once)
+    scheduler.turn()
+    assert [*runs.queue] == [(scheduler, "small")]
