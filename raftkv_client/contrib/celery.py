@@ -20,7 +20,7 @@ from raftkv_client.connections.request_log import OutageLog
 from raftkv_client.contrib.future_runs import FutureRuns
 from raftkv_client.contrib.job_records import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
-from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, QuotaExceeded, Unauthorized
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unauthorized
 from raftkv_client.transactions import put
 
 __all__ = ["Scheduler"]
@@ -237,8 +237,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _write(self, name: str, record: dict[str, Any]) -> bool:
         """Store the schedule record of the task `name`, provided that this scheduler is still the elected leader.
 
-        Returns True if the record was stored, and False if the store rejects only this record, for example as
-        invalid. Raises ClientError for a failure that affects all tasks, such as a missing permission.
+        Returns True if the record was stored, and False if the store or a proxy rejects only this record.
+        Raises ClientError for a failure that affects all tasks, such as a missing permission.
         """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):
@@ -249,6 +249,11 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             if isinstance(error, QuotaExceeded) and self._client.get(self._prefix + name) is not None:
                 raise  # a known task's run waits for free quota
             log.error("the store refuses the record of the task %.200r, so it is not sent: %s", name, error)
+            return False
+        except OutcomeUnknown as error:
+            if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this record
+                raise
+            log.error("a proxy fails the record of the task %.200r, so it is not sent: %s", name, error)
             return False
         return True
 

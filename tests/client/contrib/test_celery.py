@@ -16,6 +16,7 @@ from celery.schedules import crontab
 from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
 from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.errors import error_of
 from raftkv_testing.waiting import DEADLINE_S
 from tests.support.commands import said_here
 
@@ -296,3 +297,23 @@ def test_future_run_is_reported_with_a_working_remedy(hosts, store_url, caplog, 
     hosts.tick(61, restarted)
     hosts.tick(122, restarted)
     assert hosts.sent[1:] == [restarted]
+
+
+@pytest.mark.parametrize(("status", "expected"), [(500, ["report"]), (502, [])])
+def test_task_whose_record_a_proxy_fails_does_not_stop_other_tasks(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch, status: int, expected: list[str]
+) -> None:
+    """A proxy that cannot reach the store affects all tasks, so then the leader resigns."""
+    beat, sent, txn = hosts.start(task="filtered"), [], hosts.db.txn
+    beat.add(name="report", task="report", schedule=3_600)
+    beat.send_task = lambda task, *_arguments, **_options: sent.append(task)
+
+    def fail_one(guards: Any, changes: Any) -> Any:
+        if "filtered" in repr(changes):
+            raise error_of(status, b"")
+        return txn(guards, changes)
+
+    monkeypatch.setattr(hosts.db, "txn", fail_one)
+    for minutes in (0, 61):
+        hosts.tick(minutes, beat, beat)
+    assert sent == expected
