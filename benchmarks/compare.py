@@ -42,7 +42,7 @@ SETTLE_S: Final = 1.0
 
 
 def measure_rounds(
-    work: Work, arms: Sequence[Arm], servers: dict[str, Server], options: argparse.Namespace
+    work: Work, arms: Sequence[Arm], servers: dict[str, Server], start: int, options: argparse.Namespace
 ) -> list[Sequence[Sample]]:
     """Return each round's samples, in the order of `arms`."""
 
@@ -59,7 +59,7 @@ def measure_rounds(
     with ThreadPoolExecutor(len(arms) if options.together else 1) as pool:
         for number in range(options.rounds):
             progress(f"{title_of(work)}: round {number + 1}")
-            step = -1 if number % 2 else 1  # alternate, as each measurement leaves background work for the next
+            step = -1 if (start + number) % 2 else 1  # each measurement leaves background work for the next
             rounds.append(list(pool.map(measure, arms[::step]))[::step])
     return rounds
 
@@ -81,7 +81,7 @@ def compare(arms: Sequence[Arm], engine: str, workloads: Sequence[Work], options
                     arm.prepare(servers[arm.name])
             time.sleep(SETTLE_S)
             for work, result in zip(workloads, results, strict=True):
-                result.starts.append(measure_rounds(work, arms, servers, options))
+                result.starts.append(measure_rounds(work, arms, servers, number, options))
             for arm in arms:
                 if arm.verify:
                     arm.verify(servers[arm.name])

@@ -4,23 +4,26 @@ etcd's Go client offers a fixed rate of requests to all three members, half gets
 the request's planned start. Every store uses the same three disks and the same delay between its members. Only one
 cluster runs at a time, since idle ones take CPU time too. Each result is the median of the rounds of all starts.
 
-The disks are simulated, which needs root and Debian's nbdkit, libnbd-bin and fuse3. --directories uses real ones.
+The disks are simulated, which needs root and /dev/fuse. --directories uses real ones. The rig's share is the CPU time
+of the disk simulators and the relay, divided by theirs and the servers' together.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import statistics
 import tempfile
 from collections import defaultdict
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 from benchmarks.distance import ENGINES, NAMES, start_members
 from benchmarks.rig.large_nodes import Etcd, Member, Raftkv
 from benchmarks.rig.peers import GRPC, Measured, build_sidecar, etcd_grpc, median, python_path
+from benchmarks.rig.processes import cpu_seconds, processes
 from benchmarks.rig.slow_disk import can_simulate_disks, slow_disk
 from raftkv_server.process.python_build import this_python
 from tools.go.programs import ROOT, run_program
@@ -45,6 +48,22 @@ def start(store: str, tree: Path | None, disks: Sequence[Path], round_trip_ms: f
     return urls
 
 
+def measure_with_share(measure: Callable[[], Measured], rig: Sequence[int]) -> tuple[Measured, float]:
+    """Return a measurement, and the share of the processes `rig` in the CPU time of the rig and the servers."""
+    before = read_cpu_seconds()
+    measured = measure()
+    spent = {pid: seconds - before.get(pid, 0) for pid, seconds in read_cpu_seconds().items()}
+    return measured, sum(spent[pid] for pid in rig) / sum(spent.values())
+
+
+def read_cpu_seconds() -> dict[int, float]:
+    seconds = {}
+    for pid in processes(os.getpid()):
+        with suppress(ProcessLookupError):  # a short-lived helper of a node
+            seconds[pid] = cpu_seconds(pid)
+    return seconds
+
+
 def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rates", type=float, nargs="+", default=[200, 1_000], help="requests a second")
@@ -52,7 +71,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--round-trip-ms", type=float, default=1, help="between members")
     parser.add_argument("--directories", type=Path, nargs=3, help="one on each member's real disk")
     parser.add_argument("--before", type=Path, help="also measure this older copy of the repository")
-    parser.add_argument("--starts", type=int, default=3, help="how often each cluster is created")
+    parser.add_argument("--starts", type=int, default=5, help="how often each cluster is created")
     parser.add_argument("--rounds", type=int, default=2, help="measurements of each rate in each start")
     parser.add_argument("--seconds", type=float, default=3, help="duration of each measurement")
     arguments = parser.parse_args(words)
@@ -66,7 +85,7 @@ def parse_arguments(words: Sequence[str] | None = None) -> argparse.Namespace:
         if not directory.is_dir() or not os.access(directory, os.W_OK):
             parser.error(f"--directories: {directory} is not a writable directory")
     if not arguments.directories and not can_simulate_disks():
-        parser.error("simulated disks need root and Debian's nbdkit, libnbd-bin and fuse3; or use --directories")
+        parser.error("simulated disks need root and /dev/fuse; or use --directories")
     return arguments
 
 
@@ -79,15 +98,19 @@ def main() -> None:
         sides |= {f"{engine} before": (engine, arguments.before.resolve()) for engine in ENGINES}
     measure = partial(etcd_grpc, operation="half-gets", seconds=arguments.seconds, workers=1, connections=1)
     results: dict[tuple[str, float], list[Measured]] = defaultdict(list)
+    shares: dict[tuple[str, float], list[float]] = defaultdict(list)
     with ExitStack() as stack:
         if (disks := arguments.directories) is None:
             disks = [stack.enter_context(slow_disk(scratch(stack), arguments.write_ms)) for _ in NAMES]
+        rig = processes(os.getpid())  # the relay is a thread of this process
         for title, (store, tree) in arguments.starts * list(sides.items()):
             with ExitStack() as cluster:
                 urls = start(store, tree, disks, arguments.round_trip_ms, cluster)
                 measure(urls, rate=min(arguments.rates))  # warms up
-                for rate in arguments.rates:
-                    results[title, rate] += [measure(urls, rate=rate) for _ in range(arguments.rounds)]
+                for rate in sorted(arguments.rounds * arguments.rates):
+                    measured, share = measure_with_share(partial(measure, urls, rate=rate), rig)
+                    results[title, rate].append(measured)
+                    shares[title, rate].append(share)
     print(f"{this_python()}\n| median / p99 in ms | {' | '.join(sides)} |\n|---|{'---|' * len(sides)}")
     for rate in arguments.rates:
         cells = []
@@ -96,6 +119,8 @@ def main() -> None:
             failures = f", {result.errors} failed" if result.errors else ""
             cells.append(f"{result.p50_ms:.1f} / {result.p99_ms:.1f}{failures}")
         print(f"| {rate:,.0f}/s | {' | '.join(cells)} |")
+        cells = [f"{statistics.median(shares[title, rate]):.0%}" for title in sides]
+        print(f"| the rig's share of CPU time | {' | '.join(cells)} |")
 
 
 if __name__ == "__main__":

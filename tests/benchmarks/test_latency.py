@@ -13,13 +13,13 @@ from benchmarks.latency import parse_arguments
         ("--round-trip-ms -1", "at least 0"),
         ("--before missing", "missing is not a copy"),
         ("--directories . . missing", "missing is not a writable directory"),
-        ("", "libnbd-bin and fuse3; or use --directories"),
+        ("", "root and /dev/fuse; or use --directories"),
     ],
 )
 def test_bad_input_is_refused_before_anything_starts(words, message, tmp_path, monkeypatch, capsys):
     """A rate of 0 would otherwise measure one client at full speed."""
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", "")
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
     with pytest.raises(SystemExit):
         parse_arguments(words.split())
     assert message in capsys.readouterr().err
