@@ -149,6 +149,8 @@ def verify(
             live.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
     elif max_age and found.complete_s < due_s:
         raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
+    elif max_age and found.complete_s > time.time() + parse_duration(max_age):
+        raise BackupError(f"{about} is dated in the future, so its age is unknown; check the clocks")
     facts = {
         "epoch": found.epoch,
         **facts,

@@ -53,7 +53,8 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
             f"{fetched} is not the past of the running cluster (epoch {status['history_id'][:8]}, revision "
             f"{revision}); `raftkv doctor` may say why. Pass --epoch to verify it all the same"
         )
-    if fetched.time < due and fetched.revision < revision:
+    is_recent = due <= fetched.time <= datetime.now(timezone.utc)  # a date in the future proves nothing
+    if not is_recent and fetched.revision < revision:
         with suppress(Compacted):  # then no change is known to be recent
             revision = db.revision_at(due)
         if fetched.revision < revision:

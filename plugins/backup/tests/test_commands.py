@@ -126,6 +126,9 @@ def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: An
     assert "warning: the backups end at" in late[1]
     hours_ago[0] = 0
     assert [rig.command("backups", "verify", "--max-age", age)[0] for age in ("1h", "3h", "soon")] == [1, 0, 2]
+    hours_ago[0] = 24
+    code, output = rig.command("backups", "verify", "--max-age", "1h")
+    assert (code, "is dated in the future" in output) == (1, True), output
 
 
 @pytest.mark.parametrize("later_keys", ["", "b"])

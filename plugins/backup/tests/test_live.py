@@ -6,12 +6,16 @@ import re
 import shlex
 import shutil
 from collections.abc import Iterator
-from datetime import datetime, timezone
+from contextlib import nullcontext
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from raftkv_backup import api, restore
+from raftkv_backup.errors import BackupError
+from raftkv_backup.live import check_current
 
 from plugins.backup.tests.real_nodes import backup_options, wait_saved
 from plugins.backup.tests.rig import EPOCH, Site
@@ -123,3 +127,14 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
     site.key_file.write_text(old + private)
     assert "cannot read" not in site.command("backups", "verify")[1]
     assert "backup_key" not in site.command("doctor", "--json")[1]
+
+
+@pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (-120, False), (120, False)])
+def test_backup_dated_in_the_future_is_checked_by_revision(monkeypatch, minutes_ahead, is_current):
+    """Its date must not hide that backups have stopped."""
+    now = datetime.now(timezone.utc)
+    db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})
+    fetched = Mock(position=Mock(epoch=EPOCH), revision=7, time=now + timedelta(minutes=minutes_ahead))
+    monkeypatch.setattr("raftkv_backup.live.ask_node", lambda _db: Mock(own={"history_id": EPOCH}))
+    with nullcontext() if is_current else pytest.raises(BackupError, match="up to revision 8"):
+        check_current(db, fetched, now - timedelta(hours=1))
