@@ -158,7 +158,7 @@ class BaseView(Mapping[str, V]):
         if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
             raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass it return_revision=True")
         if is_in_callback:
-            raise RuntimeError("a callback cannot wait for its view, which stands still until the callback returns")
+            raise RuntimeError("a callback cannot wait for its view, which is not updated until the callback returns")
         began = clock()
 
         def is_reached() -> bool:

@@ -38,7 +38,7 @@ class _LockName(Formatter):
         has_address = not isinstance(value, str) and re.search(r" at 0x[0-9a-fA-F]+>", format(converted))
         if has_address or isinstance(value, set | frozenset):  # the order of a set follows a random hash
             raise TypeError(
-                f"a {type(value).__name__} has another text in each process, so it cannot name a lock; use "
+                f"a {type(value).__name__} formats differently in each process, so it cannot name a lock; use "
                 "one of its attributes, as in {user.id}, or a sorted list"
             )
         return converted
@@ -64,7 +64,9 @@ def lock_calls(
                 skipping.pop_all()
                 if inspect.iscoroutine(result := function(*arguments, **options)):
                     result.close()
-                    raise TypeError("its coroutine would run without the lock; use `locked` of an AsyncClient")
+                    raise TypeError(
+                        "the returned coroutine would run without the lock; use `locked` of an AsyncClient"
+                    )
                 return result
 
         async def await_call(*arguments: Any, **options: Any) -> Any:

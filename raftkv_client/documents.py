@@ -56,7 +56,7 @@ def _from_object(value: Any) -> Any:
         return to_plain(value.value)
     raise TypeError(
         f"json= cannot store a {type(value).__name__}; convert it to text, a number, a list, a dict, a dataclass or "
-        "a model of pydantic 2"
+        "a pydantic 2 model"
     )
 
 

@@ -94,7 +94,7 @@ def decode(answer: Response) -> Transacted:
     done = document(answer)
     if "succeeded" not in done:
         raise OutcomeUnknown(
-            "the transaction was applied, but the answer was lost, and the results were too large for the store to "
+            "the transaction was applied, but the response was lost, and the results were too large for the store to "
             "keep; read the keys again",
             code="outcome_forgotten",
             outcome="unknown",

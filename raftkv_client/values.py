@@ -129,7 +129,7 @@ class Line(NamedTuple):
 
     def __bool__(self) -> bool:
         if not self.holders:
-            warn_of_truth("a line is true even though nobody holds the lock; test its `.holders`")
+            warn_of_truth("a Line is true even though the lock has no holder; test its `.holders`")
         return True
 
 

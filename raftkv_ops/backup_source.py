@@ -65,7 +65,7 @@ class BackupSource:
         file = find_database(Path(text)) if text else Path()
         if "://" not in text and not (text and file.is_dir()):
             if file.is_file() and (at, epoch) != (None, None):
-                raise ConfigError(f"--at and --epoch go with an address; the file {text!r} holds a single moment")
+                raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
             return cls(file)
         from raftkv_backup import api  # noqa: PLC0415 - it would slow down every `raftkv up`
 

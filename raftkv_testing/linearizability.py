@@ -60,7 +60,7 @@ def linearizable(history: Sequence[Operation], initial: bytes | None = None, *, 
             continue
         tried.add((done, held))
         if len(tried) > steps_max:
-            raise Undecided(f"{len(operations)} operations were not explained in {steps_max} steps")
+            raise Undecided(f"no linearization of {len(operations)} operations found in {steps_max} steps")
         latest = math.inf  # an operation that begins after the end of another must follow it
         for place, operation in enumerate(operations):
             if operation.begin > latest:

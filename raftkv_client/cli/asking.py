@@ -244,7 +244,7 @@ class CliClient(Client):
             nodes.send_token(self.ask("POST", "/v1/exchange", read=document)["token"])
         except client.RequestError as error:
             if error.code not in ("no_exchange", "not_found", "unauthorized"):
-                typer.echo(printable(f"raftkv: the token was not exchanged, so it may end early: {error}"), err=True)
+                typer.echo(printable(f"raftkv: the token was not exchanged, and may expire early: {error}"), err=True)
 
     def ask(
         self,

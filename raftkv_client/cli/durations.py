@@ -43,7 +43,9 @@ def parse_duration(text: str) -> int:
     try:
         return round(seconds_in(text))
     except (ValueError, OverflowError):
-        raise InvalidRequest(f"{text!r} is no duration; give a number and s, min, h, d, w or y, as in 90d") from None
+        raise InvalidRequest(
+            f"{text!r} is not a duration; use a number and s, min, h, d, w or y, as in 90d"
+        ) from None
 
 
 def duration_option(flag: str, about: str, *, minimum_s: float = -math.inf) -> Any:
@@ -66,4 +68,4 @@ def _parse_seconds(text: str) -> float:
         return float(text)
     with suppress(ValueError):
         return seconds_in(text)
-    raise typer.BadParameter(f"{text!r} is no duration; give seconds, or a number and ms, s, m, h or d, as in 10m")
+    raise typer.BadParameter(f"{text!r} is not a duration; give seconds, or a number and ms, s, m, h or d, as in 10m")

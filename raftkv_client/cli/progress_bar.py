@@ -62,7 +62,7 @@ def progress_bar(title: str, *, unit: str = "bytes", is_shown: bool = True) -> I
 def copy_text(copy: Mapping[str, Any]) -> str:
     """Format the progress of a snapshot transfer to a member, as returned by `copy_to`."""
     if copy["lacking_bytes"]:
-        return f"its disk lacks {size(copy['lacking_bytes'])} for a copy of the store; give it more space"
+        return f"its disk lacks {size(copy['lacking_bytes'])} for a snapshot; give it more space"
     text = f"copying the store: {size(copy['done_bytes'])} of {size(copy['total_bytes'])}"
     if copy["left_s"] is None:
         return text

@@ -143,7 +143,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     `timeout` applies unless the call has its own. Raises RequestError.
     """
     if nodes.local and sys.is_finalizing():
-        raise Unavailable(f"{nodes} has ended with the program; use `atexit` for last calls", code="cannot_open")
+        raise Unavailable(f"{nodes} was closed at interpreter exit; make final calls in `atexit`", code="cannot_open")
     began = clock()
     until = began + (timeout if call.timeout is None else call.timeout)
     # Releasing a lock lets others write, so it counts as a write here.
@@ -522,7 +522,7 @@ def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> N
     predecessor = answer.headers.get("raftkv-succeeds", "")
     if {*nodes.refused_epochs} - {*sent, predecessor}:
         nodes.refuse_epoch(predecessor)
-        raise ConnectionError("another call has met a recovered cluster meanwhile")
+        raise ConnectionError("another call has switched to a recovered cluster meanwhile")
 
 
 def _dedupe_s(answer: Response) -> float:

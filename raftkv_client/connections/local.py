@@ -249,7 +249,7 @@ def folder_of(url: str) -> str:
     folder = Path(path).expanduser().resolve()
     if is_like_sqlite and not (folder / "node1").exists():  # release 0.1.5 made such folders
         raise ValueError(
-            f"{url!r} is an address of SQLite; write file:FOLDER without options, or memory: for a store in memory"
+            f"{url!r} is a SQLite URL; write file:FOLDER without options, or memory: for a store in memory"
         )
     return os.path.normcase(folder)
 

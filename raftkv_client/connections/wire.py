@@ -88,7 +88,7 @@ class Response:
         if not data:
             if self.status and self._left == _UNTIL_CLOSE:
                 return True
-            raise BrokenAnswer("the connection was closed before the answer was complete")
+            raise BrokenAnswer("the connection was closed before the response was complete")
         self._rest += data
         while not self.status:
             if not self._read_head():
@@ -97,7 +97,7 @@ class Response:
             return self._read_chunks()
         if self._left != _UNTIL_CLOSE:
             if len(self._rest) > self._left:
-                raise BrokenAnswer("more data arrived than the answer announced")
+                raise BrokenAnswer("more data arrived than the response announced")
             self._left -= len(self._rest)
         self.body += self._rest
         self._rest.clear()
@@ -163,4 +163,4 @@ def _number(text: str, base: int) -> int:
     try:
         return int(text, base)
     except ValueError:
-        raise BrokenAnswer(f"the answer has an invalid length: {text[:40]!r}") from None
+        raise BrokenAnswer(f"the response has an invalid length: {text[:40]!r}") from None

@@ -128,7 +128,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
                 if monotonic() > until or not self._is_running():
                     break
         except BaseException as error:  # GeneratorExit too: the scheduler leaves its loop early only by an exception
-            log.warning("the scheduler of %r was interrupted by %r, so another may lead", self._prefix, error)
+            log.warning("the scheduler of %r was interrupted by %r, so another may take over", self._prefix, error)
             self._step_down()
             raise
         finally:

@@ -126,7 +126,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
                 self._future_runs.warn(self.app.now().timestamp(), last_runs)
                 wait_s = POLL_INTERVAL_S if term is None else float(super().tick(*arguments, **options))
         except ClientError as error:
-            self._outage_log.note_failure("beat sends nothing for now: %s", error)
+            self._outage_log.note_failure("beat sends no tasks for now: %s", error)
             self._loaded_in = None
             self._leadership.resign()
             return POLL_INTERVAL_S
@@ -177,7 +177,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             try:
                 connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
             except Exception as error:  # each transport has errors of its own
-                raise _CannotLead(f"its broker is out of reach, so another host may lead: {error}") from error
+                raise _CannotLead(f"its broker is unreachable, so another host may take over: {error}") from error
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
     def _load(self) -> None:
@@ -203,13 +203,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
             is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
-            log.error("%s is no record of a run (%r); it begins anew", stored.key, error)
+            log.error("%s is not a valid run record (%r); resetting it", stored.key, error)
             return False
         local = last.astimezone(now.tzinfo) if now.tzinfo else last
         # A record of 0.1.4 shows its zone only by the offset.
         is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
         if not is_same_zone:
-            log.warning("the time zone has changed, so %s begins anew", stored.key)
+            log.warning("the time zone has changed, so the run record %s is reset", stored.key)
             return False
         if is_restored:  # the runs before this process started are not made up for
             local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0
@@ -242,18 +242,18 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):
-                raise _CannotLead("another host may lead by now")
+                raise _CannotLead("another host may be the leader by now")
         except (Forbidden, Unauthorized):
             raise
         except (InvalidRequest, QuotaExceeded) as error:
             if isinstance(error, QuotaExceeded) and self._client.get(self._prefix + name) is not None:
                 raise  # a known task's run waits for free quota
-            log.error("the store refuses the record of the task %.200r, so it is not sent: %s", name, error)
+            log.error("the store refuses to record the run of the task %.200r, so it is not sent: %s", name, error)
             return False
         except OutcomeUnknown as error:
             if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this record
                 raise
-            log.error("a proxy fails the record of the task %.200r, so it is not sent: %s", name, error)
+            log.error("a proxy error prevents recording the task %.200r, so it is not sent: %s", name, error)
             return False
         return True
 

@@ -167,7 +167,7 @@ class Runs:
         try:
             names = [*map(str, json.loads(listing.value.removeprefix(_NEVER)))] if listing else []
         except (TypeError, ValueError):
-            raise ClientError(f"the key {self._prefix!r} is no list of jobs; delete it") from None
+            raise ClientError(f"the key {self._prefix!r} is not a list of jobs; delete it") from None
         self._unrunnable = {name: until_s for name, until_s in self._unrunnable.items() if now.timestamp() < until_s}
         for name in names:
             if name not in self._unrunnable and (job := self._record(name, now)):
@@ -186,9 +186,9 @@ class Runs:
             if job := self._load(entry):
                 return self._advance(job, entry, now)
         except InvalidRequest as error:
-            log.error("the store refuses the record of the job %r, so it does not start: %s", key, error)
+            log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
         except OutcomeUnknown as error:
-            log.error("a run of the job %r may be recorded; if so, it is lost: %s", key, error)
+            log.error("a run of the job %r may be recorded without starting, and so be lost: %s", key, error)
             if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this job's record
                 raise
         except ClientError:
@@ -219,7 +219,7 @@ def _following_run_time(job: Job, now: datetime) -> Any:
     except SystemExit as error:
         raise ValueError("its trigger called sys.exit") from error
     if later and later.timestamp() <= next_run_s(job):
-        raise ValueError("its trigger gives no later time")
+        raise ValueError("its trigger returns no later run time")
     return later
 
 

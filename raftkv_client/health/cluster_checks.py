@@ -55,7 +55,7 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             "critical",
             None,
             f"{survey.asked} knows no leader: writes and default reads fail",
-            "An election takes a few seconds. If this stays, the nodes' logs say why",
+            "An election takes a few seconds. If this persists, the nodes' logs say why",
         )
 
 
@@ -90,17 +90,17 @@ def _spare_members(survey: Survey) -> Iterator[Finding]:
         summary = f"{count - len(away)} of {count} members are up: one more failure stops the cluster"
         yield Finding("spare_members", "warning", None, summary, f"Restart no other node until {away[0]} is back")
     elif count == 1 and survey.observers:
-        summary = "there is only one voter: writes stop with it, and the latest are lost with its disk"
+        summary = "there is only one voter: if it fails, writes stop; if its disk is lost, so are the latest"
         yield Finding("spare_members", "note", None, summary, "Run three voters; an observer can be promoted")
     elif count == 1:
-        summary = "there is only one member: the store stops with it, and is lost with its disk"
+        summary = "there is only one member: if it fails, the store is down; if its disk is lost, so is the data"
         yield Finding("spare_members", "note", None, summary, "Make backups, or run three members")
     elif count == 2:
         summary = "there are two members: a failure of either stops the cluster"
-        yield Finding("spare_members", "warning", None, summary, "Add a third", add)
+        yield Finding("spare_members", "warning", None, summary, "Add a third member", add)
     elif count and count % 2 == 0:
         summary = f"{count} members survive no more failures than {count - 1}"
-        yield Finding("spare_members", "note", None, summary, "Add or remove one")
+        yield Finding("spare_members", "note", None, summary, "Add or remove one member")
 
 
 def _other_nodes(survey: Survey) -> dict[str, Mapping[str, str]]:
@@ -143,7 +143,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
     for member in survey.members:
         node_id, address = member["node_id"], member["address"]
         if member["role"] == "learner":
-            state = "does not answer" if member["reachable"] is False else "is no member yet"
+            state = "does not answer" if member["reachable"] is False else "is not a member yet"
             remedy = (
                 "Wait until it has caught up, and check that it runs. Unless it is removed, it then gets its role"
             )
@@ -179,7 +179,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
         elif survey.has_asked_all and node_id not in survey.statuses:
             summary = f"{node_id} is connected, but its node did not answer {survey.asked} in time"
             remedy = (
-                "Its process may hang or its machine be overloaded; read its log, and restart it if this stays. "
+                "Its process may hang or its machine be overloaded; read its log, and restart it if this persists. "
                 "The network between the two may also drop large packets (MTU), or work in one direction only"
             )
             yield Finding("member_away", "warning", node_id, summary, remedy)
@@ -187,7 +187,7 @@ def _absences(survey: Survey) -> Iterator[Finding]:
 
 def _lag(survey: Survey) -> Iterator[Finding]:
     """Warn about reachable members that lag far behind. Skipped without a leader, when lag is expected."""
-    remedy = "That is normal for a while after a pause. If it stays, its disk or network is too slow"
+    remedy = "That is normal for a while after a pause. If it persists, its disk or network is too slow"
     for member in survey.members if survey.leader else ():
         node_id = member["node_id"]
         if node_id in survey.unreachable or member["role"] == "learner":
@@ -235,7 +235,8 @@ def _digests(survey: Survey) -> Iterator[Finding]:
             return
         if not member:
             remedy = (
-                "Start all members and look again. Replace those outside a majority; without one, restore a backup"
+                "Start all members and check again. Replace those that differ from the majority; without one, "
+                "restore a backup"
             )
             yield Finding("digests", "critical", None, summary, remedy)
             return

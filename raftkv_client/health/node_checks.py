@@ -69,7 +69,7 @@ def _listeners(node_id: str, status: Status) -> Iterator[Finding]:
     exposed = {f"{each['name']} ({each['bind']})": each for each in status.get("exposed_listeners", ())}
     no_credential = [name for name, each in exposed.items() if not each["asks_for_credential"]]
     for name in dict.fromkeys([*no_credential, *status.get("insecure_listeners", ())]):
-        summary = f"{node_id} lets everybody on the network in at {name}"
+        summary = f"{node_id} allows unauthenticated network access at {name}"
         yield Finding("open_listener", "critical", node_id, summary, *_listener_remedy(name))
     for name, each in exposed.items():
         if each["is_encrypted"] is False:
@@ -105,12 +105,12 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
         yield Finding("not_checked", "note", None, summary, "Only an admin may see them; use an admin's token")
     older = [node_id for node_id, status in survey.answers.items() if "restart_check" not in status]
     if older and len(survey.voters) > 1:
-        summary = f"whether {listed(older)} would come back after a restart was not checked"
+        summary = f"whether {listed(older)} can restart was not checked"
         remedy = "That needs 0.1.4 or newer. Until the upgrade, run `raftkv config check` there before a restart"
         yield Finding("not_checked", "note", None, summary, remedy)
     if survey.checking:
-        summary = f"whether {listed(survey.checking)} would come back after a restart is still being checked"
-        yield Finding("not_checked", "note", None, summary, "Look again in a few seconds")
+        summary = f"whether {listed(survey.checking)} can restart is still being checked"
+        yield Finding("not_checked", "note", None, summary, "Check again in a few seconds")
     without_status = [each for each in survey.voters if each not in survey.away and not survey.statuses.get(each)]
     if mute := [each for each in without_status if each in survey.statuses or not survey.has_asked_all]:
         summary = f"{listed(mute)} sent no status, so disk, data and listeners were not checked there"
@@ -118,6 +118,6 @@ def _skipped_checks(survey: Survey) -> Iterator[Finding]:
             remedy = "The consensus engine lacks the optional `ask_description`; give the URL of every member"
             yield Finding("not_checked", "note", None, summary, remedy)
         elif survey.has_asked_all and survey.own.get("format", 0) >= 5:  # so none is too old to send one
-            yield Finding("not_checked", "warning", None, summary, "The log there says why it could not be made")
+            yield Finding("not_checked", "warning", None, summary, "That member's log says why its status failed")
         else:
             yield Finding("not_checked", "note", None, summary, "Give `raftkv doctor` the URL of every member")

@@ -15,7 +15,7 @@ STARTING_S: Final = 30.0
 _KINDS: Final = {
     "service": ("{}_members", "service", ", so its work may stop while such a member leads"),
     "sign_in": ("sign_ins", "sign-in", ", so its tokens are refused there"),
-    "write_check": ("write_checks", "write check", ", so puts there pass it by"),
+    "write_check": ("write_checks", "write check", ", so puts there are not checked"),
 }
 """For each kind of plugin that must match on all members: check name, display name, and the effect if it is
 missing.

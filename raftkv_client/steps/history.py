@@ -150,7 +150,7 @@ def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
     """Raise QuotaExceeded if the revert's result, or a state between its transactions, would exceed a quota."""
     require_room(quotas, [plan.changes])
     if plan.transactions > 1:
-        require_room(quotas, zip(plan.changes), "the result would fit, so first revert the folders that shrink")
+        require_room(quotas, zip(plan.changes), "the final state would fit, so first revert the folders that shrink")
 
 
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:

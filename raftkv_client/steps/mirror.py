@@ -117,7 +117,7 @@ class Follower(Generic[V]):
                 return
             if self.error is None:
                 revision = self.state.snapshot.revision
-                log.warning("view of %r lost the store and stays at revision %d: %s", self.prefix, revision, error)
+                log.warning("view of %r is disconnected and stays at revision %d: %s", self.prefix, revision, error)
             self.error = error
             may_pass = error.retryable or isinstance(error, Compacted)
             longest = min(self.interval, RETRY_INTERVAL_S) if may_pass else REFUSED_RETRY_S
@@ -140,7 +140,7 @@ class Follower(Generic[V]):
         self._must_list, self._check_at = False, asked_at + self.interval
         if self.error is not None:
             self.error = None
-            log.warning("view of %r has the store again, at revision %d", self.prefix, pages.revision)
+            log.warning("view of %r has reconnected, at revision %d", self.prefix, pages.revision)
 
     def _follow(self) -> Steps[None]:
         snapshot, epoch, fresh_at, _changed = self.state
@@ -209,7 +209,7 @@ class Follower(Generic[V]):
                     "the value of %r cannot be decoded (%s); the view %s, and its `errors` has the cause",
                     self.prefix + name,
                     type(error).__name__,
-                    "keeps the last good one" if name in state.snapshot else "leaves the key out",
+                    "keeps the last valid value" if name in state.snapshot else "leaves the key out",
                 )
 
     def _name(self, key: str) -> str:

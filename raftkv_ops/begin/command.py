@@ -44,7 +44,7 @@ def begin(
     if not own.auto_join and config is None:
         raise ConfigError("the environment does not set node.auto_join; pass the node's file with --config")
     if not own.auto_join:
-        raise ConfigError("this is for nodes with node.auto_join; others begin a cluster by node.bootstrap = true")
+        raise ConfigError("this command needs node.auto_join; other nodes bootstrap with node.bootstrap = true")
     if node not in (None, own.id):
         raise ConfigError(f"this node is not {node}; nothing was changed")
     if layout.has_joined():
@@ -54,17 +54,17 @@ def begin(
     if address := asyncio.run(find_member(own)):
         raise ConfigError(
             f"a member of a cluster answers at {address}; nothing was changed. This node joins it once a majority "
-            "runs. If that is lost, run `raftkv recover` on a survivor"
+            "runs. If the majority is lost, run `raftkv recover` on a survivor"
         )
     if not anew and (backups := describe_backups(resolved)):
         raise ConfigError(
             f"{backups}; nothing was changed. Restore it with `raftkv backups fetch` and `raftkv restore`, or pass "
-            "--anew to begin without its data"
+            "--anew to start without its data"
         )
     typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
     confirm_by_name(resolved.cluster.name, yes=yes)
     layout.ask_to_begin()
-    typer.echo(f"the node on {layout.path} begins the cluster {resolved.cluster.name}, as soon as it runs")
+    typer.echo(f"the node on {layout.path} bootstraps the cluster {resolved.cluster.name}, as soon as it runs")
 
 
 def describe_backups(config: Config) -> str:

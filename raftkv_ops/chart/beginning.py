@@ -45,7 +45,7 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
         for pod in pods:
             if not pod.status:
                 pod.give_up()
-                raise RaftkvError(f"no cluster begins until each pod answers. {pod.place}: {pod.describe_trouble()}")
+                raise RaftkvError(f"bootstrap waits until every pod responds. {pod.place}: {pod.describe_trouble()}")
         first = pods[0]
         if recorded is None:
             if objection := find_objection():
@@ -57,11 +57,11 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
                 f"all volumes are empty, but the ConfigMap {name} records an earlier cluster, so the pods wait. "
                 f"{_remedy(workload)}"
             )
-        say(f"{first.id} begins the cluster")
+        say(f"{first.id} bootstraps the cluster")
         first.apply()
         if not wait_until(lambda: [first.ask()], lambda: bool(first.status.get("history_id"))):
             first.give_up()
-            raise RaftkvError(f"{first.id} has not begun the cluster: {first.describe_trouble()}")
+            raise RaftkvError(f"{first.id} has not bootstrapped the cluster: {first.describe_trouble()}")
     if recorded is None:
         record()
     elif _FIRST in recorded:
@@ -71,6 +71,6 @@ def begin_once(workload: StatefulSet, pods: list[ChartPod], find_objection: Call
 def _remedy(workload: StatefulSet) -> str:
     kubectl = f"kubectl --namespace {workload.namespace.name}"
     return (
-        "Restore a backup as docs/run/kubernetes.md says. Or begin without data: "
+        "Restore a backup as docs/run/kubernetes.md says. Or start without data: "
         f"`{kubectl} exec -it {workload.name}-0 -- raftkv begin --config /etc/raftkv/raftkv.toml --anew`"
     )

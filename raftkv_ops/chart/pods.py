@@ -44,7 +44,7 @@ class StatefulSet:
     def check_turn(self) -> dict[str, Any]:
         """Fetch the StatefulSet. Raises RaftkvError if it is gone, or a newer Job has taken it over."""
         if not self._is_ours(found := self.namespace.get(self._object)):
-            raise RaftkvError("the release has changed or is gone, so this Job stops")
+            raise RaftkvError("the Helm release has changed or is gone, so this Job stops")
         return found
 
     def grow(self, replicas: int) -> None:

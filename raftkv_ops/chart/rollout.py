@@ -19,7 +19,7 @@ _NO_LEADER: Final = (
     'docs/run/kubernetes.md says under "A lost majority"'
 )
 _SHUT_OUT: Final = (
-    "The cluster serves, but not this Job. If the values name another Secret, run `helm rollback`, and see "
+    "The cluster is up, but refuses this Job. If the values name another Secret, run `helm rollback`, and see "
     'docs/run/kubernetes.md under "Secrets"'
 )
 

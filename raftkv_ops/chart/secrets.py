@@ -49,7 +49,7 @@ class Secrets:
         tls, signer = self._read("tls"), self._read("authority")
         if tls and not signer:
             raise RaftkvError(
-                f"the Secret {self._name}-tls cannot be renewed without its authority. Create the Secret "
+                f"the Secret {self._name}-tls cannot be renewed without its CA. Create the Secret "
                 f"{self._name}-authority with {ROOT} and {ROOT_KEY}, or name a certificate in tls.existingSecret"
             )
         authority = self._load_authority(signer) if signer else self._make_authority()
@@ -61,7 +61,7 @@ class Secrets:
         if (roots := authority.updated_in(tls[ROOT])) is None:
             raise RaftkvError(
                 f"the nodes would refuse certificates of {self._name}-authority, as its root is not in the {ROOT} of "
-                f"{self._name}-tls; nothing was changed. Put the right authority back, or add its root there"
+                f"{self._name}-tls; nothing was changed. Put the right CA back, or add its root there"
             )
         if authority.root not in tls[ROOT] or not authority.is_fresh(tls[CHAIN], hosts, RENEW_AFTER):
             self._change("tls", {ROOT: roots, CHAIN: authority.issue(self._name, hosts, tls[KEY])})
@@ -78,7 +78,7 @@ class Secrets:
         if authority.ends_soon and len(authority.chain) == 1:
             old_end, authority = authority.expires, authority.extended()
             self._change("authority", {ROOT: authority.root})
-            say(f"the authority was extended; give the new {ROOT} to the clients before {old_end:%Y-%m-%d}")
+            say(f"the CA's validity was extended; give the new {ROOT} to the clients before {old_end:%Y-%m-%d}")
         return authority
 
     def _refuse_if_in_use(self, suffix: str) -> None:

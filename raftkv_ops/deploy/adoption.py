@@ -40,7 +40,7 @@ def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
                 "Copy the right one over the other"
             )
         draft.changes[path] = content
-        draft.notes.append(f"{where} was edited, so it goes into {path}")
+        draft.notes.append(f"{where} was edited, so it is copied to {path}")
 
 
 def choose_key(draft: Draft, host: Host) -> bytes:
@@ -73,7 +73,7 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
                 f"{host.place} has {describe(key, value)} from an edit there, but the folder has "
                 f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
             )
-        draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it goes into {path}")
+        draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")
     lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
     comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
     draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")

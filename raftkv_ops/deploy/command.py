@@ -62,7 +62,7 @@ def deploy(
             )
     elif cluster.is_trial:
         raise ConfigError(
-            f"a trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
+            f"a local trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
         )
     if unknown := sorted({*(start or ())} - cluster.current.keys()):
         raise ConfigError(f"--start {unknown[0]}: the nodes are {', '.join(cluster.current)}")

@@ -57,7 +57,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
             "TLS between members on one side only. First deploy TLS with the engine's tls_accept_clear_text = true"
         )
     elif not (one.trusts(other) and other.trusts(one)):
-        recipe = "another authority. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
+        recipe = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
     else:
         return
     raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, with {recipe}")

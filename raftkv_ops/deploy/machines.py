@@ -62,7 +62,7 @@ def deploy_machines(
                 with stack.enter_context(closing(host.ssh)).limiting_time(is_needed=_is_needed(host)):
                     host.ssh.lock()
             except CommandFailed as error:
-                host.obstacle = f"it cannot be reached as root ({error}); mend that, or use `raftkv init --remove`"
+                host.obstacle = f"it cannot be reached as root ({error}); fix that, or use `raftkv init --remove`"
         reached = [host for host in hosts if not host.obstacle]
         if reached:
             draft.changes[_USER] = login.encode() or None
@@ -153,7 +153,7 @@ def inspect_host(draft: Draft, host: Host) -> None:
     host.inspect(str(options.get(("node", "data_dir"), "data")))
     if host.installed and host.options.get(("cluster", "id")) != cluster.choices.id:
         raise ConfigError(
-            f"{host.place} has a node of another cluster; nothing was changed. To give that up, run there: "
+            f"{host.place} has a node of another cluster; nothing was changed. To retire that node, run there: "
             "systemctl disable --now raftkv && mv /etc/raftkv /etc/raftkv.old"
         )
     if host.deployment not in (draft.get(_DEPLOYMENTS) or b""):
@@ -180,7 +180,7 @@ def _inspect_or_skip(draft: Draft, host: Host) -> None:
     except CommandFailed as error:
         if _is_needed(host):
             raise
-        host.obstacle = f"it cannot be read ({error}); mend that, or use `raftkv init --remove`"
+        host.obstacle = f"it cannot be read ({error}); fix that, or use `raftkv init --remove`"
 
 
 def _has_begun(draft: Draft, node_id: str) -> bool:
@@ -212,15 +212,15 @@ def _obstacle(  # noqa: PLR0911 - one for each reason
             f"--restore`. If it has never run, {consent}"
         )
     if not (host.has_data or host.may_join or all(each.processor for each in hosts)):
-        return "a cluster begins only when all its hosts can be reached"
+        return "a cluster is bootstrapped only when all its hosts are reachable"
     if host.may_join and not any(each.has_data and not each.may_join for each in hosts):
-        return f"no member is there to admit it; after a total loss, use `{init} --restore`"
+        return f"there is no member to add it to the cluster; after a total loss, use `{init} --restore`"
     if host.may_join and host.observes and 0 < max(each.status.get("format", 0) for each in hosts) < OBSERVERS_FORMAT:
         return "an observer needs the newest format; upgrade the others, run `raftkv finish-upgrade`, and repeat this"
     if has_leader and host.id not in members and not host.may_join:
-        return f"it is no member; forget it with `{init} --remove {host.id}`, or admit it with `raftkv members add`"
+        return f"it is not a member; forget it with `{init} --remove {host.id}`, or add it with `raftkv members add`"
     if host.installed == host.id and host.is_stopped and not host.is_switching and host.id not in start:
-        return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} if it shall run"
+        return f"it was stopped, or stopped itself; read its log, and pass --start {host.id} to start it"
     return ""
 
 

@@ -151,7 +151,7 @@ def _merge_retired_keys(draft: Draft, recorded: bytes) -> bytes:
     """
     if draft.cluster.choices.backup_recipient.encode() in recorded.split():
         raise ConfigError(
-            "another copy of the folder has replaced the key of the backups; nothing was changed. Pull the newest "
+            "another copy of the folder has replaced the backup key; nothing was changed. Pull the newest "
             f"folder, and deploy again. If that is lost, run `raftkv init {draft.cluster.argument('')} "
             "--rotate-backup-key`"
         )

@@ -185,7 +185,7 @@ class Rollout:
     def confirm(self, *, dry_run: bool, yes: bool) -> bool:
         """Show the plan, and return whether to carry it out. Raises ConfigError if the operator declines."""
         if unknown := sorted(self.members.keys() - {*self._former, *(node.id for node in self._nodes)}):
-            say(f"{', '.join(unknown)}: a member that the folder does not know, and leaves alone")
+            say(f"{', '.join(unknown)}: in the cluster but not in the folder; left unchanged")
         for node in self._nodes:
             verb = ("restart" if node.running else "start") if node.needs_start else "update"
             say(f"{node.id} on {node.place}: {node.obstacle or (verb if node.changes else 'up to date')}")
@@ -253,9 +253,9 @@ class Rollout:
             if node.id not in self._begun:
                 state = "not changed" if node.changes or node.obstacle else "up to date"
             elif node.changes:
-                state = "its change was under way; once begun there, it goes on by itself"
+                state = "its update was in progress; once started, it continues on the host"
             else:
-                state = "has its changes"
+                state = "updated"
             lines.append(f"  {node.id} on {node.place}: {state}")
         lines += [f"  {node.id} may not be a member yet" for node in self._joining]
         return "\n".join([*lines, *(f"  {node_id} may still be a member" for node_id in self.leaving)])
@@ -357,7 +357,9 @@ class Rollout:
                 if not each.status.get("ready")
             ]
             unwell += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
-            raise RaftkvError(f"{node.running} was not stopped, as the rest is no healthy majority{''.join(unwell)}")
+            raise RaftkvError(
+                f"{node.running} was not stopped, as the others are not a healthy majority{''.join(unwell)}"
+            )
 
     def _await_leader(self) -> bool:
         return wait_until(

@@ -59,7 +59,7 @@ class SecretHistory:
         self._key = next((key for key in keys if not self._versions or _identify(key) in self._versions), b"")
         if not self._key:
             raise ConfigError(
-                f"{path} was begun with another {SECRET_FILE}, and no host has its key; nothing was changed. Make "
+                f"{path} was created with another {SECRET_FILE}, and no host has its key; nothing was changed. Make "
                 "sure that all secret files in the folder are the newest, and then delete that file"
             )
         self._versions.add(_identify(self._key))
@@ -92,7 +92,7 @@ class SecretHistory:
             renew += " To keep the pods' certificates, delete kubernetes/tls.yaml." * (CHAIN in stale)
             raise ConfigError(
                 f"{self._draft.cluster.folder} lacks the newest {', '.join(sorted(stale))}: yours is empty, or has "
-                "a secret that was replaced; nothing was changed. Git carries no secrets, so get the newest from the "
+                "a secret that was replaced; nothing was changed. Secrets are not in git, so get the newest from the "
                 f"admin who deployed it.{renew} To go back on purpose, pass --reinstate {min(stale)}"
             )
         for name, checksums in newest.items():

@@ -87,7 +87,7 @@ class Ssh:
         if (line := self._start_holder(script)).startswith(b"taken "):
             other = printable(line.removeprefix(b"taken").decode(errors="replace").strip()) or "an older release"
             raise RaftkvError(
-                f"another deployment is at work on {self._host} ({other}); repeat this when it has ended. If it "
+                f"another deployment is running on {self._host} ({other}); repeat this when it has finished. If it "
                 "has lost its connection, the host is free two minutes later, once its installer has finished"
             )
         self._heartbeat.start()

@@ -153,7 +153,7 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
 
 def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s: float) -> None:
     for host in hosts:
-        plan = "becomes a voter of a new cluster" if host in inside else "is given up"
+        plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
         say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
     if answers := [host.status for host in inside if host.status]:
         reach = f"revision {max(each['revision'] for each in answers)}"
@@ -288,7 +288,7 @@ def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> No
             if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
                 _refuse_returned_voters(cluster, host)
             done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
-            say(f"{host.id} begins the new cluster with the writes up to revision {done['revision']}")
+            say(f"{host.id} bootstraps the new cluster with the writes up to revision {done['revision']}")
         host.control("start")
     if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
         raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")

@@ -83,7 +83,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
         is_new = not (credentials_file or source.exists())
         content = api.credentials_template(address).encode() if is_new else api.read_secret(source)
         if b"AGE-SECRET-KEY" in content:
-            raise ConfigError(f"{source} holds a private key, which must go to no host; that belongs to --key-file")
+            raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
     return written
 

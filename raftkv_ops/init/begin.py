@@ -151,7 +151,7 @@ def begin_cluster(
     if former and restore.cluster_id() != cluster.choices.id:
         warn(f"the backup is of another cluster than the one in {cluster.folder}")
     if former:
-        warn(f"the new cluster begins without {', '.join(former)}; stop any of them that still runs")
+        warn(f"the new cluster starts without {', '.join(former)}; stop any of them that still runs")
     return _write(
         cluster, authority, written, image, restore, former_key=former_key, key_file=source.key_file or key_file
     )
@@ -159,7 +159,7 @@ def begin_cluster(
 
 def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
     if options.backup is not None or cluster.hosts or cluster.removed:
-        raise ConfigError("--drill needs a new folder, and goes without --backup")
+        raise ConfigError("--drill needs a new folder, and cannot be combined with --backup")
     if any(key[:2] == ("service", "backup") for key in Draft(cluster).options(CONFIGURATION)):
         raise ConfigError(
             f"a drill uploads nothing; remove the service `backup` from {cluster.folder / CONFIGURATION}"

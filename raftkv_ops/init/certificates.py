@@ -59,7 +59,7 @@ class Authority:
                 x509.NameAttribute(NameOID.COMMON_NAME, "RaftKV authority"),
             ]
         )
-        return cls._root(name, _parse_key(key_pem, "the authority's key", None))
+        return cls._root(name, _parse_key(key_pem, "the CA's key", None))
 
     @property
     def is_known_to_go(self) -> bool:
@@ -93,7 +93,7 @@ class Authority:
 
         Raises ConfigError with the cause.
         """
-        remedy = "; name the authority's key with --ca-key"
+        remedy = "; pass the CA's key with --ca-key"
         return cls.parse(
             _read(chain_file), _read(key_file), str(chain_file), str(key_file), passphrase=passphrase, remedy=remedy
         )
@@ -160,7 +160,7 @@ class Authority:
         """Sign a certificate for servers and clients, as a member is both, and return it with the intermediate
         certificates. Raises ConfigError if a strict peer would refuse it."""
         if self.expires <= _now():
-            raise ConfigError(f"the authority expired on {self.expires:%Y-%m-%d}; renew it first")
+            raise ConfigError(f"the CA certificate expired on {self.expires:%Y-%m-%d}; renew it first")
         key = _parse_key(key_pem, f"the key of {common_name}", None)
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
         purposes = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -177,8 +177,8 @@ class Authority:
             _shake_hands(chain + key_pem, self.root)
         except ssl.SSLError as error:
             raise ConfigError(
-                f"peers would refuse a certificate of this authority for {hosts[0]}: "
-                f"{getattr(error, 'verify_message', error)}. An authority needs the extensions basicConstraints "
+                f"peers would refuse a certificate of this CA for {hosts[0]}: "
+                f"{getattr(error, 'verify_message', error)}. A CA needs the extensions basicConstraints "
                 "(critical, CA:TRUE), keyUsage (keyCertSign) and subjectKeyIdentifier, and must permit the host"
             ) from error
         return chain
@@ -214,7 +214,7 @@ def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as error:
-        raise ConfigError(f"cannot read the authority's {path}: {error.strerror}; see --ca and --ca-key") from error
+        raise ConfigError(f"cannot read the CA file {path}: {error.strerror}; see --ca and --ca-key") from error
 
 
 def _parse_key(pem: bytes, name: str, passphrase: Callable[[], bytes] | None, remedy: str = "") -> Key:
@@ -223,7 +223,7 @@ def _parse_key(pem: bytes, name: str, passphrase: Callable[[], bytes] | None, re
         key = serialization.load_pem_private_key(pem, password)
     except (ValueError, TypeError, UnsupportedAlgorithm):
         if password is not None:
-            raise ConfigError(f"the passphrase does not open {name}") from None
+            raise ConfigError(f"the passphrase does not decrypt {name}") from None
         raise ConfigError(f"{name} holds no private key in PEM format{remedy}") from None
     if not isinstance(key, Key):
         raise ConfigError(f"{name} cannot sign for TLS 1.3; use an RSA, ECDSA or EdDSA key")

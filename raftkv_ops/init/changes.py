@@ -59,7 +59,7 @@ def add_node(
     forget = f"raftkv init {cluster.argument('')} --remove"
     if replaced:
         typer.echo(f"It takes the place of {replaced}.")
-        admit = f"{replace}    # if {replaced} is no member: {add}"
+        admit = f"{replace}    # if {replaced} is not a member: {add}"
     else:
         admit = f"{add}    # or: {replace}; {forget} OLD"
     if not cluster.is_trial:
@@ -106,7 +106,7 @@ def renew_certificates(cluster: Cluster, ca: Path | None, ca_key: Path | None, e
     save(cluster, target.renew(authority) | cluster.record_extra_hosts() | {ROOT: cluster.shared[ROOT]})
     typer.echo(f"Renewed the certificates in {cluster.folder}; nodes need no restart. {validity(authority)}")
     if cluster.shared[ROOT] != before:
-        typer.echo(f"The authority's certificate is new too: give {cluster.folder / ROOT} to all clients.")
+        typer.echo(f"The CA certificate is new too: give {cluster.folder / ROOT} to all clients.")
     print_steps([*target.renew_steps(), become_admin(cluster), "raftkv doctor"])
 
 

@@ -137,7 +137,7 @@ class Cluster:
         """Load a cluster folder. Raises ConfigError if `raftkv init` did not write it."""
         if not (folder / CHOICES).is_file():
             raise ConfigError(
-                f"{folder} has no {CHOICES}; name the folder that `raftkv init` wrote, or begin one with --hosts"
+                f"{folder} has no {CHOICES}; name the folder that `raftkv init` wrote, or create one with --hosts"
             )
         try:
             choices = msgspec.convert(File(folder / CHOICES).table, Choices)
@@ -147,7 +147,7 @@ class Cluster:
         hosts = {path.name: path.read_text().strip() for path in sorted(found, key=lambda path: _number(path.name))}
         if missing := [name for name in (SECRET_FILE, TOKEN) if not (folder / name).exists()]:
             raise ConfigError(
-                f"{folder} lacks {' and '.join(missing)}, as git carries no secrets; copy the newest from another "
+                f"{folder} lacks {' and '.join(missing)}, as secrets are not in git; copy the newest from another "
                 f"admin, or from {ETC} on a host"
             )
         shared = {name: (folder / name).read_bytes() for name in (ROOT, SECRET_FILE, TOKEN)}
@@ -197,7 +197,7 @@ class Cluster:
         if unknown := sorted(observers - {*self.hosts, *self.removed}):
             raise ConfigError(f"{option} has {unknown[0]!r}; the nodes are {', '.join(self.current)}")
         if observers >= self.current.keys():
-            raise ConfigError(f"{option} has all nodes; leave out those that shall vote")
+            raise ConfigError(f"{option} has all nodes; leave out the voters")
 
     def remove(self, node_ids: Sequence[str]) -> None:
         self.hosts = {node_id: host for node_id, host in self.hosts.items() if node_id not in node_ids}

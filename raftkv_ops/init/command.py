@@ -138,7 +138,7 @@ def init(  # noqa: PLR0911, PLR0912 - one for each action
     action = _action(given - {"folder"})
     for path in (folder, *(file.resolve() for file in (ca, ca_key) if file)):
         if not str(path).isprintable():
-            raise ConfigError(f"the path {str(path)!r} has letters that cannot be printed or saved; rename it")
+            raise ConfigError(f"the path {str(path)!r} has characters that cannot be printed or saved; rename it")
     extra = extra_hosts.split(",") if extra_hosts else []
     if update:
         return update_nodes(Cluster.read(folder), image)
@@ -193,15 +193,15 @@ def _action(given: set[str]) -> str:
         asked = given & {"backup"}
     if len(asked) != 1:
         raise ConfigError(
-            "give one of --hosts and --kubernetes to begin a cluster, also with --restore; or one of --add, "
+            "give one of --hosts and --kubernetes to create a cluster, also with --restore; or one of --add, "
             "--remove, --renew, --update, --backup and --rotate-backup-key for an existing one"
         )
     (action,) = asked
     for name in sorted(given - {action}):
         option = f"--{name.replace('_', '-')}"
         if name in _NEEDS and given.isdisjoint(_NEEDS[name]):
-            raise ConfigError(f"{option} goes with {' or '.join(f'--{other}' for other in _NEEDS[name])}")
+            raise ConfigError(f"{option} requires {' or '.join(f'--{other}' for other in _NEEDS[name])}")
         if name not in _OPTIONS[action]:
             belongs = " or ".join(f"--{other}" for other, options in _OPTIONS.items() if name in options)
-            raise ConfigError(f"{option} goes with {belongs}, not with --{action.replace('_', '-')}")
+            raise ConfigError(f"{option} works with {belongs}, not with --{action.replace('_', '-')}")
     return action

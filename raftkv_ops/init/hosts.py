@@ -87,7 +87,7 @@ def _fault_of_name(name: str) -> str:
         (re.fullmatch(r"(\[.*\]|[^:]*):\d*", name), "has a port; leave it out, and move all ports with --http-port"),
         (":" in name or labels[-1].isdecimal(), "is not a valid IP address"),
         (not name.isascii(), "is not ASCII; write it as DNS does, with xn--"),
-        (len(name) > _NAME_LENGTH_MAX, f"is longer than the {_NAME_LENGTH_MAX} letters that a host name may have"),
+        (len(name) > _NAME_LENGTH_MAX, f"is longer than the {_NAME_LENGTH_MAX} characters that a host name may have"),
         (
             not all(map(_LABEL.fullmatch, labels)),
             "is not a valid host name: each part between dots needs 1 to 63 letters, digits or inner dashes",

@@ -197,7 +197,7 @@ class Kubernetes:
             draft.changes[NODES] = _yaml(nodes)
         files = {name.removeprefix("plugins/"): content for name, content in shared_files(draft).items()}
         if nested := [name for name in files if "/" in name]:
-            raise ConfigError(f"a Secret has no folders; put {nested[0]} beside {CONFIGURATION}")
+            raise ConfigError(f"a Secret cannot hold directories; put {nested[0]} beside {CONFIGURATION}")
         mounted = {name: content for name, content in files.items() if not name.endswith(".whl")}
         credentials = Path(_CREDENTIALS)
         if draft.get(f"{credentials.parent}/.written") is None and self._holds_only(draft, mounted):

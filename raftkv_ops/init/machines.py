@@ -140,7 +140,7 @@ class Machines:
         """Return the ids of the nodes that have a subfolder in the cluster folder. Raises ConfigError if none has."""
         if present := [node_id for node_id in self._cluster.hosts if (self._cluster.folder / node_id).exists()]:
             return present
-        raise ConfigError(f"{self._cluster.folder} has no node's folder; copy them back from the hosts")
+        raise ConfigError(f"{self._cluster.folder} has no node directories; copy them back from the hosts")
 
     def _configuration(self, node_id: str, members: dict[str, str]) -> bytes:
         host = self._cluster.hosts[node_id]

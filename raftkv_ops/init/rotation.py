@@ -34,7 +34,7 @@ def rotate_key(cluster: Cluster) -> None:
     retired = api.public_keys(key_file) if key_file.exists() else []
     if cluster.choices.backup_recipient not in retired:
         raise ConfigError(
-            f"{key_file} lacks the present key, which the kept backups need; nothing was changed. Put the newest "
+            f"{key_file} lacks the current key, which the retained backups need; nothing was changed. Put the newest "
             "copy of that file there. If the key is lost for good, append one from `age-keygen`, and run "
             f"`raftkv init {cluster.argument('')} --backup {shlex.quote(cluster.choices.backup)}`"
         )
@@ -60,7 +60,7 @@ def rotate_key(cluster: Cluster) -> None:
     draft.save()
     typer.echo(f"Added a new key to the end of {key_file}; append it to every copy of that file.")
     for each in others:
-        warn(f"{each} is no recipient any more, as its key was in that file too; its owner needs a new one")
+        warn(f"{each} is no longer a recipient, as its key was in that file too; its owner needs a new one")
     typer.echo(
         f"If the nodes get it today, the old key is needed until {until:%Y-%m-%d}, and for as long as "
         "`raftkv backups list` shows backups from before the change."

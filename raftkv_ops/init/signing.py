@@ -41,21 +41,21 @@ def trusted_roots(cluster: Cluster, authority: Authority) -> bytes:
         raise ConfigError(f"{cluster.folder / ROOT} is not in PEM format; copy it back from a node") from None
     if roots is None:
         raise ConfigError(
-            f"the members would refuse this authority's certificates, as its root is not in {cluster.folder / ROOT}. "
-            "To change the authority, first append the new root to that file and to its copy on every node"
+            f"the members would refuse this CA's certificates, as its root is not in {cluster.folder / ROOT}. "
+            "To change the CA, first append the new root to that file and to its copy on every node"
         )
     return roots
 
 
 def check_authority(cluster: Cluster, authority: Authority) -> None:
     if not authority.is_known_to_go:
-        fault = "programs in Go cannot use the keys of this authority; they need RSA, Ed25519, P-256, P-384 or P-521"
+        fault = "Go programs cannot use the keys of this CA; they need RSA, Ed25519, P-256, P-384 or P-521"
         if cluster.choices.consensus == "sidecar":
-            raise ConfigError(f"{fault}. The sidecar is one of them: choose another authority")
+            raise ConfigError(f"{fault}. The sidecar is a Go program: choose another CA")
         warn(f"{fault}. So etcdctl and Kubernetes will not connect")
 
 
 def _ask_passphrase() -> bytes:
     if not sys.stdin.isatty():
-        raise ConfigError("the authority's key is encrypted; run this on a terminal, to type its passphrase")
+        raise ConfigError("the CA's key is encrypted; run this on a terminal, to type its passphrase")
     return str(typer.prompt("Passphrase of the authority's key", hide_input=True, err=True)).encode()

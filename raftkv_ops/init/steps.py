@@ -34,7 +34,7 @@ def save(cluster: Cluster, written: Files, new: Sequence[str] = (), image: str =
 
 
 def validity(authority: Authority) -> str:
-    reason = ", when the authority expires" if authority.ends_soon else ""
+    reason = ", when the CA expires" if authority.ends_soon else ""
     return f"Certificates last until {authority.issues_until:%Y-%m-%d}{reason}."
 
 

@@ -39,7 +39,7 @@ class StoreFolder:
     def check_may_open(self) -> None:
         """Raise OSError if a client's background task, such as a view's watch, would recreate a removed store."""
         if not may_open(str(self.path)):
-            raise OSError("its folder was removed, and background work creates no store; put the folder back")
+            raise OSError("its folder was removed, and background requests do not recreate it; restore the folder")
 
     def create(self) -> None:
         """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.
@@ -49,7 +49,7 @@ class StoreFolder:
         self.check_may_open()
         if os.path.islink(self.node) and not os.path.exists(self.node):  # noqa: PTH110, PTH114 - these never raise
             raise OSError(
-                f"the target of the link {self.node} is missing or closed to this user; mount or restore it"
+                f"the target of the link {self.node} is missing or inaccessible to this user; mount or restore it"
             )
         if (maker := self._find_link_maker()) and not self.host.path.exists():
             self._refuse_foreign_link(maker)

@@ -27,7 +27,7 @@ _DETACH: Final = (
 """Script that spawns the server and exits, which detaches the server from the launching program."""
 _HARMLESS_VARIABLES: Final = ("PYTHON", "LD_LIBRARY_PATH", "LANG", "LC_")
 _NO_GROUP: Final = 65534
-_KILLED: Final = "it ended without a message"
+_KILLED: Final = "it exited without a message"
 _RESTARTS_MAX: Final = 3
 """Maximum number of restarts of a server that is killed during startup."""
 

@@ -157,7 +157,7 @@ class _Server:
             if purpose is Purpose.CHECK_CODE:
                 sock.sendall(OUTDATED)
                 return
-            _logger.info("making way for a new server, as the code of this one was removed or changed")
+            _logger.info("exiting for a new server, as this server's code was removed or changed")
             self._is_retiring = True
             self._retired.wait()  # the end of the connection tells the successor that the folder is free
 

@@ -92,7 +92,7 @@ class FileStore:
             return TimeoutError("its server is still starting; allow a longer timeout")
         return TimeoutError(
             f"process {self._folder.host.lock_holder()} has it open, and did not share it in time; if that process "
-            "is stopped or hangs, continue or end it, and otherwise allow a longer timeout"
+            "is stopped or hangs, resume or kill it, and otherwise allow a longer timeout"
         )
 
     def is_removed(self) -> bool:
@@ -204,7 +204,7 @@ class FileStore:
             if self._launch_server(python, _left_s(until) / 2):
                 self._close()
         except OSError as error:
-            _logger.warning("the server of %s has outlived its environment, but stays: %s", self._folder.path, error)
+            _logger.warning("cannot replace the outdated server of %s: %s", self._folder.path, error)
 
     def _wait_for_successor(self, until: float) -> bool:
         """Wait briefly for a server launched by another program, and return whether it responds.
@@ -224,7 +224,7 @@ class FileStore:
                 return True
             remove_dead_address(self._folder)
         except (RaftkvError, OSError) as error:
-            _logger.debug("keeping %s to this process: %s", self._folder.path, error)
+            _logger.debug("not sharing %s with other processes: %s", self._folder.path, error)
         return False
 
     def _close(self) -> None:

@@ -164,14 +164,14 @@ def up(
     if single_process := single_process or not IS_LINUX:
         wanted = one_node(wanted, restart=restart)
     if restore is None and (at, epoch, key_file, credentials_file) != (None,) * 4:
-        raise ConfigError("--at, --epoch, --key-file and --credentials-file go with --restore")
+        raise ConfigError("--at, --epoch, --key-file and --credentials-file require --restore")
     source = None if restore is None else BackupSource.parse(restore, at, epoch, key_file, credentials_file)
     if (
         source
         and source.address
         and (names := sorted(name for name in os.environ if name.startswith("RAFTKV_SERVICE__BACKUP")))
     ):
-        raise ConfigError(f"a look at old data must make no backups; unset {', '.join(names)}")
+        raise ConfigError(f"a cluster from `up --restore` must not upload backups; unset {', '.join(names)}")
     if not any(data_dir.glob("node*")):
         _dry_run(wanted, registry, data_dir)
     with ExitStack() as held:

@@ -93,7 +93,7 @@ def _fault(address: Address, offset: int = 0) -> str:
         return ""
     port = address.port + offset if address.port else 0
     if port >= _PORTS:
-        return "there is no such port"
+        return "the port number is out of range"
     error = bind_error(Address(address.host, port))
     if error is None:
         return ""

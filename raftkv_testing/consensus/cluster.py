@@ -161,8 +161,8 @@ class ClusterMember:
             if not has_run:
                 raise
             raise AssertionError(
-                f"{self} could not start again on what its last life left: {error!r}; whatever ended it, a node "
-                "replays what its machine lacks and goes on"
+                f"{self} could not restart on its existing data: {error!r}; after any stop, a node must replay the "
+                "entries that its state machine lacks"
             ) from error
 
     async def refusal(self) -> Exception | None:
@@ -290,7 +290,7 @@ class ClusterMember:
         except (NotApplied, OutcomeUnknown) as error:
             submission.error = error
         except asyncio.TimeoutError:
-            complain(f"submit did not end within {timeout_s:g} s: it raises NotApplied or OutcomeUnknown in time")
+            complain(f"submit did not end within {timeout_s:g} s: it must raise NotApplied or OutcomeUnknown in time")
         except Exception as error:  # noqa: BLE001 - whatever it is
             complain(f"submit raised {error!r}: it may raise NotApplied or OutcomeUnknown only")
         submission.returned = True
@@ -306,7 +306,7 @@ class ClusterMember:
         if submission.error is not None:
             raise AssertionError(
                 f"submit on {self} raised {submission.error!r}, though there is a leader and a quorum: every member "
-                "takes entries, a follower forwards"
+                "must accept entries, and a follower must forward them"
             ) from submission.error
         await self.acknowledged(submission)
         return submission
@@ -352,7 +352,7 @@ class ClusterMember:
                     return submission
             await asyncio.sleep(0.02)
             self._cluster.referee.check()
-        raise AssertionError(f"nothing submitted on {self} was applied there any more: {self.where()}")
+        raise AssertionError(f"entries submitted on {self} are no longer applied there: {self.where()}")
 
     async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
         """Read at this level, as the core does, and check that the read sees everything acknowledged before.
@@ -388,10 +388,10 @@ class ClusterMember:
             raise
         except asyncio.TimeoutError:
             raise AssertionError(
-                f"read_index did not end within its timeout of {timeout_s:g} s: it raises Unavailable"
+                f"read_index did not return within its timeout of {timeout_s:g} s: it must raise Unavailable"
             ) from None
         except Exception as error:
-            raise AssertionError(f"read_index raised {error!r}: it raises Unavailable, nothing else") from error
+            raise AssertionError(f"read_index raised {error!r}: it may raise only Unavailable") from error
 
     async def _in_time(self, work: Coroutine[Any, Any, T], timeout_s: float) -> T:
         """Raise asyncio.TimeoutError if `work` exceeds the timeout on the member's own clock, which is paused
@@ -493,7 +493,7 @@ class ClusterUnderTest:
         except ConfigError as error:
             raise AssertionError(
                 f"a cluster of {len(self.members)} could not be started: {error!r}; an engine that claims "
-                "`replicated` takes several members, and every engine takes one"
+                "`replicated` must support several members, and every engine must support one"
             ) from error
         leader = await self.leader()
         if written and len(self.members) > 1:

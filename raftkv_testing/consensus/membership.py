@@ -237,7 +237,7 @@ class MembershipContract(ConsensusKit):
         except (Unavailable, OutcomeUnknown):
             pass
         else:
-            raise AssertionError(f"the engine says that {gone} leads now, which is stopped")
+            raise AssertionError(f"the engine reports a leadership transfer to {gone}, which is stopped")
         await leader.write()
         leader = await cluster.leader()
         (alive,) = cluster.others(gone, leader)
@@ -258,7 +258,7 @@ class MembershipContract(ConsensusKit):
             await within(handing, "`transfer_leadership` must end within its timeout", 4.0 + leader.grace_s)
         except (Unavailable, OutcomeUnknown):
             return
-        raise AssertionError(f"the engine says that {leader} handed over, and nobody else runs")
+        raise AssertionError(f"the engine reports a leadership transfer from {leader}, but no other member runs")
 
     @needs("replicated")
     @on_cluster()
@@ -309,8 +309,8 @@ async def _join(cluster: ClusterUnderTest, leader: ClusterMember, *, is_observer
         await newcomer.start()
     except ConfigError as error:
         raise AssertionError(
-            f"a node that is to be added could not start: {error!r}; an engine that claims `membership` waits there "
-            "until the leader finds it"
+            f"a node that is to be added could not start: {error!r}; an engine that claims `membership` must wait "
+            "until the leader contacts it"
         ) from error
     await _change(leader, leader.engine.add_member, replace(member, is_observer=is_observer))
     return newcomer
@@ -382,8 +382,8 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
             is_retryable = isinstance(error, (Unavailable, OutcomeUnknown))
             if not is_retryable or asyncio.get_running_loop().time() > give_up:
                 raise AssertionError(
-                    f"{change.__name__} ended with {error!r} in a healthy cluster: an engine that claims "
-                    "`membership` can do it"
+                    f"{change.__name__} raised {error!r} in a healthy cluster: an engine that claims "
+                    "`membership` must support it"
                 ) from error
             if arguments == (None,) and not member.leads:
                 return None  # another member leads now

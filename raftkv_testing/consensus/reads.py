@@ -104,7 +104,7 @@ class ReadsContract(ConsensusKit):
         except Unavailable:
             pass
         else:
-            raise AssertionError(f"a leader without a quorum served a linearizable read (index {index}): Unavailable")
+            raise AssertionError(f"a linearizable read without a quorum must raise Unavailable; got index {index}")
         await _stays_fresh(cluster, old, "linearizable")
 
     @needs("lease_reads")
@@ -202,8 +202,8 @@ async def _read_everywhere(cluster: ClusterUnderTest, level: Level) -> None:
             await member.read(level)
         except Unavailable as error:
             raise AssertionError(
-                f"a {level} read on {member} was {error!r}, though a leader is known and a quorum runs: reads must "
-                "work right after an election, with nothing written in the new term"
+                f"a {level} read on {member} raised {error!r}, though a leader is known and a quorum runs: reads "
+                "must work right after an election, with nothing written in the new term"
             ) from error
 
 

@@ -273,7 +273,7 @@ def open_checked_log(
 
 async def refuse_proposal(_command: bytes, _timeout_s: float) -> Outcome:
     """Raise Unavailable for any proposed command. This stub stands in for the proposer, which test nodes lack."""
-    raise Unavailable("nothing proposes commands here")
+    raise Unavailable("this simulated context cannot propose commands")
 
 
 def seeded(seed: float) -> random.Random:

@@ -112,9 +112,7 @@ class VirtualLoop(BaseEventLoop):
             heappop(timers)
         if not ready and not self._stopping:  # type: ignore[attr-defined]
             if not timers:
-                raise AssertionError(
-                    "this waits for something that cannot happen: no task can run and no timer is set"
-                )
+                raise AssertionError("deadlock: no task can run and no timer is set")
             if timers[0][WHEN] > self._now:
                 self._pass_to(timers[0][WHEN])
         now = self._now
@@ -123,7 +121,7 @@ class VirtualLoop(BaseEventLoop):
         self._turns += 1
         if self._turns > TURNS_MAX:
             self._turns = 0
-            raise AssertionError(f"the loop turned {TURNS_MAX:,} times without time passing: something never waits")
+            raise AssertionError(f"the loop ran {TURNS_MAX:,} iterations without time passing: a task never waits")
         for _ in range(len(ready)):
             _when, _number, callback, args, context = ready.popleft()
             if callback is None:

@@ -130,7 +130,7 @@ def raises(error: type[Exception], rule: str) -> Iterator[None]:
         return
     except Exception as other:
         raise AssertionError(f"{rule}: {error.__name__} is expected, not {other!r}") from other
-    raise AssertionError(f"{rule}: {error.__name__} is expected, but the call went through")
+    raise AssertionError(f"{rule}: {error.__name__} is expected, but the call succeeded")
 
 
 def contents(source: Storage | Restore | ReadTransaction) -> Rows:

@@ -178,4 +178,4 @@ class ConnectionsContract(TransportKit):
             client.put(key, value)
         except (RequestError, OSError) as error:
             return error
-        raise AssertionError(f"a key of {len(key)} and a value of {len(value)} bytes must be refused: it was taken")
+        raise AssertionError(f"a key of {len(key)} and a value of {len(value)} bytes must be refused, not accepted")

@@ -88,7 +88,7 @@ class Served:
         try:
             return open_socket(self.address)
         except OSError as error:
-            raise AssertionError(f"the server must go on; a new connection got {error!r}") from error
+            raise AssertionError(f"the server must keep serving; a new connection got {error!r}") from error
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Call a function on the store's loop."""
@@ -114,7 +114,7 @@ class Served:
             return client.get(b"goes-on").value
 
         found = self._served(value, after)
-        assert found == b"yes", f"after {after} the server must go on; a new client read {found!r}"
+        assert found == b"yes", f"after {after} the server must keep serving; a new client read {found!r}"
 
     def assert_proposed(self, count: int, asked: str) -> None:
         """Check the number of proposed commands, after the transport has had time to send more."""
@@ -127,7 +127,7 @@ class Served:
     def _served(self, request: Callable[[Client], Any], after: str) -> Any:
         """Run a new client's request, and retry it while the server is unavailable. First wait until all of the
         transport's processes have reconnected to the node."""
-        eventually(self.host.finds_store, f"after {after} the server must go on: connections to the node")
+        eventually(self.host.finds_store, f"after {after} the server must keep serving: connections to the node")
 
         def attempt() -> tuple[Any] | None:
             try:
@@ -135,9 +135,11 @@ class Served:
             except Unavailable:
                 return None
             except (OSError, RequestError) as error:
-                raise AssertionError(f"after {after} the server must go on; a new client got {error!r}") from error
+                raise AssertionError(
+                    f"after {after} the server must keep serving; a new client got {error!r}"
+                ) from error
 
-        return eventually(attempt, f"after {after} the server must go on: service of a new client")[0]
+        return eventually(attempt, f"after {after} the server must keep serving: service of a new client")[0]
 
     def hang_up(self) -> None:
         """Close all clients."""

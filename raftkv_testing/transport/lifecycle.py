@@ -42,7 +42,7 @@ class LifecycleContract(TransportKit):
             try:
                 assert served.client().put(b"first", b"v") == self.told(1)
             except OSError as error:
-                raise AssertionError(f"start must return when clients are served; the first got {error!r}") from error
+                raise AssertionError(f"start must return only once it serves; a client got {error!r}") from error
             finally:
                 served.hang_up()
 
@@ -68,7 +68,7 @@ class LifecycleContract(TransportKit):
                 host.start()
             except Refused as refusal:
                 return refusal
-        raise AssertionError(f"a port in use must keep it from starting: {taken} is somebody else's")
+        raise AssertionError(f"a port in use must keep it from starting: {taken} is already bound")
 
     def test_a_stop_finishes_what_is_under_way(self, tmp_path: Path) -> None:
         """During shutdown, a pending request still completes, while new clients are refused."""

@@ -48,7 +48,7 @@ class LimitsContract(TransportKit):
                 while connection.recv(65_536):
                     pass
             except TimeoutError:
-                raise AssertionError(f"a client that is silent for {IDLE_S} s must be hung up on") from None
+                raise AssertionError(f"a client that is silent for {IDLE_S} s must be disconnected") from None
 
     @needs("limits")
     def test_no_request_is_endless(self, served: Served) -> None:
@@ -60,7 +60,7 @@ class LimitsContract(TransportKit):
             except ConnectionError:
                 pass
             else:
-                raise AssertionError(f"a request must not be endless: {ENDLESS_BYTES} bytes of one were taken")
+                raise AssertionError(f"request size must be limited: {ENDLESS_BYTES} bytes of one were accepted")
         served.assert_goes_on("an endless request")
 
     @needs("limits")

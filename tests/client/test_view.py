@@ -149,7 +149,7 @@ def test_a_list_that_keeps_being_compacted_is_reported(
         served.store.compact(db.put("other", "1"))
         assert advance() == advance() == {}
         assert isinstance(follower.error, Compacted)
-    assert "lost the store" in caplog.text
+    assert "is disconnected" in caplog.text
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
@@ -239,7 +239,7 @@ def test_a_lost_store_is_logged_and_ages_the_view(
         served.store.error = None
         db.put("f/a", "2")
         assert (advance(), follower.is_connected) == ({"a": "2"}, True)
-    assert ["lost the store" in message for message in caplog.messages] == [True, False]
+    assert ["is disconnected" in message for message in caplog.messages] == [True, False]
 
 
 def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:

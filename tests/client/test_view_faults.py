@@ -122,7 +122,7 @@ def test_views_show_only_states_that_a_node_had(tmp_path: Path, caplog: pytest.L
             assert [view.revision for view in views] == [1, 1]
     assert len(shown) >= 10
     assert all(state in states for state in shown)
-    assert sum("lost the store" in message for message in caplog.messages) >= 4
+    assert sum("is disconnected" in message for message in caplog.messages) >= 4
 
 
 def test_a_view_that_slept_notices_a_wiped_store(tmp_path: Path) -> None:

@@ -255,7 +255,7 @@ def test_earlier_keys_leave_room_in_a_quota_for_the_newest(tmp_path: Path, stack
     site.fill(b"q/z/", 300, 0)
     site.shell("etcdctl del q/old/ --prefix; etcdctl del q/z/ --prefix")
     site.fill(b"q/new/", 1_100, 0)
-    assert "cannot come along" in site.move("--cut=true")
+    assert "cannot be migrated" in site.move("--cut=true")
     site.wait_equal()
 
 
@@ -275,7 +275,7 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     """A kill of the command, a compaction, a delete that no command can hold, and the loss of a node."""
     site = Site(tmp_path, stack, has_users=False)
     site.fill(b"a/", 3_000, 100)
-    assert "everything can come along" in site.move("--check")
+    assert "everything can be migrated" in site.move("--check")
     assert site.nodes[0].status()["move"] is None
     site.follow().kill()
     with pytest.raises(CallFailed, match="takes no writes"):
@@ -333,7 +333,7 @@ def test_a_client_that_only_renews_its_lease_is_found(tmp_path: Path, stack: Exi
         return mover.stdout.read()
 
     assert "leases a1 in etcd, so RaftKV stays read-only" in renew_during(site.start("--cut=true", "--quiet=4"))
-    assert "leases a1 in etcd. These end in RaftKV" in renew_during(site.start("--cut=true", "--linger=4"))
+    assert "leases a1 in etcd. These expire in RaftKV" in renew_during(site.start("--cut=true", "--linger=4"))
     site.move("--linger=2")
 
 
@@ -409,7 +409,7 @@ def test_only_the_metrics_of_a_member_that_has_caught_up_count(tmp_path: Path, s
 def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """admin.env sets etcdctl's variables for RaftKV, whose token must not reach etcd."""
     site = Site(tmp_path, stack, has_users=False)
-    assert "everything can come along" in site.move("--check", "--user=root:unused")
+    assert "everything can be migrated" in site.move("--check", "--user=root:unused")
     assert "same cluster" in site.move(f"--from={site.nodes[0].url}", status=2)
     assert "pass --cert too" in site.move("--key=token", status=2)
     assert "etcd at https://" in site.move(f"--from={site.url.removeprefix('http://')}", "--cacert=token", status=1)
@@ -427,7 +427,7 @@ def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) 
     site = Site(tmp_path, stack, has_users=True)
     late = """etcdctl lease grant 500 >lease; etcdctl user add bob:late; etcdctl user grant-role bob app
     etcdctl role grant-permission app write x/1 x/5; etcdctl user delete ann"""
-    assert "no permission is widened for it" in site.move(f"--cut={late}")
+    assert "no wider permission is granted" in site.move(f"--cut={late}")
     bob = f"unset ETCDCTL_USER; export ETCDCTL_ENDPOINTS={site.nodes[2].url}; exec 2>&1; etcdctl --user bob:late"
     assert "TTL(500)" in site.shell(f"{bob} lease keep-alive --once $(cut -d' ' -f2 lease)")
     assert "permission denied" in site.shell(f"{bob} get x/3 || true")
@@ -438,7 +438,7 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
     """It names the key, and RaftKV stays as it was."""
     site = Site(tmp_path, stack, has_users=False, flags=("--max-request-bytes=2000000",))
     site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
-    assert "cannot come along: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
+    assert "cannot be migrated: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
     assert site.nodes[0].status()["move"] is None
 
 
@@ -451,7 +451,7 @@ def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: Ex
         "raftkv quota set a/ --keys 3 --bytes 500; raftkv quota set a/1 --keys 1; etcdctl put raftkv/schemas/b {"
     )
     site.fill(b"a/", 3, 200)
-    found = [line for line in site.move("--cut=true", status=2).splitlines() if line.startswith("cannot come")]
+    found = [line for line in site.move("--cut=true", status=2).splitlines() if line.startswith("cannot be migrated")]
     for line, part in zip(
         found, ["limits.value_bytes"] * 3 + ["609 bytes below 'a/'", "'schema' refuses"], strict=True
     ):
@@ -484,7 +484,7 @@ def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
     """The move goes on with the next member, and asks for a voter if there is none."""
     site = Site(tmp_path, stack, has_users=False)
     learner = site.add_learner()
-    assert "add a voting member" in site.move(f"--from={learner}", status=1)
+    assert "add a running voter" in site.move(f"--from={learner}", status=1)
     assert "RaftKV takes writes since" in site.move(f"--from={learner},{site.url}", "--cut=true")
 
 

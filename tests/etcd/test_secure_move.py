@@ -79,7 +79,7 @@ def shell(tmp_path: Path, etcd_options: str) -> Iterator[Shell]:
         }
         run("cat old/certificate.pem old/key.pem >client.pem")
         assert "Enabled" in run(f"{AT_ETCD} put a 1; {AT_ETCD} user add root:secret; {AT_ETCD} auth enable")
-        wait_for(lambda: "started" in run(f"{AT_RAFTKV} member list"), "etcd's port of RaftKV")
+        wait_for(lambda: "started" in run(f"{AT_RAFTKV} member list"), "RaftKV's etcd API port")
         environ |= {"ETCDCTL_USER": "root", "ETCDCTL_PASSWORD": "secret"}
         yield run
 
@@ -110,7 +110,7 @@ def test_the_way_back_runs_word_for_word(shell: Shell) -> None:
 def test_the_check_names_what_would_lock_clients_out(shell: Shell) -> None:
     """The proxy's name, the authority and --certificates stop the move, and a remedy removes its line."""
     said = shell(f"{MOVE} --cut=true")
-    for part in ("lacks proxy.example.org,", "both authorities", "pass --certificates", "nothing was changed"):
+    for part in ("lacks proxy.example.org,", "both CAs", "pass --certificates", "nothing was changed"):
         assert part in said
     said = shell(f"cat */authority.pem >both.pem; {MOVE} --check --certificates --cacert=both.pem")
     assert (said.count("differs: "), said.count("warning: ")) == (1, 0), said

@@ -65,7 +65,7 @@ def come_back(lab: Lab) -> None:
     lab.hosts(f"up {' '.join(map(str, EAST))}")
     lab.on(1, "until raftkv put site/key late; do sleep 1; done")
     both = 'RAFTKV_URL="$RAFTKV_URL,https://kv1.example.org:8080"'
-    assert "was given up" in lab.run(f"{both} command raftkv doctor || true")
+    assert "was abandoned" in lab.run(f"{both} command raftkv doctor || true")
     assert lab.run("raftkv get site/key").strip() == "west"
     for host in EAST:
         lab.run(f"raftkv init mycluster --add kv{host}.example.org --observer --zone east")

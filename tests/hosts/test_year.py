@@ -168,7 +168,7 @@ def finished_upgrade(lab: Lab) -> None:
         refusal = lab.refusal()
         lab.run(f"kill -KILL {pid}")
         first.kill()
-    assert "another deployment is at work" in refusal
+    assert "another deployment is running" in refusal
     for host in (1, 2, 3):
         lab.on(host, "flock /run/raftkv-deploy.lock true")
     lab.deploy("--wheel dist")
@@ -199,7 +199,7 @@ def self_repair(lab: Lab) -> None:
     lab.on(2, f"systemctl stop raftkv; grep -rl INTACT- {data}/storage | xargs sed -i s/INTACT-/ROTTEN-/g")
     before = starts(lab)
     with lab.edited("raftkv.toml", "", '\n[logging]\nlevel = "debug"\n'):
-        assert "no healthy majority; node2: it was stopped" in lab.refusal()
+        assert "not a healthy majority; node2: it was stopped" in lab.refusal()
     assert starts(lab) == before
     lab.deploy("--start node2")
     wait_for(lambda: "repaired" in lab.on(2, f"ls {data}").split(), "the repair")

@@ -96,7 +96,7 @@ def test_from_the_refusal_to_a_restore(nodes: Nodes, tmp_path: Path) -> None:
     for node in (able, unable):
         node.configure(join=lmdb.management, options=PATIENT)
         node.start(wait=False)
-    unable.wait_for_output("this cluster takes keys of 4096 bytes, but unable holds at most 480")
+    unable.wait_for_output("this cluster accepts keys of 4096 bytes, but unable supports at most 480")
     unable.kill_all()
     able.wait_ready(PATIENCE_S)
     check_data(able)

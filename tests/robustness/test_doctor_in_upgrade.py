@@ -34,7 +34,7 @@ def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: 
             cluster.start()
 
         unchecked = findings_of(["not_checked"], environ=everybody)["not_checked"]["summary"]
-        assert unchecked == "whether node1, node2 and node3 would come back after a restart was not checked"
+        assert unchecked == "whether node1, node2 and node3 can restart was not checked"
         assert "node1 and node3 sent no status" in findings_of(["not_checked"], environ=one)["not_checked"]["summary"]
         assert run_here("status", environ=one).stdout.count(b"connected") == 2
 

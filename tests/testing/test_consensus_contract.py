@@ -173,7 +173,7 @@ BROKEN = [
         broken.SoloConsensus,
         ("linearizable_reads", "simulatable"),
         "test_levels_that_are_not_claimed_are_unavailable",
-        "lease reads are not claimed, so they are Unavailable",
+        "lease reads are not claimed: expected Unavailable",
     ),
     Broken(
         broken.HasNoCode,
@@ -182,13 +182,16 @@ BROKEN = [
         "InvalidRequest of code membership_unsupported",
     ),
     Broken(
-        broken.SoloConsensus, SEVERAL, "test_a_follower_forwards", "an engine that claims `replicated` takes several"
+        broken.SoloConsensus,
+        SEVERAL,
+        "test_a_follower_forwards",
+        "an engine that claims `replicated` must support several",
     ),
     Broken(
         broken.SoloConsensus,
         (*ONE, "membership"),
         "test_a_member_is_added",
-        "an engine that claims `membership` waits there",
+        "an engine that claims `membership` must wait until",
     ),
     Broken(broken.LeadsAlone, SEVERAL, "test_a_follower_forwards", "a term has one leader"),
     Broken(
@@ -201,7 +204,7 @@ BROKEN = [
         broken.LeaderReadsLocally,
         SEVERAL,
         "test_a_leader_without_a_quorum_serves_no_read",
-        "a leader without a quorum served a linearizable read",
+        "a linearizable read without a quorum must raise",
     ),
     Broken(
         broken.PassesOverNoops,
@@ -221,9 +224,7 @@ BROKEN = [
         "test_a_dropped_connection_does_not_apply_twice",
         "NotApplied promises that it never is",
     ),
-    Broken(
-        broken.NeverForwards, SEVERAL, "test_a_follower_forwards", "every member takes entries, a follower forwards"
-    ),
+    Broken(broken.NeverForwards, SEVERAL, "test_a_follower_forwards", "a follower must forward them"),
     Broken(
         broken.WaitsForALeader,
         SEVERAL,
@@ -302,7 +303,7 @@ BROKEN = [
         broken.NeverStepsDown,
         SEVERAL,
         "test_a_link_that_works_one_way_only",
-        "was applied there any more",
+        "are no longer applied there",
     ),
     Broken(
         broken.LeavesStragglersBehind,
@@ -319,7 +320,7 @@ BROKEN = [
         "before a start, but they were",
     ),
     Broken(broken.HandsNothingOver, SEVERAL, "test_leadership_is_handed_over", "leadership did not come to"),
-    Broken(broken.HandsNothingOver, SEVERAL, "test_a_transfer_to_nobody_fails", "nobody else runs"),
+    Broken(broken.HandsNothingOver, SEVERAL, "test_a_transfer_to_nobody_fails", "no other member runs"),
     Broken(broken.LeadsOnFaultyData, SEVERAL, "test_a_faulty_member_never_leads", "was told not to lead"),
     Broken(broken.LeadsOnFaultyDataWhenAsked, SEVERAL, "test_a_faulty_member_never_leads", "holds for ever"),
     Broken(broken.ForgetsItsMembers, SEVERAL, "test_a_member_is_added", "a change is in the log"),

@@ -335,7 +335,7 @@ def test_the_virtual_loop_does_not_wait_for_ever() -> None:
         for _ in range(1_000_000):
             await asyncio.sleep(seconds)
 
-    with pytest.raises(AssertionError, match="cannot happen"):
+    with pytest.raises(AssertionError, match="deadlock"):
         run_virtual(waits())
     with pytest.raises(AssertionError, match="without time passing"):
         run_virtual(sleeps(0))

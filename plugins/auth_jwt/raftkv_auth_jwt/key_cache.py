@@ -44,7 +44,7 @@ class KeyCache:
         Raises Unavailable while they are being fetched.
         """
         if self._keys is None:
-            raise Unavailable("this node has not got the issuer's keys yet; retry", code="issuer_keys_missing")
+            raise Unavailable("this node has not fetched the issuer's keys yet; retry", code="issuer_keys_missing")
         found = [key for key in self._keys if kid is None or key.kid in (None, kid)]
         if found or self._settings.keys_file:
             return found

@@ -81,7 +81,7 @@ def _fetch(settings: IssuerSettings, url: str) -> bytes:
     with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
         data: bytes = answer.read(JWKS_BYTES_MAX + 1)
     if len(data) > JWKS_BYTES_MAX:
-        raise ValueError(f"its answer has more than {JWKS_BYTES_MAX} bytes")
+        raise ValueError(f"its response has more than {JWKS_BYTES_MAX} bytes")
     return data
 
 

@@ -53,7 +53,7 @@ def test_an_unknown_kid_fetches_at_most_once_in_ten_seconds(issuer, monkeypatch)
 
     async def scenario():
         async with running(jwks_url=issuer.url) as (sign_in, _task):
-            with pytest.raises(Unavailable, match="not got the issuer's keys"):
+            with pytest.raises(Unavailable, match="not fetched the issuer's keys"):
                 sign_in.identify(token())
             assert await name_of(sign_in, token()) == "deploy"
             issuer.keys.append(jwk("other"))

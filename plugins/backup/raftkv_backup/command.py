@@ -125,9 +125,9 @@ def verify(
     from raftkv_server.backups import scratch_folder, verify_backup
 
     if file and (at or epoch):
-        raise ConfigError("a file holds one moment; leave out --at and --epoch")
+        raise ConfigError("a backup file holds a single point in time; leave out --at and --epoch")
     if at and max_age:
-        raise ConfigError("--max-age is for the newest moment; leave out --at")
+        raise ConfigError("--max-age cannot be combined with --at")
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
     choose = partial(live.choose_own, own_epoch, at) if own_epoch else api.ask_epoch
@@ -158,7 +158,7 @@ def verify(
     }
     print_result(facts, f"verified {about}, digest {found.keys_digest}", as_json=as_json)
     if facts.get("faults"):
-        raise Damaged("this moment can be restored, but other objects are damaged or missing")
+        raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
     if target and key_file and not file:
         for summary in api.find_unreadable(target, fetched.epoch.cluster, key_file, credentials_file).values():
             typer.echo(printable(f"warning: {summary}. {live.FIND_KEY}"), err=True)
@@ -230,7 +230,7 @@ def now(connect: Connect, as_json: Json = False) -> None:
                 findings = survey.statuses.get(survey.leader or "", {}).get("findings", ())
                 why = next((each["summary"] for each in findings if each["check"] == "backup_failed"), "")
                 if why or is_late:
-                    raise BackupError(printable(why) or "no backup has begun; `raftkv doctor` may say why")
+                    raise BackupError(printable(why) or "no backup has started; `raftkv doctor` may say why")
             time.sleep(POLL_INTERVAL_S)
     revision = int(figures["full_revision"])
     print_result({"revision": revision}, f"a full backup at revision {revision} is uploaded", as_json=as_json)

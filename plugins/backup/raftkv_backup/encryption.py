@@ -30,7 +30,7 @@ def parse_recipients(public_keys: Sequence[str]) -> list[Any]:
     try:
         return [pyrage.x25519.Recipient.from_str(each) for each in public_keys]
     except pyrage.RecipientError:
-        raise ConfigError("each of service.backup.recipients must be a public key of age, as in age1…") from None
+        raise ConfigError("each of service.backup.recipients must be an age public key, as in age1…") from None
 
 
 def read_identities(key_file: Path) -> list[Any]:
@@ -46,7 +46,7 @@ def read_identities(key_file: Path) -> list[Any]:
         found = []
     if not found:
         raise ConfigError(
-            f"{key_file} is no private key of age; each line must be a comment, or one key that begins with "
+            f"{key_file} is not an age private key file; each line must be a comment, or one key that begins with "
             "AGE-SECRET-KEY-1"
         )
     return found
@@ -61,9 +61,9 @@ def decrypt(name: str, part: bytes, identities: Sequence[Any]) -> bytes:
     try:
         frame = pyrage.decrypt(part, identities)
         if not 0 <= zstandard.frame_content_size(frame) <= PART_BYTES:
-            raise Damaged(f"{name} is larger than a part can be")
+            raise Damaged(f"{name} exceeds the maximum size of a backup part")
         return zstandard.decompress(frame)
     except (pyrage.DecryptError, zstandard.ZstdError, OSError) as error:
         if "No matching keys" in str(error):
-            raise ConfigError(f"{name} was encrypted for another key; append that one to the key file") from None
+            raise ConfigError(f"{name} was encrypted for another key; append that key to the key file") from None
         raise Damaged(f"{name} cannot be decrypted: {error}") from None

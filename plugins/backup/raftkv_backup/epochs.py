@@ -106,7 +106,7 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
         manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
     faults = [*catalog.missing().values(), *(f"{cut.name} is damaged" for cut in wanted if not manifests[cut])]
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
-        faults.append("the newest changes cannot be restored: what comes before them is missing, or still uploading")
+        faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
     rows = [
         {
             "time": time_of(full),

@@ -112,7 +112,7 @@ class Leader:
 
     async def _choose_chain(self) -> None:
         """Continue the newest backup chain if it matches this store's history; otherwise start a new chain."""
-        activity = "a look for earlier backups"
+        activity = "listing earlier backups"
         self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
         if not (found := await self._connection.insist(activity, self._find_newest)):
             return
@@ -121,7 +121,7 @@ class Leader:
             left, self._chain = self._chain, chain_id(self._chain, 1)
             self.divergence = (
                 f"the store lacks changes that epoch {left[:8]} of the backups has up to revision "
-                f"{last.position.revision}, so backups go on as epoch {self._chain[:8]}"
+                f"{last.position.revision}, so backups continue as epoch {self._chain[:8]}"
             )
             self._note_gap(self.divergence)
             return
@@ -176,7 +176,7 @@ class Leader:
         await asyncio.Event().wait()  # a full backup that is under way is still good
 
     def _note_gap(self, why: str) -> None:
-        _logger.warning("the backups have a gap, so a full backup follows: %s", why)
+        _logger.warning("the backups have a gap, so a full backup is started: %s", why)
         self.gap = why
         self.gaps_total += 1
 
@@ -341,5 +341,5 @@ class Leader:
         is_whole = saved is None or any(cut.log_index >= saved.index for cut in catalog.links())
         if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
-            self._note_gap(f"objects have vanished from {self._settings.target}")
+            self._note_gap(f"backup objects have vanished from {self._settings.target}")
         await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)

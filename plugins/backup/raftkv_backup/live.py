@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["FIND_KEY", "check_current", "choose_own", "findings", "read_entries"]
 
-FIND_KEY: Final = "Append their key from another copy of that file. If it is lost, so are they; they expire as usual"
+FIND_KEY: Final = "Append their key from another copy of that file. Otherwise they stay unreadable until they expire"
 SILENCE_S: Final = 3.0
 """The read timeout for each of `raftkv doctor`'s four attempts, so that a hanging bucket cannot stall it."""
 
@@ -50,8 +50,8 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
     revision, status = db.txn().revision, ask_node(db).own
     if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
         raise BackupError(
-            f"{fetched} is not the past of the running cluster (epoch {status['history_id'][:8]}, revision "
-            f"{revision}); `raftkv doctor` may say why. Pass --epoch to verify it all the same"
+            f"{fetched} does not match the history of the running cluster (epoch {status['history_id'][:8]}, "
+            f"revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify it anyway"
         )
     if fetched.time < due and fetched.revision < revision:
         with suppress(Compacted):  # then no change is known to be recent
@@ -74,12 +74,12 @@ def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
             "backup_key",
             "note",
             None,
-            f"the key of the backups is not checked: {error}",
-            "Run the doctor where the key is",
+            f"the backup key was not checked: {error}",
+            "Run `raftkv doctor` on a machine that has the key",
         )
         return
     if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
-        summary = f"{key_file} cannot read the backups of {others}: it is none of their recipients"
+        summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
         remedy = (
             "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
             "that to the members"
@@ -133,7 +133,7 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
             error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
             raise
         if not epoch and fetched.epoch.cluster != status["cluster_name"]:
-            raise ConfigError(f"{fetched} is of another cluster; pass --epoch {fetched.epoch.id[:8]} if you mean it")
+            raise ConfigError(f"{fetched} is from another cluster; pass --epoch {fetched.epoch.id[:8]} to use it")
         file.seek(0)
         typer.echo(f"Fetched {fetched}", err=True)
         for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):

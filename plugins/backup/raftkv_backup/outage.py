@@ -36,4 +36,4 @@ class Outage:
             elif self._file:
                 self._file.unlink(missing_ok=True)
         except OSError as error:
-            logging.getLogger("raftkv.backup").warning("the age of unsaved changes cannot be recorded: %s", error)
+            logging.getLogger("raftkv.backup").warning("cannot record the backup lag: %s", error)

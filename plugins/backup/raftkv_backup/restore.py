@@ -76,7 +76,7 @@ def fetch(
     catalog = epoch.catalog
     cuts, is_ambiguous = epoch.cuts_until(at) if at else (catalog.cuts, False)
     if not cuts or (cuts[-1] < min(catalog.links(), default=cuts[0]) and not catalog.missing()):
-        raise BackupError(f"the oldest backup is of {format_time(epoch.oldest)}; give a later time with --at")
+        raise BackupError(f"the oldest backup is from {format_time(epoch.oldest)}; give a later time with --at")
     faults, reached, position = catalog.missing(), None, None
     while position is None:
         twins = _find_identical_backups(target, cuts, faults)
@@ -99,11 +99,11 @@ def fetch(
     start = reached.log_index if reached else -1
     causes = [why for cut, why in sorted(faults.items()) if start < cut.log_index <= cuts[-1].log_index]
     following = next(cut for cut in cuts if cut.log_index > start)
-    cause = ", ".join(causes[:3]) or f"the backup that {following.name} continues is missing, or still uploading"
+    cause = ", ".join(causes[:3]) or f"the backup that {following.name} builds on is missing, or still uploading"
     if reached is None:
         raise Damaged(f"{cause}; nothing up to that moment can be restored")
     moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
-    raise Damaged(f'{cause}; the newest moment that can still be restored is --at "{moment}"')
+    raise Damaged(f'{cause}; the latest time that can still be restored is --at "{moment}"')
 
 
 def _find_identical_backups(target: Target, cuts: Sequence[Cut], faults: Collection[Cut]) -> dict[int, int]:
@@ -136,8 +136,8 @@ def _gap_warning(target: Target, cuts: Sequence[Cut], reached: Cut, at: datetime
     if not later:
         return f"the backups end at {known}; if the store changed after that, those changes are missing"
     return (
-        f"the backups have no moment between {known} and {format_time(time_of(later[0]))}, because of an outage, a "
-        "gap or their retention; this is the earlier one"
+        f"the backups have no restore point between {known} and {format_time(time_of(later[0]))}, because of an "
+        "outage, a gap or their retention; using the earlier one"
     )
 
 
@@ -184,7 +184,7 @@ def _merge(
             raise _Unusable(path[0], Damaged(f"{path[0].name} is damaged ({error})")) from None
         _merge(target, path[:1], identities, file, progress)  # raises if the full backup is to blame
         remedy = f'try the full backup alone, with --at "{format_time(time_of(path[0]))}"'
-        raise Damaged(f"the objects up to {path[-1].name} do not fit together ({error}); {remedy}") from None
+        raise Damaged(f"the objects up to {path[-1].name} are inconsistent ({error}); {remedy}") from None
     finally:
         pool.shutdown(cancel_futures=True)
     check_position(merged, manifests[path[-1]].position)
@@ -197,5 +197,5 @@ def check_position(found: BackupPosition, recorded: BackupPosition) -> None:
     if has != had or found.revision != recorded.revision:
         raise Damaged(
             f"the backup has {has} at revision {found.revision}, but the cluster had {had} at revision "
-            f"{recorded.revision}; try an earlier moment with --at"
+            f"{recorded.revision}; try an earlier time with --at"
         )

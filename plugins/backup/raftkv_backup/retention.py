@@ -67,7 +67,7 @@ class Retention:
         self.finding = self._find_overdue(catalog, names, dissenters)
         for first in range(0, len(names), DELETES_AT_ONCE):
             some = names[first : first + DELETES_AT_ONCE]
-            _logger.info("retention deletes %s", " ".join(some))
+            _logger.info("deleting expired backup %s", " ".join(some))
             await self._connection.call(methodcaller("delete", some))
 
     def _find_overdue(self, catalog: Catalog, deleted: Sequence[str], dissenters: Sequence[str]) -> Finding | None:
@@ -77,10 +77,10 @@ class Retention:
             return None
         summary = "backups that expired more than a day ago are kept, because "
         if dissenters:
-            summary += f"the same `keep` is not confirmed by {', '.join(dissenters)}"
+            summary += f"the same `keep` setting is not confirmed by {', '.join(dissenters)}"
             remedy = "Give every member release 0.1.5 or newer and the same [service.backup], and start it"
             return Finding("backup_retention", "warning", summary, remedy)
-        summary += "the clock has jumped ahead, or nothing was uploaded for long"
+        summary += "the clock has jumped ahead, or nothing was uploaded for a long time"
         return Finding("backup_retention", "note", summary, "Check the clock. Retention catches up by itself")
 
 

@@ -102,7 +102,7 @@ class _Member:
                 f"{self._status['history_id']}/members/{each}" for each in (self._status["node_id"], leader)
             )
             exchange = partial(_exchange_markers, own, marker_of(self._settings.keep), leaders)
-            if await self._connection.insist("a look at the target", exchange):
+            if await self._connection.insist("checking the target", exchange):
                 self._leader_with_other_target, missing_since = "", None
                 if own != leaders:
                     self._outage.note(None)
@@ -133,7 +133,7 @@ class _Member:
             remedy = "The service keeps trying, and reads its credentials again each time. Writes are not affected"
             yield Finding("backup_failed", "warning", f"backups fail: {error}", remedy)
         if self._leader_with_other_target:
-            summary = f"{target} is not the place to which the leader {self._leader_with_other_target} writes backups"
+            summary = f"{target} is not where the leader {self._leader_with_other_target} writes backups"
             remedy = "Mount one shared folder there on every member, or use a bucket" if is_folder(target) else ""
             remedy = remedy or "Give every member the same [service.backup] and endpoint"
             yield Finding("backup_target", "warning", summary, remedy, member=self._leader_with_other_target)
@@ -143,18 +143,18 @@ class _Member:
             yield leader.retention.finding
         if leader.divergence and time.monotonic() - self._leads_since < DIVERGENCE_SHOWN_S:
             remedy = (
-                "Machines were put back to a snapshot, or a clone writes to the target. Both epochs can be restored; "
+                "Machines were reverted to a snapshot, or a clone writes to the target. Both epochs can be restored; "
                 "`raftkv revert --from-backups --epoch ID` brings lost keys back. This warning ends after an hour"
             )
             yield Finding("backup_diverged", "warning", leader.divergence, remedy)
         if leader.gap not in ("", leader.divergence):
             remedy = (
-                "A full backup closes it. If this repeats, the target is too slow, or the history too short for the "
-                "rate of writes: `raftkv settings` shows and changes its length"
+                "A full backup closes the gap. If this repeats, the target is too slow, or the history too short "
+                "for the rate of writes: `raftkv settings` shows and changes its length"
             )
             yield Finding("backup_gap", "warning", f"the backups have a gap: {leader.gap}", remedy)
         if (age_s := leader.unsaved_s()) > self._settings.late_after_s:
-            summary = f"changes of the last {age_s:,.0f} s are in no backup"
+            summary = f"changes of the last {age_s:,.0f} s are not backed up"
             remedy = f"Check that {target} is reachable and fast enough. A large first backup just takes its time"
             yield Finding("backup_late", "warning", summary, remedy)
 

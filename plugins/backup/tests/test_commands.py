@@ -122,7 +122,11 @@ def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: An
         rig.command("backups", "fetch", str(rig.folder / hours), "--at", f"{hours} h ago") for hours in "531"
     )
     assert (idle[0], "warning" in idle[1]) == (0, False)
-    assert (lost[0], "1 keys" in lost[1], "warning: the backups have no moment between" in lost[1]) == (0, True, True)
+    assert (lost[0], "1 keys" in lost[1], "warning: the backups have no restore point between" in lost[1]) == (
+        0,
+        True,
+        True,
+    )
     assert "warning: the backups end at" in late[1]
     hours_ago[0] = 0
     assert [rig.command("backups", "verify", "--max-age", age)[0] for age in ("1h", "3h", "soon")] == [1, 0, 2]
@@ -212,7 +216,7 @@ def test_mistakes_name_their_remedy(rig: Rig) -> None:
         (("--key-file", junk), 2, "AGE-SECRET-KEY-1"),
         (("--key-file", rig.folder / "none"), 2, "cannot read the key file"),
         (("--at", "teatime"), 2, "yesterday 18:00"),
-        (("--at", "2 days ago"), 1, "the oldest backup is of"),
+        (("--at", "2 days ago"), 1, "the oldest backup is from"),
         (("--epoch", "ff"), 1, "raftkv backups list"),
         (("--target", rig.target / EPOCH), 1, "has no backups"),
         (("--target", rig.folder / "none"), 1, "create or mount it"),

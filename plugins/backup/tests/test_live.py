@@ -118,7 +118,7 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
     for words, expected in (["backups", "verify"], 0), (["doctor"], 1):
         code, said = site.command(*words)
         assert (code, "cannot read 1 of the" in said) == (expected, True), said
-    assert "append that one to the key file" in site.command("revert", "a", "--to", before, "--from-backups")[1]
+    assert "append that key to the key file" in site.command("revert", "a", "--to", before, "--from-backups")[1]
     assert "later time with --to" in site.command("revert", "a", "--to", "1 h ago", "--from-backups")[1]
     site.key_file.write_text(old + private)
     assert "cannot read" not in site.command("backups", "verify")[1]

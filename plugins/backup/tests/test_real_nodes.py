@@ -41,7 +41,7 @@ def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Pa
             assert node.served("PUT", f"/v1/kv/{key}", value).status == 204
         wait_for(lambda: checks(node) == {"backup_failed", "backup_late"}, "both findings", PATIENCE_S)
         code, said = site.command("doctor")
-        assert (code, "404 NoSuchBucket" in said, "are in no backup" in said) == (1, True, True), said
+        assert (code, "404 NoSuchBucket" in said, "are not backed up" in said) == (1, True, True), said
         code, text = site.command("backups", "now")
         assert (code, "NoSuchBucket" in text) == (1, True), text
         assert SECRET not in said + text + node.output() + str(node.status()) + site.command("status")[1]

@@ -291,7 +291,9 @@ def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any)
             await rig.rounds(2)
             packed.clear()
             rig.store.put(b"large", os.urandom(100_000))
-            await until(lambda: len(packed) >= 3 and "leave some space free" in rig.findings.get("backup_failed", ""))
+            await until(
+                lambda: len(packed) >= 3 and "which backups must leave free" in rig.findings.get("backup_failed", "")
+            )
             await rig.rounds(5)
             assert len(packed) == 3
             rig.store.set_up(a=b"", b=b"", c=b"")
@@ -363,7 +365,7 @@ def test_member_with_an_unshared_target_directory_is_reported(play: Any) -> None
     async def scenario(rig: Rig) -> None:
         rig.store.facts.update(role="follower", leader="node2")
         async with rig.service():
-            await until(lambda: "not the place to which the leader node2" in rig.findings.get("backup_target", ""))
+            await until(lambda: "not where the leader node2" in rig.findings.get("backup_target", ""))
             await asyncio.to_thread(Target(str(rig.target)).put, f"{EPOCH}/members/node2", b"")
             await until(lambda: not rig.findings)
 

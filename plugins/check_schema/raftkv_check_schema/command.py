@@ -64,7 +64,7 @@ def _set(connect: Connect, prefix: str, schema: bytes, *, dry_run: bool, as_json
     if why := SCHEMA.why_incomplete():
         raise InvalidRequest(why)
     if prefix.endswith("*"):
-        raise InvalidRequest(f"a prefix has no *; use {prefix.rstrip('*')!r}")
+        raise InvalidRequest(f"a prefix must not end with *; use {prefix.rstrip('*')!r}")
     revision = None
     asyncio.run(_require_usable(schema))
     with connect() as db:

@@ -32,7 +32,7 @@ def import_model(name: str) -> Any:
     finally:
         sys.path.remove("")
     if not hasattr(model, "model_json_schema"):
-        raise InvalidRequest(f"{name!r} is no model of pydantic 2; give one such as config:Settings")
+        raise InvalidRequest(f"{name!r} is not a pydantic 2 model; give one such as config:Settings")
     return model
 
 
@@ -118,9 +118,9 @@ def _unchecked_constraints(node: Any, path: str) -> Iterator[str]:
     elif isinstance(node, dict):
         alias, where = node.get("validation_alias", ""), path or "the model"
         if _needs_python(node):
-            yield f"what Python code checks in {where}"
+            yield f"Python validators in {where}"
         if not isinstance(alias, str) or "/" in alias:
-            yield f"the further aliases and paths of {where}"
+            yield f"additional aliases and paths of {where}"
         if node.get("validate_by_name") or node.get("populate_by_name"):
             yield f"keys that use a field's name instead of its alias in {where}"
         for word, inner in node.items():

@@ -37,7 +37,7 @@ def encode(schema: bytes, rest: bytes, value: bytes | None) -> bytes:
 
 
 def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"{name} is no JSON number")
+    raise ValueError(f"{name} is not a JSON number")
 
 
 def _parse(text: bytes) -> Any:
@@ -70,7 +70,7 @@ def _compile(text: bytes) -> Any:
     except (ValueError, RecursionError) as error:
         return f"the schema is not JSON: {_describe(error)}"
     if not isinstance(schema, dict | bool):
-        return "a schema is a JSON object"
+        return "a schema must be a JSON object"
     try:
         linear = jsonschema_rs.RegexOptions()
         build = partial(jsonschema_rs.validator_for, offline=True, pattern_options=linear, validate_formats=True)
@@ -79,7 +79,7 @@ def _compile(text: bytes) -> Any:
     except (ValueError, jsonschema_rs.ReferencingError) as error:
         return (
             f"the schema is not usable: {_describe(error)}. A schema cannot refer to other files, and its patterns "
-            "cannot look around or refer back"
+            "cannot use lookaround or backreferences"
         )
 
 

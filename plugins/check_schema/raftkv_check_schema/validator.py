@@ -105,7 +105,7 @@ class Validator:
             _answer(batch.popleft(), json.loads(line))
         if batch:
             if (status := await process.wait()) not in _ERRORS_BY_EXIT_STATUS:
-                raise OSError(f"the process that validates values ended with status {status}")
+                raise OSError(f"the schema validation process exited with status {status}")
             _answer(batch.popleft(), _ERRORS_BY_EXIT_STATUS[status])
 
 

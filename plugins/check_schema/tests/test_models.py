@@ -75,8 +75,8 @@ def test_each_key_is_held_to_its_field() -> None:
 
 def test_validators_are_named_as_unchecked() -> None:
     """Plain fields are not."""
-    assert "what Python code checks in pool_name" in unchecked(Settings)
-    assert "what Python code checks in pool" not in unchecked(Settings)
+    assert "Python validators in pool_name" in unchecked(Settings)
+    assert "Python validators in pool" not in unchecked(Settings)
 
 
 @pytest.mark.parametrize("kind", [dict[int, int], FutureDate, UUID4, Json[int], StrictInt])
@@ -84,5 +84,5 @@ def test_types_that_a_schema_checks_in_part_are_named(kind: object) -> None:
     """The store takes values for them that would stop the next start."""
     assert unchecked(create_model("Model", x=(kind, ...), __config__={"populate_by_name": True}))[1:] == [
         "keys that use a field's name instead of its alias in the model",
-        "what Python code checks in x",
+        "Python validators in x",
     ]

@@ -50,7 +50,7 @@ def test_validation_error_is_short_and_has_its_path() -> None:
         ({}, b"NaN", "the value is not JSON"),
         ({}, '"é"'.encode("utf-16"), "the value is not JSON"),
         ({"pattern": "(?=a)"}, None, "at /pattern"),
-        ([], None, "a schema is a JSON object"),
+        ([], None, "a schema must be a JSON object"),
     ]
     *found, fits = faults(*((schema, value) for schema, value, _text in cases), ({"multipleOf": 0.1}, b"0.3"))
     assert [(fault, text) for fault, (*_, text) in zip(found, cases, strict=True) if text not in fault] == []
@@ -100,7 +100,7 @@ def test_a_killed_process_accepts_nothing_and_is_replaced() -> None:
             await asyncio.sleep(0)
         impatient.cancel()
         child.kill()
-        with pytest.raises(OSError, match="ended with status -9"):
+        with pytest.raises(OSError, match="exited with status -9"):
             await first
         assert (await last).endswith(" 2")
         await validator.close()

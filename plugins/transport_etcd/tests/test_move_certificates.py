@@ -19,7 +19,7 @@ PLAIN, MUTUAL = Port(has_tls=False), Port(needs_certificate=True)
         (MUTUAL, MUTUAL, []),
         (Port(names={"etcd1", "proxy.org"}), Port(names={"*.org"}), []),
         (Port(names={"etcd1", "a.proxy.org"}), Port(names={"*.org"}), ["lacks a.proxy.org, which"]),
-        (Port(), Port(is_trusted=False), ["both authorities"]),
+        (Port(), Port(is_trusted=False), ["both CAs"]),
         (MUTUAL, PLAIN, ["set tls_cert_file", "set tls_client_ca_file"]),
         (PLAIN, MUTUAL, ["must use TLS", "remove tls_client_ca_file"]),
         (MUTUAL, MUTUAL._replace(takes_certificate=False), ["refuses the client certificate"]),

@@ -79,7 +79,7 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
     ]
     assert [bool(each.password_hash) for each in names] == [True, True, False]
     for line, part in zip(
-        said, ("'no name' is left out", "all of 'logs/*'", "read it too", "no password"), strict=True
+        said, ("'no name' is left out", "all of 'logs/*'", "also read it", "no password"), strict=True
     ):
         assert part in line
 

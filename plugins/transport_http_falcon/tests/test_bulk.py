@@ -197,7 +197,7 @@ class TestLoad:
             (b'{"key":"%b","value":""}' % (b"k" * 4_097), 400, "key_too_long", ""),
             (b'{"key":"a","value":"%b"}' % (b"v" * ((3 << 19) + 1)), 413, "value_too_large", ""),
             (b'{"key":"a","value":"%b"}' % (b"v" * (5 << 20)), 413, "line_too_large", "4194304"),
-            (b'{"error":{"code":"compacted"}}', 400, "malformed_body", "incomplete"),
+            (b'{"error":{"code":"compacted"}}', 400, "malformed_body", "truncated"),
             (b"[" * 100_000, 400, "malformed_body", ""),
         ],
     )

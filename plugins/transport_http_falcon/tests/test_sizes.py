@@ -79,9 +79,9 @@ def test_a_revert_takes_one_large_value_in_each_part(served: Any) -> None:
 @pytest.mark.parametrize(
     ("headers", "said"),
     [
-        ({}, b"takes keys of 4096 bytes, but n holds at most 480: upgrade it"),
-        ({"Raftkv_Key_Bytes": "many"}, b"but n holds at most 480"),
-        ({"Raftkv_Key_Bytes": "4096", "Raftkv_Value_Bytes": "1048576"}, b"takes values of 1572864 bytes, but n"),
+        ({}, b"accepts keys of 4096 bytes, but n supports at most 480: upgrade it"),
+        ({"Raftkv_Key_Bytes": "many"}, b"but n supports at most 480"),
+        ({"Raftkv_Key_Bytes": "4096", "Raftkv_Value_Bytes": "1048576"}, b"accepts values of 1572864 bytes, but n"),
         ({"Raftkv_Key_Bytes": "4096", "Raftkv_Value_Bytes": "1572864"}, b"cannot be joined"),
     ],
     ids=["older release", "malformed", "small values", "all"],

@@ -28,7 +28,7 @@ def _parse(kind: str, text: str) -> int | None:
     if kind == "write_bytes" and "/" not in number:
         return parse_size(number)
     if not re.fullmatch(r"[0-9]{1,13}", number):
-        wanted = "a whole number for each second, such as 200/s" if is_rate else "a whole number, such as 1000"
+        wanted = "a whole number per second, such as 200/s" if is_rate else "a whole number, such as 1000"
         raise InvalidRequest(f"--{kind.replace('_', '-')} takes {wanted}, or none; got {text!r}")
     return int(number)
 

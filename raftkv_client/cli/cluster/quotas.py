@@ -126,7 +126,7 @@ def _cells(quota: Quota) -> tuple[str, ...]:
         quota.prefix or "(whole store)",
         f"{quota.keys:,}" + ("" if quota.keys_max is None else f" of {quota.keys_max:,}"),
         size(quota.bytes) + ("" if quota.bytes_max is None else f" of {size(quota.bytes_max)}"),
-        "still counting; refuses nothing yet" if quota.counting else f"{max(shares)} %" if shares else "no limit",
+        "still counting; not enforced yet" if quota.counting else f"{max(shares)} %" if shares else "no limit",
     )
 
 

@@ -23,7 +23,7 @@ def team_rules(teams: Iterable[str]) -> list[str]:
     for team in teams:
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}", team):
             raise InvalidRequest(
-                f"a team has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; got {team!r}"
+                f"team names have 1 to 64 letters, digits and . _ @ -, and begin with a letter or digit; got {team!r}"
             )
         if team in _KINDS:
             raise InvalidRequest(f"the keys below {team}/ hold the {team} of all teams; call the team something else")
@@ -37,7 +37,7 @@ def warning_for(rule: str) -> str:
     if rule != rule.strip(" '\""):
         return f"the spaces or quotes around {rule!r} are part of the permission, so only keys that have them match"
     if rule.endswith("/.*"):
-        return f"{rule!r} is no regular expression: it needs the dot. For all keys there, use {rule[:-2] + '*'!r}"
+        return f"{rule!r} is not a regex: the dot is literal. For all keys there, use {rule[:-2] + '*'!r}"
     if kind in _KINDS and rest and not rest.startswith("/"):
         return _claims_warning(rule, kind, rest)
     if rule.endswith("/"):

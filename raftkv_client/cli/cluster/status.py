@@ -85,7 +85,7 @@ def _summary_rows(own: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _describe_scrub(scrub: Mapping[str, Any]) -> str:
-    last = "none has ended yet"
+    last = "none has finished yet"
     if scrub["ended_s"] is not None:
         ended = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(scrub["ended_s"]))
         last = f"ended {ended}, found {'damage' if scrub['damage'] else 'no damage'}"

@@ -92,7 +92,7 @@ def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
         summary = "no node that answers has a leader: writes and default reads fail, and tokens cannot be checked"
         remedy = (
             "Start the nodes that are down, and give them a few seconds to elect a leader. To see more without a "
-            "token, ask on a member's machine"
+            "token, run this on a member's machine"
         )
         quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
         return Survey("", {}, []), [quorum, *findings]
@@ -151,7 +151,7 @@ def _status_of(answer: Response) -> dict[str, Any]:
         found = document(answer)
         if isinstance(found, dict) and {"node_id", "leader"} <= found.keys():
             return found
-    raise ClientError("the answer is not the status of a RaftKV node")
+    raise ClientError("the response is not the status of a RaftKV node")
 
 
 def _has_no_leader(error: ClientError) -> bool:
@@ -168,7 +168,7 @@ def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
 
 def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
     remedy = (
-        "Wait if that node is starting; otherwise start it, or repair its listener. If it is no member any more, "
+        "Wait if that node is starting; otherwise start it, or repair its listener. If it is no longer a member, "
         "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
     )
     summary = str(error) if url in str(error) else f"{url}: {error}"
@@ -191,12 +191,12 @@ def _check_membership(url: str, status: dict[str, Any], survey: Survey) -> Findi
     if history_id and history_id == survey.own.get("succeeds"):
         state = "takes writes" if status["leader"] else "runs"
         summary = (
-            f"{node_id} at {url} {state} in the cluster that was given up when that of {survey.asked} was recovered"
+            f"{node_id} at {url} {state} in the cluster that was abandoned when that of {survey.asked} was recovered"
         )
         remedy = "Stop it, keep its data for the writes that only it has, and take its URL away from all clients"
         return Finding("superseded", "critical", None, summary, remedy)
     if history_id and history_id != survey.own.get("history_id"):
-        summary = f"{node_id} at {url} belongs to another cluster or history than {survey.asked}, with other data"
+        summary = f"{node_id} at {url} belongs to another cluster or epoch than {survey.asked}, with other data"
         remedy = "Clients must not use both. Take the wrong URL out of RAFTKV_URL, or stop that node"
         return Finding("url", "critical", None, summary, remedy)
     if survey.members and all(member["node_id"] != node_id for member in survey.members):

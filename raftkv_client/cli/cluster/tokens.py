@@ -218,7 +218,7 @@ def limit(
     if done["admin"] and limits:
         typer.echo(f"warning: {name} is an admin, and admins are never limited", err=True)
     if late := done["unconfirmed"]:
-        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it holds there once they catch up", err=True)
+        typer.echo(f"not confirmed yet by {printable(', '.join(late))}; it works there once they catch up", err=True)
 
 
 @app.command()

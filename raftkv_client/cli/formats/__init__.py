@@ -96,7 +96,7 @@ def _parse(text: str, chosen: Format, *, typed: bool) -> Contents:
     except RecursionError as error:
         raise BadFile("it is nested too deeply, or contains itself") from error
     except UnicodeEncodeError as error:
-        raise BadFile(f"{error.object[:60]!r} has an escape that is half of a character; correct it") from error
+        raise BadFile(f"{error.object[:60]!r} has an unpaired surrogate escape; correct it") from error
     return contents
 
 

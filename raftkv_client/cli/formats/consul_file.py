@@ -18,7 +18,7 @@ def read(text: str) -> Contents:
     for start, value in json_values(text):
         line = 0 if isinstance(value, list) else start
         if line:
-            contents.maybe_cut = "rows alone do not show where they end. Import the whole output of Consul"
+            contents.maybe_cut = "bare rows have no end marker. Import the whole output of Consul"
         for each in [value] if line else value:
             fields = row_object(each, line)
             if not isinstance(fields.get("key"), str) or "value" not in fields:

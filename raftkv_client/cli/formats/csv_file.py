@@ -116,7 +116,7 @@ def _find_delimiter(text: str, delimiters: str, notes: list[str]) -> str:
     fitting = [each for each in found if _has_two_columns(text, each)]
     if len(fitting) > 1:
         notes.append(
-            f"the rows were divided at {fitting[0]!r}, but {fitting[1]!r} would fit too; to choose, begin the file "
+            f"the rows were split at {fitting[0]!r}, but {fitting[1]!r} would fit too; to choose, begin the file "
             f"with a header such as {f'key{fitting[1]}value'!r}"
         )
     return (fitting or found or delimiters)[0]
@@ -132,7 +132,7 @@ def _has_two_columns(text: str, delimiter: str) -> bool:
 def _row(cells: list[str], line: int, layout: _Layout) -> Row:
     named = {at for at, name in enumerate(layout.headings) if name} | {0}
     if len(cells) <= max(layout.key, layout.value):
-        raise BadFile(f"expected a key and a value, divided by {layout.delimiter!r}, not {cells[0][:40]!r}", line)
+        raise BadFile(f"expected a key and a value, separated by {layout.delimiter!r}, not {cells[0][:40]!r}", line)
     if any(cell.strip() for at, cell in enumerate(cells) if at not in named):
         raise BadFile(
             f"the row has more cells than the columns {', '.join(filter(None, layout.headings))}; put a value that "

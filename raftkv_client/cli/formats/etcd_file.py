@@ -69,7 +69,7 @@ def read(text: str) -> Contents:
                     contents.revision = max(contents.revision, int(revision))
             value = value.get("kvs", [])  # noqa: PLW2901
         elif isinstance(value, dict):
-            contents.maybe_cut = "rows alone do not show where they end. Import the whole output of etcdctl"
+            contents.maybe_cut = "bare rows have no end marker. Import the whole output of etcdctl"
         found += [(0, each) for each in value] if isinstance(value, list) else [(line, value)]
     contents.rows += [_row(row_object(value, line), line) for line, value in found]
     contents.notes += [leased_note(row) for row in contents.rows if row.is_leased]

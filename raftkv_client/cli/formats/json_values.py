@@ -44,7 +44,7 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _cause(error: json.JSONDecodeError) -> str:
     before, after = error.doc[: error.pos].rstrip(), error.doc[error.pos :].strip()
     if not after or error.msg.startswith("Unterminated"):
-        return "the file ends too early, so it broke off"
+        return "the file ends too early, so it is truncated"
     if after.startswith(("//", "/*", "#")):
         return "it allows no comments; remove them"
     if re.match(r",\s*[\]}]", before[-1:] + after) or re.match(r",\s*[\]}]", after):

@@ -23,7 +23,7 @@ def read(text: str) -> Contents:
     ended_rows, last = 0, dict[str, Any]()
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
-            raise BadFile("the export broke off here and is incomplete; export again", line)
+            raise BadFile("the export is truncated here; export again", line)
         if isinstance(value, dict) and "end" in value:
             found, ended_rows, last = len(contents.rows) - ended_rows, len(contents.rows), value
             if value.get("rows", found) != found:
@@ -32,7 +32,7 @@ def read(text: str) -> Contents:
             last = row_object(value, line)
             contents.rows.append(_row(last, line))
     if "mod_revision" in last:
-        raise BadFile(f"it is an export without its end line, so it broke off. {_BY_HAND}")
+        raise BadFile(f"it is an export without its end line, so it is truncated. {_BY_HAND}")
     if "end" not in last:
         contents.maybe_cut = f"it has no end line. {_BY_HAND}"
     return contents

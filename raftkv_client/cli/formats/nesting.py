@@ -43,7 +43,7 @@ def flatten(tree: Any, *, typed: bool) -> list[Row]:
     """Flatten a nested mapping into one row per leaf, joining names with `/`. Raises BadFile for a non-mapping."""
     if not isinstance(tree, dict):
         kind = "a list" if isinstance(tree, list) else "a single value"
-        raise BadFile(f"it holds {kind}, but keys need names with values at the top")
+        raise BadFile(f"it holds {kind}, but the top level must map names to values")
     return list(_rows(tree, "", typed=typed))
 
 
@@ -84,7 +84,7 @@ def _strict_word(value: Bare, name: str) -> Any:
     if re.match(r"[0-9]+[-:][0-9]", word):  # a date or a time
         return str(value)
     raise BadFile(
-        f"the value {str(value)!r} of {name!r} has no certain meaning in JSON; put it in quotes if it is text, or "
+        f"the value {str(value)!r} of {name!r} is ambiguous in JSON; put it in quotes if it is text, or "
         "write true, false or a decimal number"
     )
 

@@ -69,7 +69,7 @@ class _Converter:
             raise BadFile(f"aliases make the file over {_GROWTH_MAX} times as large; use fewer", _line(node))
         tag = node.tag.removeprefix(_TAG)
         if tag not in _BARE_TAGS + _OTHER_TAGS:
-            raise BadFile(f"the tag {tag!r} has no meaning here; remove it, or put the value in quotes", _line(node))
+            raise BadFile(f"the tag {tag!r} is not supported; remove it, or put the value in quotes", _line(node))
         if isinstance(node, yaml.MappingNode):
             return self._mapping(node, in_list=in_list)
         if isinstance(node, yaml.SequenceNode):

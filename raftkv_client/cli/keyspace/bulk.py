@@ -91,8 +91,8 @@ def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: For
             data = formats.write(rows, chosen, typed=typed)
         except Unfit as error:
             raise InvalidRequest(
-                f"the key {key_name(left_out + error.key)} does not fit into {chosen.value}: {error}. Export another "
-                "prefix, or use --format ndjson, which holds everything"
+                f"the key {key_name(left_out + error.key)} cannot be written as {chosen.value}: {error}. Export "
+                "another prefix, or use --format ndjson, which holds everything"
             ) from error
     if sys.stdout.isatty():
         data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()

@@ -132,8 +132,8 @@ def _plan(db: CliClient, names: _Names, *, moves: bool, overwrite: bool) -> sync
     stored, revision = syncing.read_keys(db, sources)
     if leased := [entry for entry in (*sources.values(), *stored.values()) if entry.lease]:
         raise ClientError(
-            f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it "
-            "ends, or put the key again without one"
+            f"{_format_subject(leased)} a lease or a time to live, so nothing was changed. Wait until it expires, "
+            "or put the key again without one"
         )
     same = {
         key

@@ -57,12 +57,12 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
         with progress("exporting", is_shown=not sys.stdout.isatty()) as report:
             db.transfer(transfer, f"/v1/export{query(prefix=prefix, revision=revision)}", {}, lambda _answer: None)
             if not bytes(last).startswith(b'{"end":'):
-                raise Unavailable("the answer has no end line")
+                raise Unavailable("the response has no end line")
     except Unavailable as error:
         if not transfer.has_begun:
             raise
         raise Unavailable(
-            "the export broke off, so it is incomplete; its last line may say why. Try again"
+            "the export was interrupted, so it is incomplete; its last line may say why. Try again"
         ) from error
     return lines - 1
 
@@ -104,6 +104,6 @@ def stream_import(db: CliClient, parts: Iterable[bytes], size: int, *, as_json: 
         )
     if _ROW.search(bytes(last)):
         raise ClientError(
-            "keys may be missing: the file is an export without its end line, so it broke off. Export again; or, if "
-            'you selected the lines yourself, add {"end":true} as the last line'
+            "keys may be missing: the file is an export without its end line, so it is truncated. Export again; or, "
+            'if you selected the lines yourself, add {"end":true} as the last line'
         )

@@ -87,7 +87,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     Adds warnings to `contents`; raises BadFile.
     """
     if prune and contents.maybe_cut:
-        raise BadFile(f"--prune needs a whole file, and this may have broken off: {contents.maybe_cut}")
+        raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
     if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
         raise BadFile(
             "it is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "

@@ -35,8 +35,8 @@ _WARNING_PART: Final = 4
 _POLL_INTERVAL_S: Final = 0.5
 _READ_BYTES: Final = 4_096
 _WITHOUT_REAPER: Final = (
-    "raftkv: on this system, processes that the command starts are neither awaited nor ended, and the command "
-    "goes on if raftkv is killed\n"
+    "raftkv: on this system, processes that the command starts are neither awaited nor terminated, and the command "
+    "keeps running if raftkv is killed\n"
 )
 
 
@@ -129,7 +129,7 @@ def _start(
 
 def _exit_status(status: int, *, was_lost: bool) -> int:
     if was_lost:
-        raise Lost("the command was ended because its lock could not be renewed")
+        raise Lost("the command was terminated because its lock could not be renewed")
     return 128 - status if status < 0 else status
 
 

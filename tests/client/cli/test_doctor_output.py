@@ -52,7 +52,7 @@ def test_the_worst_comes_first_and_a_shared_remedy_once(served: Any) -> None:
         "            raftkv members replace node3 NEW_ID\n\n"
         "warning   node2 is 10,001 log entries behind\n"
         "warning   node3 is 61 s behind\n"
-        "          That is normal for a while after a pause. If it stays, its disk or network is too slow.\n\n"
+        "          That is normal for a while after a pause. If it persists, its disk or network is too slow.\n\n"
         "checked 3 of 3 members: 3 findings need action\n",
     )
     code, shown = cluster.run("status")

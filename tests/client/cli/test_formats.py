@@ -111,7 +111,7 @@ def test_guesses_about_a_file_are_reported() -> None:
     ("name", "data", "message"),
     [
         ("a.toml", "a = 1\n\ufeffb = 2", "Line 2 has a byte order mark"),
-        ("a.json", '{"error":{"code":"x","outcome":"unknown"}}', "export broke off"),
+        ("a.json", '{"error":{"code":"x","outcome":"unknown"}}', "export is truncated"),
         ("a.json", gzip.compress(b"{}", mtime=0), "gzip -dc"),
         ("a", bz2.compress(b"{}"), "bzip2 -dc"),
         ("a", lzma.compress(b"{}"), "xz -dc"),
@@ -125,10 +125,10 @@ def test_guesses_about_a_file_are_reported() -> None:
         (".env", "A=1\nB\n", "line 2: expected NAME=value"),
         ("a.json", '{\n"a": 1,\n}', "line [23]: .*comma"),
         ("a.json", '{\n// x\n"a": 1}', "line 2: .*comments"),
-        ("a.json", '{\n"a": "x', "line 2: .*broke off"),
+        ("a.json", '{\n"a": "x', "line 2: .*truncated"),
         ("a.json", '{"a": 1, "a": 2}', "'a' occurs twice"),
         ("a.json", '{"a": 1}\n{"a": 2}', "line 2: a second JSON value"),
-        ("a.json", '{"a": "\\ud800"}', "half of a character"),
+        ("a.json", '{"a": "\\ud800"}', "unpaired surrogate"),
         ("a.json", "[1]", "a list"),
         ("a.yaml", "a:\n\tb: 1", "line 2: .*tab"),
         ("a.yaml", "a:\xa01\nb: 2", "Line 1 has a no-break space"),
@@ -148,7 +148,7 @@ def test_guesses_about_a_file_are_reported() -> None:
         ("-", f'{ETCD_ROW}\n{{"end":true}}', 'line 2: expected an object with a "key"'),
         ("-", '[{"key":"a","flags":0,"value":"?"}]', "not base64"),
         ("-", '{"key":"a","value":5}', "line 1: value must be text; put it in quotes"),
-        ("-", '{"key":"a","value":"1","create_revision":1,"mod_revision":1}\n', "broke off"),
+        ("-", '{"key":"a","value":"1","create_revision":1,"mod_revision":1}\n', "truncated"),
     ],
     ids=lambda each: each[:24] if isinstance(each, str) else "bytes",
 )
@@ -248,7 +248,7 @@ def test_typed_values_are_json(name: str, text: str, expected: str) -> None:
 )
 def test_an_uncertain_type_is_not_guessed(name: str, text: str) -> None:
     """As text, a flag `no` would be true for a program; as a truth value, a country would be lost."""
-    with pytest.raises(BadFile, match="of 'a' has no certain meaning"):
+    with pytest.raises(BadFile, match="of 'a' is ambiguous"):
         formats.read(text.encode(), name, None, typed=True)
 
 

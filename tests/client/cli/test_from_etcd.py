@@ -45,7 +45,7 @@ def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> No
     """Then it takes several transactions, but one for a few changes."""
     data = export(1_100)
     for bad, cause in (
-        (data[:-30], b"broke off"),
+        (data[:-30], b"is truncated"),
         (data.replace(b'"count"', b'"more"'), b"--limit"),
         (data.replace(b'"value"', b'"other"'), b"--keys-only"),
         (data.replace(b64encode(b"k1099"), b""), b"empty key"),

@@ -115,7 +115,7 @@ def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
         (("import",), variables(2_000) + b"z" * 4_097 + b"=1", "line 2001: the key"),
         (PRUNE, b"{}", "no keys"),
         (PRUNE, b'{"end":true,"rows":0}', "no keys"),
-        (PRUNE, b"a: 1\nb: 12", "may have broken off"),
+        (PRUNE, b"a: 1\nb: 12", "may be truncated"),
         (PRUNE, b'{"key":"app/a","value":"1"}\n', "no end line"),
         (PRUNE, b'{"key":"app/a","value":"1"}\n{"end":true,"rows":2}\n', "counts 2 keys"),
         (PRUNE, b"key,value\napp/a,1\nb,2\n", "line 3: some keys begin with 'app/'"),
@@ -254,7 +254,7 @@ def test_an_export_that_does_not_fit_prints_nothing(run: Run, db: Client) -> Non
     db.put_many({"app/a": "1", "app/b": b"\xff"})
     result = run("export", "app/", "--format", "yaml")
     assert (result.returncode, result.stdout) == (ExitCode.CONFIGURATION, b"")
-    assert b"'app/b' does not fit into yaml" in result.stderr
+    assert b"'app/b' cannot be written as yaml" in result.stderr
     assert b"--format ndjson" in result.stderr
 
 

@@ -613,5 +613,5 @@ def test_an_export_that_broke_off_is_no_success(run: Run, served: Any, monkeypat
     monkeypatch.setattr(store, "range", breaking)
     result = run("export")
     assert result.returncode == ExitCode.NOT_APPLIED
-    assert b"broke off" in result.stderr
+    assert b"was interrupted" in result.stderr
     assert result.stdout.count(b"\n") == 1_001

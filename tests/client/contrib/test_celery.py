@@ -212,7 +212,7 @@ def test_unrecordable_task_does_not_affect_other_tasks(hosts: Hosts, caplog: pyt
     for minutes in (0, 61, 122):
         hosts.tick(minutes, beat, beat)
     assert sent == ["report", "report"]
-    assert "refuses the record of the task 'longlong" in caplog.text
+    assert "refuses to record the run of the task 'longlong" in caplog.text
 
 
 def test_a_leader_that_may_not_write_hands_over(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -270,7 +270,7 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
         db.close()
         away = folder.rename(tmp_path / "away")
         hosts.tick(61, beat)
-        assert "creates no store" in caplog.text
+        assert "do not recreate it" in caplog.text
         assert (hosts.sent, folder.exists()) == ([], False)
         away.rename(folder)
         hosts.tick(62, beat)

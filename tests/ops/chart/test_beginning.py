@@ -81,7 +81,7 @@ def test_doubt_means_waiting(site):
     with pytest.raises(RaftkvError, match="cannot list"):
         site.run_job(unreadable)
     site.pods[2].is_up = False
-    with pytest.raises(RaftkvError, match="until each pod answers"):
+    with pytest.raises(RaftkvError, match="until every pod responds"):
         site.run_job()
     assert not site.objects
 

@@ -164,7 +164,7 @@ class LostMajority(Site):
 @pytest.mark.parametrize("revision", ["old", "new"])
 def test_authentication_failure_is_not_reported_as_a_lost_majority(run_job, revision):
     """The Job has another token or authority than the pods, and stops none."""
-    with pytest.raises(RaftkvError, match="The cluster serves, but not this Job"):
+    with pytest.raises(RaftkvError, match="The cluster is up, but refuses this Job"):
         run_job(Refusing(revision))
 
 

@@ -165,7 +165,7 @@ def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     init(first, "--rotate-backup-key")
     deploy(first)
     before = deepcopy(kubernetes.objects)
-    with pytest.raises(ConfigError, match=r"key of the backups.*Pull the newest folder"):
+    with pytest.raises(ConfigError, match=r"backup key.*Pull the newest folder"):
         deploy(stale)
     assert kubernetes.objects == before
     init(stale, "--rotate-backup-key")

@@ -76,7 +76,7 @@ def test_no_node_stops_unless_the_others_are_healthy(states: str) -> None:
     plan, nodes, events = planned(states)
     for node in nodes:
         node.obstacle = "" if node.is_up else "it was stopped"
-    with pytest.raises(RaftkvError, match=r"no healthy majority.*node3: it was stopped"):
+    with pytest.raises(RaftkvError, match=r"not a healthy majority.*node3: it was stopped"):
         plan.carry_out()
     assert events == []
 
@@ -114,7 +114,7 @@ def test_ctrl_c_reports_each_nodes_progress() -> None:
     """Here it comes during the change of the second node."""
     plan, nodes, _events = planned("+++")
     nodes[2].apply = mock.Mock(side_effect=KeyboardInterrupt)
-    states = "node1: not changed\n.*node2: has its changes\n.*node3: its change was under way"
+    states = "node1: not changed\n.*node2: updated\n.*node3: its update was in progress"
     with pytest.raises(rollout.Interrupted, match=states), plan.reporting_interruption():
         plan.carry_out()
 
@@ -175,7 +175,7 @@ def test_a_voter_is_not_removed_before_its_successor_can_join() -> None:
     nodes[5].is_up, nodes[5].may_join, nodes[5].obstacle = False, True, "it cannot be reached"
     for node in nodes:
         node.ask()
-    with pytest.raises(RaftkvError, match="no healthy majority; node3 does not count, as it is leaving"):
+    with pytest.raises(RaftkvError, match="not a healthy majority; node3 does not count, as it is leaving"):
         Rollout("c", [node for node in nodes if node.id != "node3"], ["node3"]).carry_out()
     assert events == []
 
@@ -218,6 +218,6 @@ def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixtu
     assert "up to date, except for node6" in capsys.readouterr().out
     nodes, events = two_sites()
     nodes[2].obstacle, nodes[2].is_up = "it cannot be reached", False
-    with pytest.raises(RaftkvError, match="no healthy majority"):
+    with pytest.raises(RaftkvError, match="not a healthy majority"):
         Rollout("c", nodes).carry_out()
     assert not {"node1", "node2"} & {*events}

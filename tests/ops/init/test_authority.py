@@ -61,7 +61,7 @@ def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> Non
         earlier.setattr(certificates, "AUTHORITY_LIFETIME", timedelta(days=20))
         said_here("init", "c", "--hosts", HOSTS)
     old = of_node1(Path("c"))
-    assert "The authority's certificate is new too" in said_here("init", "c", "--renew").stdout
+    assert "The CA certificate is new too" in said_here("init", "c", "--renew").stdout
     new = of_node1(Path("c"))
     assert Path("c/ca.pem").read_bytes() == new[1] != old[1]
     assert verified(old[0], new[1])
@@ -97,7 +97,7 @@ def test_an_intermediate_authority_signs() -> None:
     words = ("init", "c", "--hosts", HOSTS, "--ca", "team.pem", "--ca-key", "team.key")
     assert "append the certificate of 'CN=root'" in said_here(*words).stderr
     Path("team.pem").write_text(Path("team.pem").read_text() + Path("root.pem").read_text())
-    assert ", when the authority expires" in said_here(*words).stdout
+    assert ", when the CA expires" in said_here(*words).stdout
     assert said_here("init", "c", "--renew").returncode == 0
     assert [each.subject.rfc4514_string() for each in verified(*of_node1(Path("c")))] == [
         "CN=node1",
@@ -107,7 +107,7 @@ def test_an_intermediate_authority_signs() -> None:
     assert not Path("c/ca.key").exists()
     make_authority("other", *STRICT)
     refused = said_here("init", "c", "--renew", "--ca", "other.pem", "--ca-key", "other.key")
-    assert "the members would refuse this authority's certificates" in refused.stderr
+    assert "the members would refuse this CA's certificates" in refused.stderr
 
 
 @pytest.mark.needs("openssl")
@@ -118,7 +118,7 @@ def test_an_intermediate_authority_signs() -> None:
         (("basicConstraints=critical,CA:FALSE", *STRICT[1:]), "own.key", "peers would refuse"),
         ((*STRICT, "nameConstraints=critical,permitted;DNS:example.com"), "own.key", "permitted subtree violation"),
         ((*STRICT, "extendedKeyUsage=serverAuth"), "own.key", "certificate purpose"),
-        (STRICT, "own.pem", "holds no private key in PEM format; name the authority's key with --ca-key"),
+        (STRICT, "own.pem", "holds no private key in PEM format; pass the CA's key with --ca-key"),
         (STRICT, "other.key", "is not the key of the first certificate"),
     ],
 )
@@ -136,7 +136,7 @@ def test_an_encrypted_key_needs_its_passphrase() -> None:
     """Without a terminal, nothing waits for it."""
     make_authority("own", *STRICT, options=("-passout", "pass:sesame"))
     assert Authority.load(Path("own.pem"), Path("own.key"), lambda: b"sesame").ends_soon
-    with pytest.raises(ConfigError, match="the passphrase does not open"):
+    with pytest.raises(ConfigError, match="the passphrase does not decrypt"):
         Authority.load(Path("own.pem"), Path("own.key"), lambda: b"barley")
     assert (
         "on a terminal" in said_here("init", "c", "--hosts", HOSTS, "--ca", "own.pem", "--ca-key", "own.key").stderr

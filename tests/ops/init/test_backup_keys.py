@@ -71,12 +71,12 @@ def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
     assert (done.returncode, "recipients of its own" in done.stderr, contents(folder)) == (2, True, before)
 
 
-@pytest.mark.parametrize("lack", ["the present key", "the file", "all recipients"])
+@pytest.mark.parametrize("lack", ["the current key", "the file", "all recipients"])
 @pytest.mark.long
 def test_nobody_is_told_to_keep_a_key_file_that_lacks_the_key(tmp_path: Path, lack: str) -> None:
     """That copy could replace the only good one, so `init` warns instead."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    if lack == "the present key":
+    if lack == "the current key":
         (folder / "backup.key").write_text(api.make_key()[0])
     elif lack == "the file":
         (folder / "backup.key").unlink()
@@ -103,7 +103,7 @@ def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: P
     [first], (private_key, other), file = recipients(folder / "node1"), api.make_key(), folder / "backup.key"
     (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[first, other]}\n")
     file.write_text(file.read_text() + private_key)
-    assert f"{other} is no recipient any more" in init(folder, "--rotate-backup-key").stderr
+    assert f"{other} is no longer a recipient" in init(folder, "--rotate-backup-key").stderr
     file.write_text(private_key)
     assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
 

@@ -28,9 +28,9 @@ def test_an_authority_that_go_cannot_use(tmp_path: Path, kind: str) -> None:
         return ended.returncode, ended.stderr
 
     status, said = init("refused", "sidecar", "--ca", tmp_path / "company.pem")
-    assert (status, "programs in Go cannot use" in said, (tmp_path / "refused").exists()) == (2, True, False)
+    assert (status, "Go programs cannot use" in said, (tmp_path / "refused").exists()) == (2, True, False)
     status, said = init("foreign", "pysyncobj", "--ca", tmp_path / "company.pem")
-    assert (status, "programs in Go cannot use" in said) == (0, True)
+    assert (status, "Go programs cannot use" in said) == (0, True)
 
     assert init("own", "sidecar")[0] == 0
     node = tmp_path / "own/node1"

@@ -133,7 +133,7 @@ def test_a_refusal_changes_nothing(cluster: Path) -> None:
         ((cluster, "--hosts", HOSTS), "is not an empty folder"),
         ((cluster, "--add", "127.0.0.9"), "could not reach 127.0.0.9"),
         ((cluster, "--add", ""), "is empty"),
-        ((cluster, "--add", "kv4", "--etcd"), "--etcd goes with --hosts or --kubernetes, not with --add"),
+        ((cluster, "--add", "kv4", "--etcd"), "--etcd works with --hosts or --kubernetes, not with --add"),
         ((cluster, "--add", "kv4", "--renew"), "give one of"),
         ((cluster, "--remove", "kv4"), "has no host or node 'kv4'; it has node1 on kv1.example.org"),
         ((new,), "give one of"),

@@ -113,12 +113,12 @@ def test_a_refusal_changes_nothing(tmp_path: Path) -> None:
         ((new, "--hosts", HOSTS, "--restore", ""), "neither a backup file"),
         ((new, "--hosts", HOSTS, "--restore", empty), "pass --key-file"),
         ((new, "--hosts", HOSTS, "--restore", empty, "--key-file", key), "no backups"),
-        ((new, "--hosts", HOSTS, "--restore", BACKUP, "--at", "14:02"), "holds a single moment"),
+        ((new, "--hosts", HOSTS, "--restore", BACKUP, "--at", "14:02"), "holds a single backup"),
         (
             (new, "--hosts", HOSTS, "--restore", BACKUP, "--short-revisions", "--min-revision", "9" * 15),
             "below 10^14",
         ),
-        ((new, "--hosts", HOSTS, "--min-revision", "1"), "--min-revision goes with --restore"),
+        ((new, "--hosts", HOSTS, "--min-revision", "1"), "--min-revision requires --restore"),
         ((new, "--hosts", HOSTS, "--backup", "s3://user:hush@bucket"), "credentials file"),
         ((new, "--hosts", HOSTS, "--backup", "s3://bucket", "--credentials-file", key), "holds a private key"),
         ((new, "--hosts", HOSTS, "--backup", ""), "must be a folder"),
@@ -186,5 +186,5 @@ def test_up_keeps_its_cluster_until_the_backup_is_there(tmp_path: Path) -> None:
     assert b"no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
     assert run_here(*words, f"--restore={tmp_path}/missing", environ={}).returncode == 1
     environ["RAFTKV_SERVICE__BACKUP__TARGET"] = str(empty)
-    assert b"must make no backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
+    assert b"must not upload backups" in run_here(*words, f"--restore={empty}", environ=environ).stderr
     assert sorted(path.name for path in (tmp_path / "data").iterdir()) == ["lock", "node1"]

@@ -37,10 +37,10 @@ def test_a_stale_or_missing_backup_key_changes_nothing(folder):
     stale = (key := folder / "backup.key").read_bytes()
     init(folder, "--rotate-backup-key")
     key.unlink()
-    assert "lacks the present key" in said_here("init", folder, "--rotate-backup-key").stderr
+    assert "lacks the current key" in said_here("init", folder, "--rotate-backup-key").stderr
     key.write_bytes(stale)
     before = contents(folder)
-    assert "lacks the present key" in said_here("init", folder, "--rotate-backup-key").stderr
+    assert "lacks the current key" in said_here("init", folder, "--rotate-backup-key").stderr
     assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
     assert contents(folder) == before
     private, public = api.make_key()

@@ -190,7 +190,7 @@ def test_commands_take_a_folder(tmp_path: Path) -> None:
     assert "漢*" in python(*RAFTKV, "ls", url)[1]
     assert python(*RAFTKV, "backup", tmp_path / "backup", url)[0] == 0
     status, _output, errors = python(*RAFTKV, "lock", "job", url, "--", sys.executable, "-c", "exit(42)")
-    assert (status, "goes on if raftkv is killed" in errors) == (42, not IS_LINUX)
+    assert (status, "keeps running if raftkv is killed" in errors) == (42, not IS_LINUX)
 
 
 @pytest.mark.long

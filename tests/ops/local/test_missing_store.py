@@ -61,8 +61,8 @@ def test_background_work_leaves_a_removed_folder_away(tmp_path):
     with db.view("flags/", interval=0.05) as flags, closing(db.watch("b")) as watch, db.lock("a", ttl=600):
         folder.rename(tmp_path / "away")
         db.close()
-        wait_for(lambda: "creates no store" in str(flags.last_error), "the view's error")
-        with pytest.raises(Unavailable, match="creates no store"):
+        wait_for(lambda: "do not recreate it" in str(flags.last_error), "the view's error")
+        with pytest.raises(Unavailable, match="do not recreate it"):
             watch.wait(DEADLINE_S)
     assert (dict(flags), folder.exists()) == ({"a": "on"}, False)
 
@@ -76,7 +76,9 @@ def test_an_async_view_leaves_a_removed_folder_away(tmp_path):
         async with AsyncClient(f"file:{folder}", timeout=DEADLINE_S) as db, db.view(interval=0.05) as flags:
             away = folder.rename(tmp_path / "away")
             await db.close()
-            await asyncio.to_thread(wait_for, lambda: "creates no store" in str(flags.last_error), "the view's error")
+            await asyncio.to_thread(
+                wait_for, lambda: "do not recreate it" in str(flags.last_error), "the view's error"
+            )
             assert not folder.exists()
             away.rename(folder)
             await flags.wait_for(await db.put("a", "1"), DEADLINE_S)

@@ -127,7 +127,7 @@ def test_a_listener_with_tls_alone_is_open(examine: Examine, tmp_path: Path) -> 
     """Such a configuration is accepted without a warning, but everybody is an admin there."""
     found = examine('transport.http.bind = "0.0.0.0:8080"\n' + certificate(tmp_path, 90))
     assert found == {
-        ("open_listener", "critical"): "node1 lets everybody on the network in at http.http (0.0.0.0:8080)"
+        ("open_listener", "critical"): "node1 allows unauthenticated network access at http.http (0.0.0.0:8080)"
     }
 
 
@@ -268,7 +268,7 @@ def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
     ("checks", "summary"),
     [
         ({"schema": "a"}, None),
-        ({}, "the write check 'schema' does not run on node2, so puts there pass it by"),
+        ({}, "the write check 'schema' does not run on node2, so puts there are not checked"),
         ({"schema": "b"}, "the write check 'schema' has different settings or versions: node1 versus node2"),
     ],
 )

@@ -84,7 +84,7 @@ class Gateway:
                 if found or not (exchange.is_complete or len(text) == STREAMED_BYTES_MAX):
                     break
                 raise InvalidRequest(
-                    f"a request of a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
+                    f"each request in a stream must be JSON of at most {STREAMED_BYTES_MAX} bytes", code="malformed"
                 ) from None
             found.append(message_of(kind, document))
             exchange.take(length)

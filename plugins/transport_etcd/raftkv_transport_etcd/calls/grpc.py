@@ -54,7 +54,7 @@ class Grpc:
             at += 5 + length
         exchange.take(at)
         if not found and exchange.is_complete and exchange.body:
-            raise InvalidRequest("the stream ends within a message", code="malformed")
+            raise InvalidRequest("the stream ended in the middle of a message", code="malformed")
         return found
 
     def answer(self, exchange: Exchange, response: Message) -> None:

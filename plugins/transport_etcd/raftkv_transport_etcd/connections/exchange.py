@@ -174,7 +174,7 @@ class Exchange(ABC):
             if worker.is_stopping:
                 raise node_stopping()
             if worker.open_count > streams_max or len(worker.running) >= streams_max:
-                raise Overloaded(f"this worker has {streams_max} open requests and streams; retry later")
+                raise Overloaded(f"this worker already has {streams_max} open requests and streams; retry later")
             if worker.open_count > CROWDED * streams_max:
                 if self.head.token or self.connection.subject:  # a new connection has no user yet
                     with suppress(RequestError):  # the route rejects it later if it needs credentials

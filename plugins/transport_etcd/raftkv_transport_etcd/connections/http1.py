@@ -115,7 +115,7 @@ class Http1:
             if self._unparsed_bytes > HEAD_BYTES_MAX + STEP_BYTES:
                 self._reject(431, f"headers have more than {HEAD_BYTES_MAX} bytes")
             elif self._pipelined_bytes > PIPELINED_BYTES_MAX or self._discarded_bytes > UNUSED_BYTES_MAX:
-                self._reject(413, "the client sent too much without reading the answer")
+                self._reject(413, "the client sent too much without reading the response")
             if self.connection.is_closing:
                 return
 

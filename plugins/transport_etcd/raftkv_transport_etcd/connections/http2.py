@@ -152,7 +152,7 @@ class Http2(Sender):
             return
         head = self._blocks.cache.get(block) or self._blocks.decode(block)
         if not stream_id & 1:
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a client's streams have odd ids")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "client stream ids must be odd")
         if stream_id <= self._last_id:
             self._trailers(flags, stream_id)
             return
@@ -242,7 +242,7 @@ class Http2(Sender):
 
     def _update_window(self, stream_id: int, more: int) -> None:
         if not more:
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a window update of 0")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a WINDOW_UPDATE increment must not be 0")
         if not stream_id:
             self.window = _checked(self.window + more)
             self.has_moved = True
@@ -281,7 +281,7 @@ class Http2(Sender):
         before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
         self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
         if self.credit < 0:
-            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many frames that ask for no answer")
+            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many frames that make no request")
 
     def _go_away(self, code: Code, reason: str) -> None:
         payload = NUMBER.pack(self._last_id) + NUMBER.pack(code) + reason.encode()
@@ -290,5 +290,5 @@ class Http2(Sender):
 
 def _checked(window: int) -> int:
     if window > NUMBER_MAX:
-        raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "a window is too large")
+        raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "a flow-control window is too large")
     return window

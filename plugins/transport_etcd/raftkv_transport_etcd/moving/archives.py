@@ -52,7 +52,7 @@ def _unpack(path: Path, to: Path) -> None:
             if file.tell() + len(chunk) > bytes_max:
                 raise StreamInvalid(
                     f"{path} unpacks to over {bytes_max:,} bytes, and the limit is {UNPACKED_BYTES_MAX >> 30} GiB or "
-                    f"half of the room in TMPDIR; {_REMEDY}"
+                    f"half of the free space in TMPDIR; {_REMEDY}"
                 )
             file.write(chunk)
     if not is_bolt(to):

@@ -59,18 +59,18 @@ class Bolt:
         size = file.seek(0, os.SEEK_END) if file.seekable() else 0
         if size < _PAGE.size + _META.size or self.read(_PAGE.size, len(_MAGIC)) != _MAGIC:
             raise StreamInvalid(
-                f"{name} is no snapshot of etcd; pass the plain file that `etcdctl snapshot save` writes"
+                f"{name} is not an etcd snapshot; pass the plain file that `etcdctl snapshot save` writes"
             )
         self.has_checksum = size % 512 == _CHECKSUM_BYTES
         first = self._read_meta(0)
         second = self._read_meta(first[2] if first else _USUAL_PAGE_BYTES)
         if not (first and second):  # the other meta page could be outdated or point to reused pages
-            raise self.damaged("one of its first two pages is wrong")
+            raise self.damaged("one of its two meta pages is invalid")
         _magic, _version, self._page_bytes, _flags, root, *_, self._pages, _txn, _sum = max(
             first, second, key=lambda meta: meta[8]
         )
         if size < self._pages * self._page_bytes or (size % 512 and not self.has_checksum):
-            raise StreamInvalid(f"{name} is cut short; copy or save it again")
+            raise StreamInvalid(f"{name} is truncated; copy or save it again")
         if self.has_checksum:
             self._check_sum(size - _CHECKSUM_BYTES)
         self._buckets = {row.key: row for row in self._walk(*self._read_page(root))}
@@ -86,7 +86,7 @@ class Bolt:
     def read(self, offset: int, length: int) -> bytes:
         self._file.seek(offset)
         if len(data := self._file.read(length)) != length:
-            raise StreamInvalid(f"{self._name} is cut short; copy or save it again")
+            raise StreamInvalid(f"{self._name} is truncated; copy or save it again")
         return data
 
     def damaged(self, why: str) -> StreamInvalid:
@@ -109,12 +109,12 @@ class Bolt:
     def _read_page(self, number: int) -> tuple[bytes, int]:
         """Return a page and its offset."""
         if not 2 <= number < self._pages:
-            raise self.damaged(f"it names page {number}, which it does not have")
+            raise self.damaged(f"it refers to page {number}, which does not exist")
         offset = number * self._page_bytes
         own_number, _kind, _count, further = _PAGE.unpack(self.read(offset, _PAGE.size))
         length = (1 + further) * self._page_bytes
         if own_number != number or number + further >= self._pages or length > _PAGE_BYTES_MAX:
-            raise self.damaged(f"page {number} has a wrong head")
+            raise self.damaged(f"page {number} has an invalid header")
         return self.read(offset, length), offset
 
     def _walk(self, page: bytes, offset: int) -> Iterator[Row]:
@@ -138,5 +138,5 @@ class Bolt:
             _flags, distance, key_bytes, value_bytes = _LEAF.unpack_from(page, at)
             start, middle = at + distance, at + distance + key_bytes
             if start < end or (end := middle + value_bytes) > len(page):
-                raise self.damaged(f"a row of the page at byte {offset} lies outside its place")
+                raise self.damaged(f"a row of the page at byte {offset} is out of bounds")
             yield Row(page[start:middle], page[middle:end], offset + middle)

@@ -56,7 +56,7 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
     if etcd.has_tls and not raftkv.has_tls:
         yield "etcd has TLS, and RaftKV has none; set tls_cert_file and tls_key_file in [transport.etcd]"
     elif raftkv.has_tls and not etcd.has_tls:
-        yield "RaftKV has TLS, and etcd has none; the proxy or the clients must use TLS from the switch on"
+        yield "RaftKV has TLS, and etcd has none; the proxy or the clients must use TLS after the cutover"
     else:
         if missing := sorted(name for name in etcd.names - etcds_hosts if not _is_covered(name, raftkv.names)):
             yield (
@@ -65,7 +65,7 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
             )
         if not raftkv.is_trusted:
             yield (
-                "clients that trust only etcd's authority will refuse RaftKV's certificate; give both authorities to "
+                "clients that trust only etcd's CA will refuse RaftKV's certificate; give both CAs to "
                 "them and to --cacert, or sign with etcd's (`raftkv init --ca`)"
             )
     remedy = "set tls_client_ca_file in [transport.etcd] to etcd's --trusted-ca-file"
@@ -74,7 +74,7 @@ def compare_ports(etcd: Port, raftkv: Port, etcds_hosts: set[str]) -> Iterator[s
     elif raftkv.needs_certificate and not etcd.needs_certificate:
         yield "RaftKV asks for a client certificate, and etcd does not; remove tls_client_ca_file in [transport.etcd]"
     elif not raftkv.takes_certificate:
-        yield f"RaftKV refuses the client certificate that etcd takes; {remedy}"
+        yield f"RaftKV refuses the client certificate that etcd accepts; {remedy}"
 
 
 def takes_subjects(etcd: Server) -> bool | None:
@@ -104,13 +104,13 @@ def check_subjects(*, are_users: bool | None, with_subjects: bool) -> Iterator[s
     """
     if are_users is None:
         yield (
-            "--cert has no common name, so the check cannot tell whether etcd knows users by their certificates; "
+            "--cert has no common name, so the check cannot tell whether etcd authenticates users by certificate; "
             "use --certificates if, and only if, etcd has --client-cert-auth"
         )
     elif are_users and not with_subjects:
-        yield "clients that etcd knows by their certificates alone will be locked out; pass --certificates"
+        yield "clients that etcd authenticates only by certificate will be locked out; pass --certificates"
     elif with_subjects and not are_users:
-        yield "etcd takes no client certificate for a user, and here one would count; leave out --certificates"
+        yield "etcd does not authenticate users by certificate, but RaftKV would; leave out --certificates"
 
 
 def _is_covered(name: str, names: frozenset[str]) -> bool:

@@ -68,11 +68,11 @@ class Findings:
 
     def show(self) -> None:
         for line in self.obstacles:
-            say(f"cannot come along: {line}")
+            say(f"cannot be migrated: {line}")
         for line in self.differences:
             say(f"differs: {line}")
 
-    def confirm(self, *, accept: bool, remedy: str = "Pass --accept to go on with them") -> None:
+    def confirm(self, *, accept: bool, remedy: str = "Pass --accept to continue anyway") -> None:
         """Have the operator confirm the incompatibilities found before a migration.
 
         Raises ConfigError if declined.
@@ -80,7 +80,7 @@ class Findings:
         if not (self.obstacles or self.differences) or accept:
             return
         if not (sys.stdin.isatty() and typer.confirm("Accept these differences?", err=True)):
-            raise ConfigError(f"there are differences, so nothing was changed. {remedy}")
+            raise ConfigError(f"the differences were not accepted, so nothing was changed. {remedy}")
 
 
 def check_snapshot(
@@ -141,14 +141,14 @@ def check_logins(raftkv: Server, *, has_auth: bool) -> Iterator[str]:
         _warn_of_silent_members(raftkv)
         yield from _check_other_ports(raftkv)
     elif has_auth:
-        yield 'etcd asks for a login, and RaftKV admits everybody; set access = "names"'
+        yield 'etcd requires a login, and RaftKV admits everybody; set access = "names"'
     elif asks_here:
-        yield "etcd asks for no login, and RaftKV does; clients need a user and a token"
+        yield "RaftKV requires a login, but etcd does not; clients need a user and a token"
 
 
 def _warn_of_silent_members(raftkv: Server) -> None:
     for member in raftkv.call(MOVE, pb.MoveRequest(asks_members=True), pb.MoveResponse).silent_members:
-        say(f"warning: RaftKV's member {member} does not answer, and may ask for no login; check its `access`")
+        say(f"warning: RaftKV's member {member} does not answer, and may not require a login; check its `access`")
 
 
 def _check_other_ports(raftkv: Server) -> Iterator[str]:
@@ -161,9 +161,9 @@ def _check_other_ports(raftkv: Server) -> Iterator[str]:
         raftkv.call("Auth/AuthEnable", pb.AuthEmptyRequest(), pb.AuthChangeResponse)
     except CallFailed as error:
         if error.raftkv_code == "open_listener":
-            yield f"etcd asks for a login, unlike {error}"
+            yield f"etcd requires a login, unlike {error}"
         elif error.is_unknown_method:
-            say("warning: RaftKV 0.1.6 cannot tell whether all its ports ask for a login; check each node's `access`")
+            say("warning: RaftKV 0.1.6 cannot tell whether all its ports require a login; check each node's `access`")
         elif error.raftkv_code != "root_no_admin":
             raise
 
@@ -180,7 +180,7 @@ def check_tls(etcd: Server, raftkv: Server, *, has_auth: bool, with_subjects: bo
 
     theirs, ours = [*read_ports(etcd)], [*read_ports(raftkv)]
     if not (theirs and ours):
-        return ["the certificates cannot be compared; try one of etcd's clients at RaftKV before the cut"]
+        return ["the certificates cannot be compared; try one of etcd's clients on RaftKV before the cutover"]
     hosts = own_hosts(etcd.members(), etcd.urls)
     lines = [line for there in theirs for here in ours for line in compare_ports(there, here, hosts)]
     if has_auth:

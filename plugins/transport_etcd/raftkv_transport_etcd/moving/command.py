@@ -47,7 +47,7 @@ def convert_command(
         raise ConfigError(f"{file} exists; choose another file" + ", or pass --force" * (not force))
     if not file.parent.is_dir():
         raise ConfigError(f"the folder {file.parent} does not exist")
-    convert(snapshot, file, remedy="Pass --accept to go on with them", accept=accept, with_subjects=certificates)
+    convert(snapshot, file, remedy="Pass --accept to continue anyway", accept=accept, with_subjects=certificates)
     typer.echo(f"wrote {file}; after a restore, new revisions begin far above etcd's")
 
 

@@ -44,7 +44,7 @@ def convert(path: Path, to: Path, *, remedy: str, accept: bool = False, with_sub
             findings.show()
             if snapshot.has_auth:
                 typer.echo(
-                    'warning: etcd asks for a login. RaftKV does so only with access = "names", which `raftkv init` '
+                    'warning: etcd requires a login. RaftKV does so only with access = "names", which `raftkv init` '
                     "sets and `raftkv up` does not",
                     err=True,
                 )

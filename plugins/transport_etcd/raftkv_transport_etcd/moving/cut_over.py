@@ -28,7 +28,7 @@ _PAGE_BYTES: Final = 4 << 20
 _PAGE_KEYS_MAX: Final = 2_000
 _WRITES_SHOWN: Final = 20
 _REMEDY: Final = (
-    "RaftKV stays read-only. Begin again with a new cluster, and check etcd with `etcdctl endpoint hashkv`"
+    "RaftKV stays read-only. Start over with a new cluster, and check etcd with `etcdctl endpoint hashkv`"
 )
 
 
@@ -106,8 +106,8 @@ def report_later_writes(etcd: Server, revision: int) -> None:
             say(f"only in etcd: revision {number} changes {quoted(key)}")
     if writes:
         raise RaftkvError(
-            f"{writes:,} writes have reached etcd after the cut at revision {revision}, and are not in RaftKV. Cut "
-            f"that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
+            f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
+            f"Cut that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
         )
     say(f"no client has written to etcd after revision {revision}")
 
@@ -118,7 +118,7 @@ def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
     except CallFailed as error:
         if not error.is_compacted:
             raise
-        say("etcd has compacted its history since the cut, so only keys that still exist can be checked")
+        say("etcd has compacted its history since the cutover, so only keys that still exist can be checked")
         changed = etcd.range(**ALL_KEYS, keys_only=True, min_mod_revision=revision + 1).kvs
         yield from ((each.mod_revision, each.key) for each in changed)
 

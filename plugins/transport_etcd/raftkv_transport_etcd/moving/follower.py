@@ -98,7 +98,7 @@ class Follower:
             except RaftkvError as error:  # the check has only seen the newest keys
                 self._raise_if_ended()
                 why = f" ({error})" * isinstance(error, CallFailed)
-                say(f"the history since revision {start} cannot come along{why}; copying the newest keys")
+                say(f"the history since revision {start} cannot be migrated{why}; copying the newest keys")
                 snapshot.show_revision(start := newest)
                 self._delete_outdated_keys(snapshot)
         if start == newest:
@@ -187,8 +187,8 @@ class Follower:
             last = commands.move_copy(self.source, snapshot.revision, newest, is_last=True)
         except InvalidRequest:
             raise RaftkvError(
-                f"etcd's newest revision puts {len(newest):,} keys, which is too much to end a copy. Put any key in "
-                "etcd, and repeat this command"
+                f"etcd's newest revision puts {len(newest):,} keys, too many for the last step of the copy. Put any "
+                "key in etcd, and repeat this command"
             ) from None
         self.propose([last])
 
@@ -205,7 +205,7 @@ class Follower:
             there, here = sides.get(False, MovedKey(name)), sides.get(True)
             if why := find_obstacle(there):
                 raise RaftkvError(
-                    f"the key {quoted(name)} cannot come along: {why}. Delete it in etcd, and repeat this"
+                    f"the key {quoted(name)} cannot be migrated: {why}. Delete it in etcd, and repeat this"
                 )
             if here is None or here[2:] != there[2:]:
                 yield there, here is not None

@@ -66,7 +66,7 @@ class Move:
         if header.cluster_id == state.header.cluster_id:
             raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")
         if state.source and state.source != source:
-            raise ConfigError(f"RaftKV has the keys of {state.source}, and this is {source}; use a new cluster")
+            raise ConfigError(f"RaftKV has the keys of {state.source}, but --from is {source}; use a new cluster")
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
             if self.switch and not self.only_checks:  # the previous run may have died before --switch
@@ -110,8 +110,8 @@ class Move:
         report_later_writes(self.etcd, revision)
         if renewed:
             raise RaftkvError(
-                f"clients still renew the leases {renewed} in etcd. These end in RaftKV, where their locks can then "
-                "get second holders. Cut those clients off at once"
+                f"clients still renew the leases {renewed} in etcd. These expire in RaftKV, where their locks can "
+                "then get second holders. Cut those clients off at once"
             )
 
     def _read_state(self) -> pb.MoveResponse:
@@ -119,7 +119,7 @@ class Move:
             return self.raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse)
         except CallFailed as error:
             if error.is_unknown_method:
-                raise ConfigError("--to must be etcd's port of RaftKV, in release 0.1.6 or later") from None
+                raise ConfigError("--to must be RaftKV's etcd API port, in release 0.1.6 or later") from None
             raise
 
     def _has_keys(self, state: pb.MoveResponse) -> bool:
@@ -143,26 +143,26 @@ class Move:
         operations_max = state.txn_operations_max or EtcdSettings().txn_operations_max
         findings.differences += check_transactions(snapshot, operations_max)
         taken = sorted({*state.own_names} & {each.name for each in findings.users.names})
-        findings.obstacles += [f"the user {name}: RaftKV has a user like that; remove it there" for name in taken]
+        findings.obstacles += [f"the user {name}: RaftKV has a conflicting user; remove it there" for name in taken]
         taken = sorted({*state.own_roles} & {each.name for each in findings.users.roles})
-        findings.obstacles += [f"the role {name}: RaftKV has a role like that; remove it there" for name in taken]
+        findings.obstacles += [f"the role {name}: RaftKV has a conflicting role; remove it there" for name in taken]
         if snapshot.has_auth and not state.takes_roles:
             say("roles will become user permissions. To keep them, upgrade RaftKV and run `raftkv finish-upgrade`")
         if not self.ignores_streams:
             self._announce_streams()
         findings.show()
         if findings.obstacles:
-            raise ConfigError("nothing was changed. Remove what cannot come along, and repeat this command")
+            raise ConfigError("nothing was changed. Remove what cannot be migrated, and repeat this command")
         if not findings.differences:
-            say("everything can come along")
+            say("everything can be migrated")
         return findings
 
     def _announce_streams(self) -> None:
         streams = Streams(self.etcd.members(), self.etcd.urls, self.etcd.credentials)
         say(
-            "the cut will fail if etcd then still has watches or keep-alives (seen now: "
+            "the cutover will fail if etcd then still has watches or keep-alives (seen now: "
             f"{streams.find_open() or 'none'}). A proxy does not cut off clients that discover etcd's members, "
-            "like Patroni without use_proxies. Clients that only poll stay unseen"
+            "like Patroni without use_proxies. Clients that only poll are not detected"
         )
         for line in streams.warnings():
             say(line)
@@ -190,7 +190,7 @@ class Move:
 
         def is_accepted(difference: str) -> bool:
             if difference not in accepted.differences:
-                say(f"new since the check, and no permission is widened for it: {difference}")
+                say(f"changed in etcd since the check; no wider permission is granted: {difference}")
             return difference in accepted.differences
 
         if has_changed:
@@ -233,7 +233,7 @@ def _ask_for_cut() -> None:
     typer.echo("Cut all clients off from etcd, open connections too. Then type `cut` at once, before leases expire.")
     while (line := sys.stdin.readline()).strip() != "cut":
         if not line:
-            raise RaftkvError("the input has ended; RaftKV stays read-only. Repeat this command to go on")
+            raise RaftkvError("standard input was closed; RaftKV stays read-only. Repeat this command to continue")
 
 
 def _run(option: str, command: str) -> None:

@@ -184,7 +184,7 @@ class Server:
             why += "; pass --user with a user that has the role root"
         url = self.urls[self._current]
         if why.endswith(_LEARNER):
-            why += "; add a voting member that runs to --from"
+            why += "; add a running voter to --from"
         elif error.code() == grpc.StatusCode.UNAVAILABLE and refuses_certificate(url, self.credentials):
             cause = "refuses the" if self.credentials.cert_file else "asks for a"
             why = f"it {cause} client certificate; {_CERTIFICATE_REMEDIES[self._name]}"

@@ -48,7 +48,7 @@ def open_snapshot(path: Path) -> Iterator[Snapshot]:
         try:
             yield Snapshot(Bolt(file, str(path)), index)
         except sqlite3.OperationalError as error:
-            raise OSError(0, f"{error}; make room there, or set TMPDIR", folder) from error
+            raise OSError(0, f"{error}; free some space there, or set TMPDIR", folder) from error
 
 
 class Snapshot:

@@ -47,7 +47,7 @@ class Streams:
         """Return a warning for each member whose metrics `find_open` could never read."""
         return [
             f"warning: cannot read /metrics of etcd's member {each.name or format(each.ID, 'x')}, so its clients "
-            "stay unseen. Add its address to --from, or make sure yourself that it has no clients after the cut"
+            "are not detected. Add its address to --from, or make sure yourself that it has no clients after the cut"
             for each in self._members
             if each.ID not in self._counts
         ]

@@ -18,7 +18,7 @@ __all__ = ["check_transactions", "check_v2_keys"]
 
 _KEYS_SHOWN: Final = 10
 _V2_REMEDY: Final = (
-    "They stay behind, and RaftKV has no v2 API; switch their clients to v3 first (in Patroni, `etcd3` for `etcd`)"
+    "They are not copied: RaftKV has no v2 API; switch their clients to v3 first (in Patroni, `etcd3` for `etcd`)"
 )
 
 

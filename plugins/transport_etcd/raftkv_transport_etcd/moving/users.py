@@ -115,7 +115,7 @@ def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
     readable = Rules([], [_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
     by_range: dict[tuple[bytes, bytes], Permission] = {}
     for each in map(_permission, effective):
-        difference = f"the role {quoted(role.name)} may only write {each.describe()!r}, and here read it too"
+        difference = f"the role {quoted(role.name)} may only write {each.describe()!r}, but could also read it here"
         if not (readable.cover(*each.bounds()) or accept(difference)):
             continue
         if each.writes or (each.key, each.range_end) not in by_range:  # etcd can list a range twice
@@ -134,10 +134,10 @@ def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> 
         if Rules(rules).bounds != ([start] if end is None else [start, end]):
             keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
             keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
-            if not accept(f"the user {user} may {verb} {keys}, and here all of {shown}"):
+            if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
                 continue
         is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
-        if not is_blind or accept(f"the user {user} may only write {shown}, and here read it too"):
+        if not is_blind or accept(f"the user {user} may only write {shown}, but could also read it here"):
             (read if verb == "read" else write).update(rules)
     return sorted(read - write), sorted(write)
 

@@ -64,7 +64,7 @@ class Auth:
             if exchanged := await self._authenticator.exchange(password, address):
                 return exchanged.name, exchanged.token
         except Refused as error:
-            _logger.warning("a login lasts only as long as its password: %s", error)
+            _logger.warning("token exchange failed, so the login expires with the token given as password: %s", error)
         return self._authenticator.enter(password, "", address).name, password
 
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:
@@ -79,7 +79,7 @@ class Auth:
             )
         roles_of_root = (await store.roles()).of_users.get(ROOT_USER)
         if roles_of_root is not None and ROOT_ROLE not in roles_of_root:  # etcdctl grants it after this error
-            raise Refused("the user root is no admin; run `etcdctl user grant-role root root`", code="root_no_admin")
+            raise Refused("user root is not an admin; run `etcdctl user grant-role root root`", code="root_no_admin")
         return pb.AuthChangeResponse(header=self._node.header(await self._node.local_revision()))
 
     async def status(self, _request: pb.AuthStatusRequest, _address: str) -> pb.AuthStatusResponse:

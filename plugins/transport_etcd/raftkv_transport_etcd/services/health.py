@@ -72,7 +72,7 @@ class Health:
     async def watch(self, request: HealthCheckRequest) -> AsyncGenerator[bytes, None]:
         """Serve the gRPC health `Watch`: yield the serialized serving status now and whenever it changes."""
         if not self._watches_left:
-            raise Overloaded("this worker has too many watches of its health; use Check, or retry later")
+            raise Overloaded("this worker has too many health watches; use Check, or retry later")
         sent, response = None, HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
         self._watches_left -= 1
         try:

@@ -37,7 +37,7 @@ class Leases:
 
     async def grant(self, store: Store, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
         if request.TTL > TTL_S_REFUSED:
-            raise InvalidRequest(f"a lease lives at most {LEASE_TTL_MS_MAX // 1_000} s", code="ttl_too_large")
+            raise InvalidRequest(f"a lease's TTL must be at most {LEASE_TTL_MS_MAX // 1_000} s", code="ttl_too_large")
         lease, ttl_s = request.ID or LeaseIdGenerator()(), min(max(TTL_S_MIN, request.TTL), LEASE_TTL_MS_MAX // 1_000)
         outcome = raise_for_status(await store.propose(commands.lease_grant(lease, ttl_s * 1_000)))
         return pb.LeaseGrantResponse(header=self._node.header(outcome.revision), ID=lease, TTL=ttl_s)

@@ -56,7 +56,7 @@ class Locks:
         claim = _checked(request.leader)
         outcome = await _if_held(store, claim, commands.op_put(claim.key, request.value, lease=claim.lease))
         if not outcome.payload[0]:
-            raise Refused("this claim has ended; campaign again", code="not_elected")
+            raise Refused("this leader key no longer exists; campaign again", code="not_elected")
         return pb.ProclaimResponse(header=self._node.header(outcome.revision))
 
     async def resign(self, store: Store, request: pb.ResignRequest) -> pb.ResignResponse:
@@ -67,7 +67,7 @@ class Locks:
     async def leader(self, store: Store, request: pb.LeaderRequest) -> pb.LeaderResponse:
         claims, revision = await _read_claims(store, request.name)
         if not claims:
-            raise Refused("nobody campaigns for this name", code="nobody_elected")
+            raise Refused("this election has no candidates", code="nobody_elected")
         return self._leader(claims, revision)
 
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
@@ -122,7 +122,7 @@ class Locks:
             claims, revision = await _read_claims(store, name) if rows is None else (dict(rows), outcome.revision)
             while True:
                 if key not in claims or claims[key].create_revision != token:
-                    raise Refused("the claim was removed, or its lease ended, while it waited", code="claim_lost")
+                    raise Refused("the waiter's key or lease was removed while it waited", code="claim_lost")
                 older = [
                     (each.create_revision, other) for other, each in claims.items() if each.create_revision < token
                 ]
@@ -156,7 +156,7 @@ async def _read_claims(store: Store, name: bytes) -> tuple[dict[bytes, Record], 
         found = await read(limit=CLAIMS_MAX, bytes_max=WIDE_BYTES_MAX)
     if found.more:
         raise Overloaded(
-            f"this name has more than {CLAIMS_MAX} claims, or {WIDE_BYTES_MAX >> 20} MiB of them; retry later"
+            f"this lock or election has over {CLAIMS_MAX} keys, or {WIDE_BYTES_MAX >> 20} MiB of them; retry later"
         )
     return dict(found.rows), found.info.revision
 

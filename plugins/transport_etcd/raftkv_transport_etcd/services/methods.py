@@ -34,7 +34,7 @@ _REMEDIES: Final = {
     (
         f"/{AUTH}/AuthDisable",
         "/v3/auth/disable",
-    ): "a call cannot turn logins off; change `access` in the configuration of each node",
+    ): "authentication cannot be disabled by the API; change `access` in the configuration of each node",
     (f"/{CLUSTER}/", "/v3/cluster/"): "members cannot be changed here; use `raftkv members`",
     (f"/{MAINTENANCE}/Downgrade", "/v3/maintenance/downgrade"): (
         "this is RaftKV, which has no etcd version to downgrade; to return to an older release, install it again, "

@@ -29,7 +29,7 @@ async def move(node: Node, txn_operations_max: int, store: LimitedStore, request
     if not commands:
         return await _describe(node, txn_operations_max, store)
     if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
-        raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} commands of a move", code="malformed")
+        raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} migration commands", code="malformed")
     if request.is_preview:
         await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
         return pb.MoveResponse()

@@ -95,7 +95,9 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
         if each.HasField("request_txn"):
             total += _count(each.request_txn, operations_max - max(lengths))
         if total > WIDE_PARTS_MAX:
-            raise InvalidRequest(f"a transaction has at most {WIDE_PARTS_MAX} parts in all", code="txn_too_large")
+            raise InvalidRequest(
+                f"a transaction may have at most {WIDE_PARTS_MAX} compares and operations", code="txn_too_large"
+            )
     return total
 
 
@@ -140,7 +142,7 @@ def put(request: pb.PutRequest) -> Operation:
     if request.ignore_lease and lease:
         raise InvalidRequest("a put with ignore_lease must have no lease", code="lease_provided")
     if lease < 0:
-        raise Refused("no lease has a negative id", code="lease_not_found")
+        raise Refused("a lease id must not be negative", code="lease_not_found")
     if not request.ignore_value and not request.ignore_lease:
         return commands.op_put(key, value, lease=lease, want_previous=request.prev_kv)
     return commands.op_put_keeping(

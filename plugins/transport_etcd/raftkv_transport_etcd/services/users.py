@@ -52,7 +52,7 @@ class Users:
                 raise InvalidRequest("a new user needs `password`, not `hashedPassword`", code="bad_token")
             password_hash = await self._authenticator.hash_password(request.name, request.password.encode())
         if not request.name:
-            raise InvalidRequest("give the user a name", code="empty_user")
+            raise InvalidRequest("the user name must not be empty", code="empty_user")
         return await self._change(store, commands.user_create(request.name, password_hash, int(time.time())))
 
     async def get(self, store: LimitedStore, request: pb.AuthNameRequest) -> pb.AuthRolesResponse:
@@ -101,7 +101,7 @@ class Users:
 
     def _protect_root(self, name: str) -> None:
         if name == ROOT_USER and not self._authenticator.is_open:
-            raise Refused("etcd's calls keep the user root; use `raftkv token remove`", code="last_admin")
+            raise Refused("the etcd API cannot delete the user root; use `raftkv token remove`", code="last_admin")
 
     # ---------------------------------------------------------------- roles
 
@@ -140,7 +140,7 @@ class Users:
             raise InvalidRequest("give the permission in `perm`", code="no_permission")
         given = request.perm
         if given.permType not in (pb.Permission.READ, pb.Permission.READWRITE):
-            message = "a user that may write a key may also read it here; grant read or readwrite"
+            message = "write-only permissions are not supported; grant read or readwrite"
             raise InvalidRequest(message, code="write_only")
         permission = Permission(given.key, given.range_end, writes=given.permType == pb.Permission.READWRITE)
         return await self._change(store, commands.permission_set(request.name, permission))

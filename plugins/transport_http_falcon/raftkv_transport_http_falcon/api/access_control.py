@@ -94,7 +94,7 @@ class AccessControl:
             raise Problem(
                 421,
                 "unknown_host",
-                f"this listener does not serve the name {name!r}; use its address, or add the name to hosts",
+                f"this listener does not serve the host {name!r}; use its address, or add the name to hosts",
             )
         if len(self._good_hosts) < _CACHED_HOSTS_MAX:
             self._good_hosts.add(host)

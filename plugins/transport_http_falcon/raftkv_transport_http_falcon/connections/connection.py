@@ -182,7 +182,7 @@ class ServerConnection(asyncio.Protocol):
         if exchange is None or exchange.is_endless or self._is_tls or LONG_POLL in exchange.scope:
             return False
         if self._reader.streamed_body is not None:
-            self._refuse(Problem(400, "malformed_request", "the connection ended before the body did"))
+            self._refuse(Problem(400, "malformed_request", "the connection closed before the body was complete"))
             return True
         exchange.keep_alive = False
         asks = exchange.is_cancellable and exchange.scope["http_version"] == "1.1"
@@ -206,7 +206,7 @@ class ServerConnection(asyncio.Protocol):
             self._start_next_soon()
 
     def _drop(self, reason: str) -> None:
-        _logger.warning("the connection of %s was ended: %s", self.transport.get_extra_info("peername"), reason)
+        _logger.warning("closed the connection of %s: %s", self.transport.get_extra_info("peername"), reason)
         self.output.discard()
         self.transport.abort()
 

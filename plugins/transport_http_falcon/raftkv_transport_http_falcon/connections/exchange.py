@@ -199,7 +199,7 @@ class Exchange:
     def fail(self, error: Exception) -> None:
         """Handle an exception that the application raised before it completed the response."""
         if isinstance(error, Problem):  # in the middle of a stream, which has reported it to the client
-            _logger.warning("%s %s broke off: %s", self.scope["method"], self.scope["path"], error.detail)
+            _logger.warning("%s %s was aborted: %s", self.scope["method"], self.scope["path"], error.detail)
         else:
             _logger.error("the application failed: %s %s", self.scope["method"], self.scope["path"], exc_info=error)
         if self.state != self.FINISHED:
@@ -301,5 +301,5 @@ class Exchange:
         try:
             connection.shared.metrics.observe(self.scope[ROUTE], status, duration_s)
         except Exception:  # the connection must get to its next request
-            _logger.exception("a response could not be counted")
+            _logger.exception("cannot record the metrics of a response")
         connection.finished(self)

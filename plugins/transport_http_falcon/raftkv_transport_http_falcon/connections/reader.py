@@ -219,7 +219,7 @@ class Reader:
             cause = error.__context__
             if isinstance(cause, Problem):
                 raise cause from None
-            _logger.error("a request could not be taken", exc_info=cause)
+            _logger.error("cannot process a request", exc_info=cause)
             raise Problem(500, "internal_error", "the request could not be processed; see the node's log") from cause
         if isinstance(error, httptools.HttpParserInvalidURLError) and (line := self._refused_line(data)):
             return self._encode_target(line)

@@ -98,8 +98,8 @@ class JoinResource(_ChangeResource):
         mine = str((await store.status()).get("cluster_id", ""))
         if theirs and mine and theirs != mine:
             raise InvalidRequest(
-                f"this is cluster {mine}, but the node belongs to {theirs}; set its cluster.id to this one, or "
-                "JOIN_ADDR to a member of that one"
+                f"this is cluster {mine}, but the node belongs to {theirs}; set its cluster.id to this cluster's, "
+                "or JOIN_ADDR to a member of its own cluster"
             )
         return mine
 
@@ -119,7 +119,7 @@ async def _check_sizes(req: Request, node_id: str) -> None:
         )
         if held_bytes < needed_bytes:
             raise InvalidRequest(
-                f"this cluster takes {what}s of {needed_bytes} bytes, but {node_id} holds at most {held_bytes}: "
+                f"this cluster accepts {what}s of {needed_bytes} bytes, but {node_id} supports at most {held_bytes}: "
                 "upgrade it and its storage plugin, or give it the storage lmdb"
             )
 

@@ -131,7 +131,9 @@ class _Call:
         is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
         if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.
-            raise scope.get(REFUSAL) or Problem(400, "bad_target", "send a body of this size to its final path")
+            raise scope.get(REFUSAL) or Problem(
+                400, "bad_target", "middleware cannot reroute a body of this size; use its final path"
+            )
         self.handler = handler
 
     async def _find_route(self, req: Request) -> tuple[Handler, dict[str, Any]]:

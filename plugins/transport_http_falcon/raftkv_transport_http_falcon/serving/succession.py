@@ -41,7 +41,7 @@ def check_epoch(store: Store, refused: bytes) -> None:
     """Raise Unavailable if the client's `Raftkv-Refused-Epochs` header marks this cluster as superseded."""
     if (epoch := store.standing().history_id) and epoch.hex().encode() in refused:
         raise Unavailable(
-            "this node belongs to a cluster that was given up: the client has met the one that was recovered from "
-            "it. Stop this node; or restart the client, if that recovery was a mistake",
+            "this node belongs to a cluster that was superseded: the client has already used the cluster recovered "
+            "from it. Stop this node; or restart the client, if that recovery was a mistake",
             code="superseded",
         )

@@ -243,7 +243,7 @@ def _put(line: bytes) -> Operation | _Leased | Problem | None:
         row = decode_json(line)
         fields = row if isinstance(row, dict) else {}
         if "error" in fields:
-            raise Problem(400, "malformed_body", "the export broke off here and is incomplete; export again")
+            raise Problem(400, "malformed_body", "the export is truncated here; export again")
         if "end" in fields:
             return None
         _check_text(fields)
@@ -262,8 +262,8 @@ def _check_text(fields: dict[str, Any]) -> None:
         key = fields["key"]
         if isinstance(key, str) and len(key) % 4 == 0 and _BASE64.fullmatch(key):
             detail = (
-                "this is a row of etcd, whose key and value are base64; use `raftkv import --format etcd`, or rename "
-                "them to key_base64 and value_base64"
+                "this is a row in etcd's format, whose key and value are base64; use `raftkv import --format etcd`, "
+                "or rename them to key_base64 and value_base64"
             )
             raise Problem(400, "malformed_body", detail)
     for name in ("key", "value"):

@@ -108,7 +108,7 @@ class KeyResource(Resource):
             if found and found[0].lease == record.lease:
                 return record, info, found[0].left_ms
             ended = record.lease  # a put between the two reads may have given the key a new one
-        raise Unavailable("the key kept getting new leases while its time left was read; try again")
+        raise Unavailable("the key's lease kept changing while its TTL was read; try again")
 
     @writes(
         "set a key",
@@ -172,8 +172,7 @@ class KeyResource(Resource):
         outcome = await req.propose(command, timeout_s=timeout_s)
         if outcome.payload is None:
             raise OutcomeUnknown(
-                "this request was already carried out, but whether its condition held is no longer known; "
-                "read the key",
+                "this request was already applied, but whether its condition held is no longer known; read the key",
                 code="outcome_forgotten",
                 retryable=False,
             )
@@ -205,7 +204,7 @@ def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
     """
     query = Query(text, limits_of((*READ, "left")))
     if query.flag("left") and "revision" in query:
-        raise Problem(400, "bad_parameter", "older revisions have no time left; give either left or revision")
+        raise Problem(400, "bad_parameter", "older revisions have no remaining TTL; give either left or revision")
     return read_options(query), query.flag("left")
 
 
@@ -288,7 +287,7 @@ def _precondition_failed(req: Request, present: Record | RequestError | None) ->
     elif present is None:
         detail = "the key does not exist"
     elif req.text_field(b"if-match").startswith("W/"):
-        detail = "If-Match never matches a weak ETag; a proxy that compresses answers adds the W/, so remove it"
+        detail = "If-Match never matches a weak ETag; a proxy that compresses responses adds the W/, so remove it"
     elif b"if-match" in req.fields:
         detail = f"the key is at revision {present.mod_revision}, not at the requested one"
     else:

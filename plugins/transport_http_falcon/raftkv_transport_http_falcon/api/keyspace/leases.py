@@ -159,5 +159,5 @@ def _row(lease: Lease) -> dict[str, Any]:
 
 def _lease_not_found(lease: int) -> Problem:
     return Problem(
-        404, "lease_not_found", f"lease {lease_id(lease)} does not exist; it has ended, or was never granted"
+        404, "lease_not_found", f"lease {lease_id(lease)} does not exist; it expired, was revoked, or never existed"
     )

@@ -129,7 +129,7 @@ class RangeResource(Resource):
             if error.code != "too_large":
                 raise
             what = str(error).removesuffix("; take it in parts")
-            detail = f"{what}; remove it in parts with limit=1000, and repeat that while the answer has more=true"
+            detail = f"{what}; remove it in parts with limit=1000, and repeat that while the response has more=true"
             raise Problem(413, "too_large", detail) from None
         resp.set_header("raftkv-revision", str(outcome.revision))
         answer: dict[str, Any] = {"revision": outcome.revision}

@@ -98,7 +98,7 @@ class LockResource(Resource):
     async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
         query = req.query()
         if "lease" not in query:
-            raise Problem(400, "bad_parameter", "give the lease of the claim, from the answer to POST: ?lease=5d1c")
+            raise Problem(400, "bad_parameter", "give the lease of the claim, from the response to POST: ?lease=5d1c")
         if not await req.store.claims(self.KIND).release(_name(name), read_lease(query.text("lease"))):
             raise Problem(404, "claim_not_found", "there is no such claim; it has expired, or was already released")
         resp.status = 204

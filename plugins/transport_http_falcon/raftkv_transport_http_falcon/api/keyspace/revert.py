@@ -75,7 +75,7 @@ class RevertResource(Resource):
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)
         if "revision" not in query:
-            raise Problem(400, "bad_parameter", "give the revision of the difference that GET showed: revision=…")
+            raise Problem(400, "bad_parameter", "give the revision of the diff that GET returned: revision=…")
         timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
         try:
             part = await _read_part(req)
@@ -148,10 +148,10 @@ async def _is_retry(req: Request, idempotency_key: bytes | None, timeout_s: floa
 
 
 def _outcome_lost_error() -> Problem:
-    detail = "an earlier attempt was applied, but its result is lost; look at the keys"
+    detail = "an earlier attempt was applied, but its result is lost; read the keys"
     return Problem(504, "outcome_forgotten", detail, outcome="unknown")
 
 
 def _conflict_error(part: RevertPart, what: str) -> Problem:
-    detail = f"{what} was changed after revision {part.revision}; look at the difference again"
+    detail = f"{what} was changed after revision {part.revision}; preview the revert again"
     return Problem(412, "precondition_failed", detail)

@@ -49,7 +49,7 @@ class SearchResource(Resource):
             raise Problem(400, "bad_parameter", "give the text to look for: ?contains=timeout")
         folder = (query.get("folder") or b"") if "folder" in query else start
         if not start.startswith(folder):
-            raise Problem(400, "bad_parameter", "folder must be a beginning of prefix")
+            raise Problem(400, "bad_parameter", "the parameter prefix must start with the parameter folder")
         limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
         last, in_values = query.get("after"), query.flag("values")
         rest = (start, end) if last is None else continued(start, end, last, reverse=False)

@@ -207,8 +207,8 @@ async def take_address(store: Store, node_id: str, address: str, role: str, *, t
     plan = plan_join(await _members(store), node_id, address, role)
     if isinstance(plan, Wait):
         raise Unavailable(
-            f"nothing was changed: the member at {plan.address} is being replaced. If that does not end, start its "
-            "node, or remove the former member with `raftkv members remove`"
+            f"nothing was changed: the member at {plan.address} is being replaced. If that does not finish, start "
+            "its node, or remove the former member with `raftkv members remove`"
         )
     await store.add_member(Member(node_id, address, is_observer=plan.is_observer), timeout_s=timeout_s)
     for each in await _members(store):

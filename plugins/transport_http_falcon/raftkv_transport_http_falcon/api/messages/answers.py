@@ -71,7 +71,7 @@ def wants_msgpack(req: Request) -> bool:
             return False
     if any(media_type.startswith(("text/", "*")) for media_type in types):
         return False  # a browser, or a client with a careless default
-    raise Problem(406, "not_acceptable", f"the answer is available as {JSON} or {MSGPACK}")
+    raise Problem(406, "not_acceptable", f"the response is only available as {JSON} or {MSGPACK}")
 
 
 def respond(req: Request, resp: falcon.asgi.Response, document: Mapping[str, Any]) -> None:
