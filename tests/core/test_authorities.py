@@ -50,7 +50,7 @@ def shake_hands(client, host="node"):
 
 
 @pytest.mark.parametrize("make", CLIENTS.values(), ids=CLIENTS)
-def test_only_the_strict_checks_of_a_named_authority_are_off(make):
+def test_explicit_ca_disables_only_the_strict_x509_checks(make):
     """Another authority and another host are still refused."""
     shake_hands(make("ca.pem"))
     for client, host in [(make("other.pem"), "node"), (make("ca.pem"), "elsewhere")]:

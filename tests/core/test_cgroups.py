@@ -20,7 +20,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
-def test_limit_is_read(tmp_path, case):
+def test_lowest_cgroup_limit_up_to_the_root_applies(tmp_path, case):
     """The lowest limit on the way to the root counts."""
     group, root, kind, files, cores = case
     mount = f"37 36 0:33 {root} {tmp_path} rw shared:9 - {kind} cgroup rw"
@@ -33,7 +33,7 @@ def test_limit_is_read(tmp_path, case):
 @pytest.mark.parametrize(
     ("limit", "workers", "expected"), [(inf, 0, (8, 1_000)), (1.5, 0, (2, 4_000)), (1, 3, (3, 1_000))]
 )
-def test_fewer_workers_take_as_many_connections(monkeypatch, limit, workers, expected):
+def test_fewer_workers_keep_the_total_connection_limit(monkeypatch, limit, workers, expected):
     """A number of workers that the operator has set stays."""
     monkeypatch.setattr(system, "visible_cores", lambda: 64)
     monkeypatch.setattr(system, "cpu_limit", lambda: limit)
@@ -42,7 +42,7 @@ def test_fewer_workers_take_as_many_connections(monkeypatch, limit, workers, exp
     assert (settings.worker_count, settings.connections_max) == expected
 
 
-def test_a_plugins_settings_may_be_frozen(monkeypatch):
+def test_frozen_plugin_settings_follow_the_cgroup_limit(monkeypatch):
     """Its transport starts, and follows the limit too."""
 
     class FrozenSettings(ListenerSettings, frozen=True):
@@ -70,7 +70,7 @@ def test_default_connections_do_not_depend_on_the_number_of_workers(monkeypatch,
         assert settings.workers * settings.connections_max == 12_800
 
 
-def test_fewer_workers_take_as_many_streams_and_watches(monkeypatch):
+def test_fewer_workers_keep_the_total_stream_and_watch_limits(monkeypatch):
     """Two workers on etcd's port have the limits of eight."""
     from raftkv_transport_etcd.plugin import EtcdSettings
 

@@ -34,7 +34,7 @@ async def following_in_a_task(store, prefix=b"app/", **options):
 
 
 @on_a_loop
-async def test_changes_that_were_not_handled_come_again():
+async def test_unhandled_changes_are_redelivered():
     """The first run begins now, and never sees its own position."""
     store = MachineStore()
     store.put(b"old", b"")
@@ -51,7 +51,7 @@ async def test_changes_that_were_not_handled_come_again():
 
 
 @on_a_loop
-async def test_a_change_costs_no_write(monkeypatch):
+async def test_position_is_not_saved_for_every_change(monkeypatch):
     """Only the start and the first change are saved within the interval."""
     monkeypatch.setattr(following, "SAVE_INTERVAL_S", 3_600)
     store = MachineStore()
@@ -63,7 +63,7 @@ async def test_a_change_costs_no_write(monkeypatch):
 
 
 @on_a_loop
-async def test_a_quiet_prefix_is_no_gap():
+async def test_idle_prefix_survives_compaction_without_a_gap():
     """Its position moves on, even past a compaction of the newest revision."""
     store = MachineStore()
     async with following_in_a_task(store):
@@ -77,7 +77,7 @@ async def test_a_quiet_prefix_is_no_gap():
 
 
 @on_a_loop
-async def test_a_gap_is_told():
+async def test_gap_is_reported_without_losing_concurrent_changes():
     """With `on_gap`, a change during that call is not lost."""
     store = MachineStore()
     for key in (POSITION, b"app/missed", b"other"):

@@ -10,7 +10,7 @@ import pytest
 from raftkv_core import system
 
 
-def test_only_a_share_without_full_sync_gets_a_plain_one():
+def test_plain_fsync_is_used_only_if_full_sync_is_unsupported():
     """A disk's error stays an error."""
     control = mock.Mock(**{"fcntl.side_effect": [OSError(errno.ENOTSUP, "share"), OSError(errno.EIO, "disk")]})
     with mock.patch.multiple(system, sys=mock.Mock(platform="darwin"), fcntl=control, os=mock.DEFAULT) as fakes:

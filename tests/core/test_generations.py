@@ -38,14 +38,14 @@ def _names(directory: Path) -> set[str]:
     return {path.name for path in directory.iterdir()}
 
 
-def test_a_store_is_made_once(tmp_path: Path) -> None:
+def test_first_open_creates_the_store_and_the_second_reuses_it(tmp_path: Path) -> None:
     """The first opening creates it, the second finds it."""
     assert opened(tmp_path / "new").number == 1
     again = Generations(tmp_path / "new", name="mine", engine="1")
     assert (again.open(lambda _folder: pytest.fail("made twice")) / "data").read_text() == "first"
 
 
-def test_a_store_stays_while_somebody_holds_it(tmp_path: Path) -> None:
+def test_old_generation_stays_while_a_reader_holds_it(tmp_path: Path) -> None:
     """A reader's folder outlives later stores, and the first `tidy` after the reader has closed removes it."""
     generations = opened(tmp_path)
     reader = held(tmp_path)
@@ -73,7 +73,7 @@ def test_an_engine_can_create_files_when_it_closes_an_old_store(tmp_path: Path) 
     assert _names(tmp_path) == {"CURRENT", "generation-2"}
 
 
-def test_a_reader_on_its_way_in_gets_a_whole_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reader_racing_with_a_switch_gets_the_new_generation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If the store is replaced between reading CURRENT and taking the hold, the reader holds the new one."""
     from raftkv_core import generations as module
 
@@ -91,7 +91,7 @@ def test_a_reader_on_its_way_in_gets_a_whole_store(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("opening", [opened, held], ids=["the writer", "a reader"])
-def test_what_another_engine_wrote_is_refused(opening: Callable[..., object], tmp_path: Path) -> None:
+def test_store_of_another_engine_is_refused(opening: Callable[..., object], tmp_path: Path) -> None:
     """The message names both, and nothing is removed."""
     opened(tmp_path)
     with pytest.raises(
@@ -102,7 +102,7 @@ def test_what_another_engine_wrote_is_refused(opening: Callable[..., object], tm
 
 
 @pytest.mark.parametrize("opening", [opened, held], ids=["the writer", "a reader"])
-def test_a_store_that_is_gone_is_damage(opening: Callable[..., object], tmp_path: Path) -> None:
+def test_missing_current_generation_is_reported_as_corruption(opening: Callable[..., object], tmp_path: Path) -> None:
     """A CURRENT without its store is neither a new directory nor a reason to remove others."""
     opened(tmp_path)
     (tmp_path / "generation-1").rename(tmp_path / "generation-7")
@@ -111,7 +111,7 @@ def test_a_store_that_is_gone_is_damage(opening: Callable[..., object], tmp_path
     assert _names(tmp_path) == {"CURRENT", "generation-7"}
 
 
-def test_a_reader_needs_a_store(tmp_path: Path) -> None:
+def test_reader_without_a_store_is_told_to_start_the_node(tmp_path: Path) -> None:
     """Before a store exists, the error tells the reader to start the node first."""
     with pytest.raises(StorageError, match="start its node first"):
         held(tmp_path / "nothing")

@@ -67,7 +67,9 @@ def example(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PluginE
     sys.modules.pop("raftkv_visits", None)
 
 
-def test_the_example_answers_as_its_page_shows(served: Any, install: Any, example: PluginEntryPoint) -> None:
+def test_documented_example_returns_the_documented_responses(
+    served: Any, install: Any, example: PluginEntryPoint
+) -> None:
     """Each request in the documentation gets the answer shown there."""
     install(example)
     (block,) = (block for block in blocks(PAGE) if "test_added_routes" in block.argument)
@@ -80,7 +82,7 @@ def test_the_example_answers_as_its_page_shows(served: Any, install: Any, exampl
         assert answer.headers["content-type"] == "application/json"
 
 
-def test_own_headers_replace_those_of_every_answer(served: Any, install: Any, example: PluginEntryPoint) -> None:
+def test_route_header_replaces_the_default_header(served: Any, install: Any, example: PluginEntryPoint) -> None:
     """A header that a route sets is sent once, and the other standard headers remain."""
     install(example)
     with served.connect() as connection:
@@ -91,7 +93,9 @@ def test_own_headers_replace_those_of_every_answer(served: Any, install: Any, ex
     assert b"raftkv-node: node1" in head
 
 
-def test_added_routes_are_described(served: Any, install: Any, example: PluginEntryPoint) -> None:
+def test_added_routes_appear_in_openapi_and_in_404_responses(
+    served: Any, install: Any, example: PluginEntryPoint
+) -> None:
     """The OpenAPI document has their docstrings and parameters, and a 404 lists them, too."""
     install(example)
     described = served.get("/openapi.json").json()["paths"]["/visits/{page}"]
@@ -104,7 +108,9 @@ def test_added_routes_are_described(served: Any, install: Any, example: PluginEn
     assert route_labels(["/visits/{page}"])[-1] == "http:/visits/{page}"
 
 
-def test_added_routes_have_the_same_gate_and_errors(served: Any, install: Any, example: PluginEntryPoint) -> None:
+def test_added_routes_share_origin_checks_and_error_handling(
+    served: Any, install: Any, example: PluginEntryPoint
+) -> None:
     """Cross-site POSTs of browsers are refused, and errors of the store become problem documents."""
     install(example)
     served.request("POST", "/visits/a", b"", {"Origin": "http://evil"}).assert_problem(403, "cross_origin")
@@ -167,13 +173,13 @@ class TestFalconFeatures:
             b"set-cookie: b=2",
         ]
 
-    def test_a_body_is_read_and_a_callback_runs(self, served: Any) -> None:
+    def test_route_can_read_media_and_schedule_a_callback(self, served: Any) -> None:
         """`get_media` and `schedule` work, and HEAD keeps the length that the route states."""
         assert served.request("POST", "/features/a", b"[1]", {"Content-Type": "application/json"}).json() == [1]
         wait_for(lambda: Features.happened == ["scheduled"], "the callback")
         assert served.request("HEAD", "/features/a").headers["content-length"] == "5"
 
-    def test_events_flow_until_the_client_leaves(self, served: Any) -> None:
+    def test_event_generator_is_closed_when_the_client_disconnects(self, served: Any) -> None:
         """The generator is then closed."""
         with served.connect() as connection:
             connection.sendall(b"GET /features/events HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
@@ -183,7 +189,7 @@ class TestFalconFeatures:
         assert b"content-type: text/event-stream" in received
         wait_for(lambda: Features.happened == ["ended"], "the end of the generator")
 
-    def test_a_stream_that_fails_is_cut_off(self, served: Any) -> None:
+    def test_failed_stream_ends_without_the_last_chunk(self, served: Any) -> None:
         """The client sees that the last chunk is missing."""
         with served.connect() as connection:
             connection.sendall(b"GET /features/broken HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n")
@@ -218,7 +224,7 @@ class TestRights:
     def served(self, serve: Callable[..., Any]) -> Any:
         return serve(access="names")
 
-    def test_the_declared_right_is_required(self, served: Any, install: Any) -> None:
+    def test_route_requires_its_declared_permission(self, served: Any, install: Any) -> None:
         """`req.store` is limited to the caller."""
         plain, secrets = f"{__name__}:Plain", f"{__name__}:Secrets"
         install(plugin("p", ("/old", plain), ("/figures", plain, "metrics"), ("/secrets/{key}", secrets, "any")))
@@ -235,7 +241,7 @@ class TestRights:
         with pytest.raises(ValueError, match="admin, metrics or any"):
             HttpRoute("/open", plain, "open")
 
-    def test_a_stream_ends_with_the_right(self, served: Any, install: Any) -> None:
+    def test_stream_closes_when_the_permission_is_revoked(self, served: Any, install: Any) -> None:
         """The stream ends even if the route does not use the caller's store."""
         install(plugin("p", ("/secrets/{key}", f"{__name__}:Secrets")))
         token = served.add_name("leaving", admin=True)["Authorization"]
@@ -263,7 +269,7 @@ class TestFiles:
             (tmp_path / name).write_text(name)
         return tmp_path / "pages"
 
-    def test_only_the_folders_files_are_served(self, served: Any, install: Any, folder: Path) -> None:
+    def test_only_files_in_the_static_directory_are_served(self, served: Any, install: Any, folder: Path) -> None:
         """They have their type and a strict policy, and the management listener has none of them."""
         install(plugin("p", ("/guide/", folder)))
         page, script = served.get("/guide/"), served.get("/guide/lib/a.js")
@@ -283,7 +289,7 @@ class TestFiles:
         assert served.get("/guide").headers["location"] == "guide/"
 
     @pytest.mark.parametrize("is_home", [True, False])
-    def test_only_browsers_are_led_home(self, served: Any, install: Any, folder: Path, is_home: bool) -> None:
+    def test_root_path_redirects_only_browsers(self, served: Any, install: Any, folder: Path, is_home: bool) -> None:
         """Other clients get at `/` what they get without the plugin."""
         install(plugin("p", ("/guide/", folder, is_home)))
         answer = served.get("/", Accept="text/html,*/*;q=0.8")
@@ -292,7 +298,7 @@ class TestFiles:
         assert served.get("/", **served.add_name("any")).body == b"404 Not Found"
         assert served.get("/other", Accept="text/html").status == 401
 
-    def test_files_cannot_cover_a_route(self, served: Any, install: Any, folder: Path, caplog: Any) -> None:
+    def test_static_files_cannot_shadow_a_route(self, served: Any, install: Any, folder: Path, caplog: Any) -> None:
         """The log says why they are not served."""
         wrong = [("/metrics/", folder), ("/v1/", folder), ("/guide", folder), ("/empty/", folder / "lib")]
         install(*(plugin(f"p{number}", each) for number, each in enumerate(wrong)))
@@ -301,7 +307,9 @@ class TestFiles:
         assert served.get("/metrics").status == 401
 
 
-def test_a_wrong_plugin_is_nobody_elses_trouble(served: Any, install: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_broken_plugin_is_logged_and_does_not_affect_others(
+    served: Any, install: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     """The log names a broken plugin and the reason, and the others work. A disabled plugin is ignored."""
     plain = f"{__name__}:Plain"
     sys.modules.setdefault(__name__, sys.modules[Plain.__module__])

@@ -32,7 +32,7 @@ def line(number: int, value: str = "v") -> bytes:
 
 
 class TestExport:
-    def test_every_key_is_a_line(self, serve: Callable[..., Any]) -> None:
+    def test_export_returns_one_line_per_key_in_order(self, serve: Callable[..., Any]) -> None:
         """Rows come in order, across pages. The end line has their number and revision."""
         served = serve(page_rows_max=10)
         served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(2_500)}))
@@ -41,7 +41,9 @@ class TestExport:
         assert rows[6] == {"key": "k0006", "value": "v", "create_revision": 7, "mod_revision": 7, "version": 1}
         assert last == {"end": True, "revision": 2_500, "rows": 2_500}
 
-    def test_it_is_of_one_revision(self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_export_excludes_concurrent_writes(
+        self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """Keys written during an export are not in it."""
         served = serve(page_bytes_max=64 << 10)
         store = served.store
@@ -70,21 +72,23 @@ class TestExport:
             ("revision=1&level=stale", ["a1"]),
         ],
     )
-    def test_what_lists_can(self, served: Any, query: str, expected: list[str]) -> None:
+    def test_export_accepts_list_parameters_except_paging(self, served: Any, query: str, expected: list[str]) -> None:
         """An export takes the parameters of a list, except those for pages."""
         served.call(lambda: served.store.set_up(a1=b"1", a2=b"2", b1=b"3"))
         rows, last = export(served, query)
         assert [row["key"] for row in rows] == expected
         assert last["rows"] == len(expected)
 
-    def test_what_is_wrong_is_a_status(self, served: Any) -> None:
+    def test_error_before_the_first_line_sets_the_status(self, served: Any) -> None:
         """Errors before the first line are reported by the status."""
         served.get("/v1/export?limit=1").assert_problem(400, "unknown_parameter")
         served.get("/v1/export?revision=9").assert_problem(400, "future_revision")
         served.store.error = Unavailable("no leader")
         served.get("/v1/export").assert_problem(503, "unavailable")
 
-    def test_half_of_it_looks_like_half(self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_compaction_during_an_export_ends_it_with_an_error_line(
+        self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """If the revision is compacted meanwhile, the last line reports the error, and the body has no end."""
         served = serve()
         store = served.store
@@ -105,7 +109,7 @@ class TestExport:
         assert b'"end"' not in received
         assert not received.endswith(b"0\r\n\r\n"), "a chunked body without its last chunk"
 
-    def test_half_of_it_is_an_error_in_http_1_0(self, served: Any) -> None:
+    def test_truncated_export_is_detectable_in_http_1_0(self, served: Any) -> None:
         """nginx speaks HTTP/1.0 by default, where a closed connection looks like the end of the body."""
         served.call(lambda: served.store.set_up(**{f"k{number:03}": b"v" * 100_000 for number in range(200)}))
         assert served.raw(b"GET /v1/export?prefix=k00 HTTP/1.0\r\n\r\n").endswith(b'"rows":10}\n')
@@ -118,7 +122,9 @@ class TestExport:
 
     @pytest.mark.parametrize("version", [b"1.1", b"1.0"])
     @pytest.mark.parametrize("event", ["half-closed at once", "half-closed later", "the node stops"])
-    def test_it_ends_whole(self, serve: Callable[..., Any], version: bytes, event: str) -> None:
+    def test_export_completes_after_a_half_close_or_shutdown(
+        self, serve: Callable[..., Any], version: bytes, event: str
+    ) -> None:
         """A client that closes its sending side gets the whole export, and so does one whose node stops."""
         served = serve(page_bytes_max=1 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number:03}": b"v" * 100_000 for number in range(100)}))
@@ -143,7 +149,7 @@ class TestExport:
 
 
 class TestLoad:
-    def test_an_export_is_a_load(self, serve: Callable[..., Any]) -> None:
+    def test_any_export_can_be_imported(self, serve: Callable[..., Any]) -> None:
         """An export with any keys, values and content types can be imported."""
         one, other = serve(), serve()
         one.request("PUT", "/v1/kv/%FF%0A", b"\x00\xff", {"Content-Type": "image/png"})
@@ -158,7 +164,7 @@ class TestLoad:
             assert (here.body, here.headers["content-type"]) == (there.body, there.headers["content-type"])
 
     @pytest.mark.long
-    def test_a_body_of_any_length(self, serve: Callable[..., Any]) -> None:
+    def test_import_may_exceed_the_body_limit(self, serve: Callable[..., Any]) -> None:
         """An import may be larger than the limit for all bodies, with Content-Length or chunked."""
         served = serve(body_bytes_max=2 << 20, bodies_bytes_max=4 << 20)
         value = "v" * 10_000
@@ -175,7 +181,7 @@ class TestLoad:
         body = b'\xef\xbb\xbf{"key":"a","value":"1"}\n{"key":"b","value":"2","lease":"5d"}\n'
         assert load(served, body).json() == {"revision": 1, "written": 1, "skipped": 1}
 
-    def test_the_last_line_needs_no_end(self, served: Any) -> None:
+    def test_import_accepts_blank_lines_and_a_missing_final_newline(self, served: Any) -> None:
         """Empty lines and CR LF are accepted. Without any rows, the answer has the current revision."""
         body = b'{"key":"a","value":"1"}\r\n\n{"key":"b","value":"2"}'
         assert load(served, body).json()["written"] == 2
@@ -201,7 +207,9 @@ class TestLoad:
             (b"[" * 100_000, 400, "malformed_body", ""),
         ],
     )
-    def test_a_bad_line_is_named(self, served: Any, bad: bytes, status: int, code: str, detail: str) -> None:
+    def test_invalid_line_is_reported_after_earlier_lines_are_written(
+        self, served: Any, bad: bytes, status: int, code: str, detail: str
+    ) -> None:
         """The error names the line and the cause. All lines before it are written, so the import can continue
         there."""
         before = b"".join(line(number) for number in range(300))
@@ -213,7 +221,7 @@ class TestLoad:
         assert detail in problem["detail"]
         assert served.get("/v1/kv?count&limit=0").json()["count"] == 300
 
-    def test_a_failure_says_how_far_it_got(self, served: Any) -> None:
+    def test_failed_import_reports_progress_and_can_be_repeated(self, served: Any) -> None:
         """After a failure of the store, repeating the same import completes it."""
         body = b"".join(line(number) for number in range(700))
         served.store.on_moved.append(lambda: setattr(served.store, "error", Overloaded("busy")))
@@ -245,13 +253,15 @@ class TestLoad:
             ({"Raftkv-Only-Changes": "yes"}, 400, "bad_parameter"),
         ],
     )
-    def test_what_it_does_not_take(self, served: Any, headers: dict[str, str], status: int, code: str) -> None:
+    def test_unsupported_import_is_refused_before_the_body_is_read(
+        self, served: Any, headers: dict[str, str], status: int, code: str
+    ) -> None:
         """Unsupported requests are refused before a line is read."""
         load(served, line(1), **headers).assert_problem(status, code)
         load(served, line(1), path="/v1/import?prefix=a").assert_problem(400, "unknown_parameter")
         assert served.store.revision == 0
 
-    def test_nobody_sends_for_nothing(self, serve: Callable[..., Any], tmp_path: Any) -> None:
+    def test_refused_import_gets_no_100_continue(self, serve: Callable[..., Any], tmp_path: Any) -> None:
         """With `Expect: 100-continue`, the client is only asked to send a body that will be read."""
         tokens = tmp_path / "tokens"
         tokens.write_text("secret\n")
@@ -268,7 +278,7 @@ class TestLoad:
             client.sendall(line(1))
             assert read_all(client).startswith(b"HTTP/1.1 200 ")
 
-    def test_requests_before_and_behind_it(self, served: Any) -> None:
+    def test_requests_pipelined_around_an_import_stay_in_order(self, served: Any) -> None:
         """Pipelined requests around an import are answered in order."""
         get = b"GET /v1/kv/k000001 HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
         head = b"POST /v1/import HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n"
@@ -323,7 +333,7 @@ def sender(serve: Callable[..., Any]) -> Iterator[Callable[..., tuple[Any, Sende
 
 
 class TestPace:
-    def test_a_fast_client_is_held_back(self, sender: Callable[..., Any]) -> None:
+    def test_busy_store_applies_backpressure_to_an_import(self, sender: Callable[..., Any]) -> None:
         """While the store is busy, the node stops reading from the client, and no data is lost."""
         served, client = sender()
         served.call(served.store.hold)
@@ -340,7 +350,7 @@ class TestPace:
         assert answer.startswith(b"HTTP/1.1 200 "), answer
         assert json.loads(answer.partition(b"\r\n\r\n")[2])["written"] == served.store.record(b"k000001").version
 
-    def test_a_silent_client_is_told(self, sender: Callable[..., Any]) -> None:
+    def test_stalled_import_gets_408_with_its_progress(self, sender: Callable[..., Any]) -> None:
         """The client gets status 408 after `body_timeout_s`, with the number of written lines."""
         _served, client = sender(body_timeout_s=0.2)
         client.send(line(1) + line(2) + b'{"key":')
@@ -350,7 +360,7 @@ class TestPace:
         problem = json.loads(answer.partition(b"\r\n\r\n")[2])
         assert (problem["code"], problem["line"], problem["written"]) == ("body_timeout", 3, 2)
 
-    def test_waiting_for_the_store_is_no_silence(self, sender: Callable[..., Any]) -> None:
+    def test_backpressure_does_not_trigger_the_body_timeout(self, sender: Callable[..., Any]) -> None:
         """A client that is held back for longer than `body_timeout_s` is not refused."""
         served, client = sender()
         served.call(served.store.hold)
@@ -362,7 +372,7 @@ class TestPace:
         client.socket.sendall(b"0\r\n\r\n")
         assert client.socket.recv(65536).startswith(b"HTTP/1.1 200 ")
 
-    def test_half_a_line_is_none(self, sender: Callable[..., Any]) -> None:
+    def test_disconnect_discards_an_incomplete_line(self, sender: Callable[..., Any]) -> None:
         """If the client disconnects, only complete lines are written, and the next import has a free place."""
         served, client = sender()
         client.send(line(1) + b'{"key":"k2","value":"1"}')
@@ -371,7 +381,7 @@ class TestPace:
         assert [served.store.value(key) for key in (b"k000001", b"k2")] == [b"v", None]
         wait_for(lambda: served.connections() == 0, "the end of the connection")
 
-    def test_too_many_at_once(self, serve: Callable[..., Any]) -> None:
+    def test_ninth_concurrent_import_gets_a_retryable_error(self, serve: Callable[..., Any]) -> None:
         """Imports take memory, so a worker refuses the ninth with a retryable error. Other writes continue."""
         served = serve()
         senders = [Sender(served) for _ in range(8)]
@@ -384,7 +394,7 @@ class TestPace:
             each.socket.close()
         assert load(served, line(1)).status == 200
 
-    def test_a_refused_client_may_go_on_sending(self, served: Any) -> None:
+    def test_client_that_keeps_sending_still_receives_the_refusal(self, served: Any) -> None:
         """The client still gets the reason."""
         body = b"[]\n" + b"".join(line(number, "v" * 1_000) for number in range(4_000))
         problem = load(served, body).json()
@@ -392,7 +402,7 @@ class TestPace:
 
 
 @pytest.mark.long
-def test_out_of_gunicorn_and_into_it(gunicorn: Callable[..., Any]) -> None:
+def test_real_workers_export_and_import_more_than_the_body_limit(gunicorn: Callable[..., Any]) -> None:
     """Real workers export and import more data than a normal body may have."""
     one, other = gunicorn(), gunicorn()
     value = "v" * 1_000
@@ -406,7 +416,7 @@ def test_out_of_gunicorn_and_into_it(gunicorn: Callable[..., Any]) -> None:
 
 
 @pytest.mark.long
-def test_a_load_does_not_hold_up_a_stop(gunicorn: Callable[..., Any]) -> None:
+def test_shutdown_aborts_an_import_and_reports_its_progress(gunicorn: Callable[..., Any]) -> None:
     """A stop ends the import, and the error says how much was written."""
     server = gunicorn(graceful_timeout_s=60.0)
     client = Sender(server)

@@ -14,7 +14,7 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 
 @pytest.mark.parametrize("kind", ["locks", "elections"])
-def test_one_holds_and_the_next_one_waits(served: Any, kind: str) -> None:
+def test_waiter_gets_the_released_lock_with_a_higher_token(served: Any, kind: str) -> None:
     """All clients can see the holder. The waiter gets the lock next, with a higher token."""
     first = served.request("POST", f"/v1/{kind}/a%2Fb?ttl_s=60&holder=anna").json()
     assert (first["name"], first["holder"], first["address"], first["ttl_s"]) == ("a/b", "anna", "127.0.0.1", 60)
@@ -37,7 +37,7 @@ def test_one_holds_and_the_next_one_waits(served: Any, kind: str) -> None:
     served.request("DELETE", f"/v1/{kind}/a%2Fb?lease={first['lease']}").assert_problem(404, "claim_not_found")
 
 
-def test_who_hangs_up_does_not_wait_any_longer(served: Any) -> None:
+def test_disconnected_waiter_loses_its_claim(served: Any) -> None:
     """If a waiter disconnects, its claim is removed. Otherwise it would get the lock later, and block the others."""
     first = served.request("POST", "/v1/locks/a?ttl_s=600").json()
     with served.connect() as connection:
@@ -49,7 +49,7 @@ def test_who_hangs_up_does_not_wait_any_longer(served: Any) -> None:
     assert served.request("POST", f"/v1/locks/a?wait_s={DEADLINE_S / 2}").status == 200
 
 
-def test_who_waits_keeps_its_place_when_the_node_stops(served: Any) -> None:
+def test_waiter_with_an_idempotency_key_keeps_its_claim_at_shutdown(served: Any) -> None:
     """With an idempotency key, the client can continue elsewhere. Other claims are removed."""
     first = served.request("POST", "/v1/locks/a?ttl_s=600").json()
 
@@ -78,7 +78,7 @@ def test_who_waits_keeps_its_place_when_the_node_stops(served: Any) -> None:
         assert later.result().json()["holder"] == "later"
 
 
-def test_a_semaphore_has_places_and_no_tokens(served: Any) -> None:
+def test_semaphore_has_a_fixed_slot_count_and_no_fencing_tokens(served: Any) -> None:
     """All claims must give the same number of places."""
     served.request("POST", "/v1/semaphores/a").assert_problem(400, "bad_parameter")
     for _ in range(2):
@@ -100,7 +100,7 @@ def test_a_semaphore_has_places_and_no_tokens(served: Any) -> None:
         ("DELETE", "/v1/locks/a", "bad_parameter"),
     ],
 )
-def test_bad_input_is_named(served: Any, method: str, path: str, code: str) -> None:
+def test_invalid_lock_request_proposes_nothing(served: Any, method: str, path: str, code: str) -> None:
     """Invalid requests propose nothing."""
     served.request(method, path, b"").assert_problem(400, code)
     assert served.store.commands == []
@@ -117,7 +117,7 @@ def apply(served: Any, command: bytes) -> None:
     assert not served.call(lambda: served.store.apply(command)).status
 
 
-def test_a_name_with_too_many_keys_does_not_hide_the_others(served: Any) -> None:
+def test_lock_with_too_many_keys_does_not_hide_other_locks(served: Any) -> None:
     """Whoever may take a lock may write keys below its name. The list reports that name, and goes on."""
     keys = [b"locks/m/%d" % number for number in range(CLAIMS_MAX + 1)]
     for at in range(0, len(keys), 1_000):
@@ -129,7 +129,7 @@ def test_a_name_with_too_many_keys_does_not_hide_the_others(served: Any) -> None
     assert "delete keys below 'locks/m/'" in crowded["problem"]
 
 
-def test_large_claims_do_not_make_a_large_list(served: Any) -> None:
+def test_lock_list_stays_small_with_large_claims(served: Any) -> None:
     """A page ends when it has read enough, and shows only the beginning of each value."""
     for lease, name in enumerate(b"abcdef" + b"z" * 11, 1):
         put = commands.op_put(b"locks/%c/%x" % (name, lease), b"\1" * (1 << 20), lease=lease, ttl_ms=600_000)

@@ -68,14 +68,16 @@ def test_malformed_requests_are_400(served: Any, request_bytes: bytes) -> None:
 
 
 @pytest.mark.parametrize(("request_bytes", "status", "code"), NOT_SERVED)
-def test_requests_that_are_not_served_say_why(served: Any, request_bytes: bytes, status: int, code: str) -> None:
+def test_unsupported_requests_get_a_specific_status_and_code(
+    served: Any, request_bytes: bytes, status: int, code: str
+) -> None:
     """Valid but unsupported requests have their own status and code."""
     assert_refused(served.raw(request_bytes), status, code)
     assert served.store.commands == []
     assert_goes_on(served)
 
 
-def test_utf_8_in_a_target_as_it_stands(served: Any) -> None:
+def test_raw_utf_8_in_a_target_equals_percent_encoding(served: Any) -> None:
     """curl sends a query unencoded, which means the same as percent-encoded."""
     served.request("PUT", "/v1/kv/gr%C3%BCn", b"1")
     request = "GET /v1/kv?prefix=grü HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
@@ -86,7 +88,7 @@ def test_utf_8_in_a_target_as_it_stands(served: Any) -> None:
     assert answers(served.raw("GET /v1/kv/grün HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()))[0][2] == b"1"
 
 
-def test_utf_8_in_a_target_in_pieces(served: Any) -> None:
+def test_raw_utf_8_target_may_be_split_across_reads(served: Any) -> None:
     """The request line can be split anywhere, and other requests may come before it."""
     served.request("PUT", "/v1/kv/gr%C3%BCn", b"1")
     request = "GET /v1/kv?prefix=grü HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n".encode()
@@ -121,7 +123,7 @@ def test_early_refusals_keep_their_status(
     assert_refused(served.raw(b"PUT /v1/kv/a%b HTTP/1.1\r\n%b\r\n" % (query, HOST + header + offer)), status, code)
 
 
-def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
+def test_pipelined_upgrade_offers_are_parsed_without_recursion(served: Any) -> None:
     """The server parses each request twice, without recursion."""
     taken: list[Any] = []
     reader = Reader(SimpleNamespace(take=lambda scope, *_, **__: taken.append(scope)), served.state, served.loop, {})
@@ -129,7 +131,7 @@ def test_many_pipelined_offers_of_an_upgrade(served: Any) -> None:
     assert len(taken) == 1_000
 
 
-def test_blanks_after_header_values(served: Any) -> None:
+def test_whitespace_after_header_values_is_ignored(served: Any) -> None:
     """They are not part of the value."""
     put = b"PUT /v1/kv/a HTTP/1.1\r\nHost: localhost \r\nExpect: 100-continue \r\nTransfer-Encoding: chunked \r\n\r\n"
     assert [status for status, _, _ in answers(served.raw(put + b"1\r\nx\r\n0\r\n\r\n"))] == [100, 204]
@@ -146,7 +148,7 @@ class TestStopping:
         wait_for(lambda: served.call(lambda: [each._reader.phase for each in everyone]) == [phase], "the request")
         served.call(lambda: [each.shutdown() for each in list(everyone)])
 
-    def test_an_upload_ends_whole(self, served: Any) -> None:
+    def test_shutdown_completes_an_upload_in_progress(self, served: Any) -> None:
         """It is stored and answered, and the request after it is not."""
         with served.connect() as connection:
             self.stop_during(served, connection, self.PUT, Phase.BODY)
@@ -156,7 +158,9 @@ class TestStopping:
         assert served.store.record(b"a").value == b"1234567890"
 
     @pytest.mark.parametrize(("begun", "phase"), [(PUT, Phase.BODY), (PUT[:30], Phase.HEAD)])
-    def test_a_stalled_request_is_refused(self, serve: Callable[..., Any], begun: bytes, phase: Phase) -> None:
+    def test_shutdown_refuses_a_stalled_request_as_not_applied(
+        self, serve: Callable[..., Any], begun: bytes, phase: Phase
+    ) -> None:
         """The client learns that nothing was applied, before the process is killed."""
         served = serve(graceful_timeout_s=0.2, keepalive_s=0.1, body_timeout_s=3_600.0)
         with served.connect() as connection:
@@ -165,7 +169,7 @@ class TestStopping:
         assert (status, json.loads(body)["outcome"]) == (503, "not_applied")
 
 
-def test_a_whole_url_as_target(served: Any) -> None:
+def test_absolute_form_target_is_accepted(served: Any) -> None:
     """The absolute form, which proxies send, is the same request."""
     received = served.raw(b"GET http://anything/livez HTTP/1.1\r\n" + HOST + b"\r\n")
     assert answers(received)[0][0] == 200
@@ -174,7 +178,7 @@ def test_a_whole_url_as_target(served: Any) -> None:
 class TestHeaders:
     """Request line and headers are bounded in size, number and time."""
 
-    def test_blanks_behind_a_field(self, served: Any) -> None:
+    def test_trailing_whitespace_is_stripped_from_a_field(self, served: Any) -> None:
         """Trailing blanks are not part of the value."""
         fields = b"Host: localhost \r\nOrigin: http://localhost \r\nExpect: 100-continue \r\n"
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + fields
@@ -182,13 +186,13 @@ class TestHeaders:
         assert [status for status, _, _ in answers(chunked)] == [100, 204]
         assert served.get("/v1/kv/a").body == b"x"
 
-    def test_a_refused_head_has_no_body(self, served: Any) -> None:
+    def test_refused_head_request_gets_no_body(self, served: Any) -> None:
         """Like all answers to a HEAD, a refusal has no body."""
         refused = served.raw(b"HEAD /v1/kv/a HTTP/1.1\r\n\r\n")
         assert refused.startswith(b"HTTP/1.1 400")
         assert refused.endswith(b"\r\n\r\n")
 
-    def test_too_many_bytes(self, served: Any) -> None:
+    def test_oversized_headers_get_431(self, served: Any) -> None:
         """One huge header, a huge target or many small headers are refused with 431, and the connection closes."""
         for head in (
             b"GET /livez HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 66_000 + b"\r\n\r\n",
@@ -198,12 +202,12 @@ class TestHeaders:
             assert_refused(served.raw(head), 431, "header_too_large")
         assert_goes_on(served)
 
-    def test_as_many_bytes_as_allowed(self, served: Any) -> None:
+    def test_headers_just_below_the_size_limit_are_accepted(self, served: Any) -> None:
         """A request just below the limit is served, whatever else arrives with it."""
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"X: " + b"x" * 64_000 + b"\r\nContent-Length: 200000\r\n\r\n"
         assert answers(served.raw(head + b"v" * 200_000))[0][0] == 204
 
-    def test_too_many_headers(self, served: Any) -> None:
+    def test_more_than_100_headers_get_431(self, served: Any) -> None:
         """100 headers are accepted, 101 are refused with 431."""
         head = b"GET /livez HTTP/1.1\r\n" + HOST
         assert answers(served.raw(head + b"A: b\r\n" * 99 + b"\r\n"))[0][0] == 200
@@ -223,7 +227,7 @@ class TestHeaders:
         assert answers(served.raw(head + b"A: b\r\n" * 15 + b"\r\n"))[0][0] == 200
         assert_refused(served.raw(head + b"A: b\r\n" * 16 + b"\r\n"), 431, "header_too_large")
 
-    def test_endless_headers(self, served: Any) -> None:
+    def test_endless_header_is_refused_early(self, served: Any) -> None:
         """An endless header is refused long before it fills the memory."""
         with served.connect() as connection:
             connection.sendall(b"GET /livez HTTP/1.1\r\n" + HOST + b"X: ")
@@ -231,7 +235,7 @@ class TestHeaders:
         assert_refused(received, 431, "header_too_large")
         assert_goes_on(served)
 
-    def test_slow_headers(self, serve: Callable[..., Any]) -> None:
+    def test_slow_headers_get_408(self, serve: Callable[..., Any]) -> None:
         """Headers that do not end in time are refused with 408, however steadily they arrive."""
         served = serve(header_timeout_s=2.0)
         with served.connect() as connection:
@@ -240,7 +244,7 @@ class TestHeaders:
         assert_refused(received, 408, "header_timeout")
         assert_goes_on(served)
 
-    def test_silence(self, serve: Callable[..., Any]) -> None:
+    def test_silent_connection_is_closed(self, serve: Callable[..., Any]) -> None:
         """A silent connection is closed, and so is one that only sends line ends."""
         served = serve(header_timeout_s=0.3)
         with served.connect() as connection:
@@ -310,14 +314,14 @@ def trickle(connection: socket.socket, data: bytes) -> bytes:
 class TestBodies:
     """Bodies are bounded one by one and together, in size, overhead and time."""
 
-    def test_chunked_bodies_are_put_together(self, served: Any) -> None:
+    def test_chunked_body_is_reassembled(self, served: Any) -> None:
         """Chunks with extensions and trailers form one value."""
         request = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n"
         body = b"3;ext=1\r\nabc\r\n2\r\nde\r\n0\r\nX-Trailer: y\r\n\r\n"
         assert answers(served.raw(request, body))[0][0] == 204
         assert served.get("/v1/kv/a").body == b"abcde"
 
-    def test_chunked_bodies_are_counted(self, served: Any) -> None:
+    def test_chunked_body_is_subject_to_the_size_limit(self, served: Any) -> None:
         """A body without a length is cut off at the limit."""
         with served.connect() as connection:
             connection.sendall(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Transfer-Encoding: chunked\r\n\r\n")
@@ -326,7 +330,7 @@ class TestBodies:
         assert served.store.commands == []
         assert_goes_on(served)
 
-    def test_overhead_is_counted(self, serve: Callable[..., Any]) -> None:
+    def test_endless_chunk_extensions_and_trailers_are_refused(self, serve: Callable[..., Any]) -> None:
         """Endless chunk extensions and trailers are cut off, too."""
         served = serve(body_bytes_max=2 << 20)
         for endless in (b"1;" + b"x" * 65_534, b"X: " + b"y" * 65_000 + b"\r\n"):
@@ -338,7 +342,7 @@ class TestBodies:
                 assert answers(received)[-1][0] in (400, 413)
         assert_goes_on(served)
 
-    def test_slow_bodies(self, serve: Callable[..., Any]) -> None:
+    def test_slow_body_gets_408_and_is_not_stored(self, serve: Callable[..., Any]) -> None:
         """A body that does not end in time is refused with 408, and nothing of it is stored."""
         served = serve(body_timeout_s=0.3)
         for head in (b"Content-Length: 1000\r\n\r\n", b"Transfer-Encoding: chunked\r\n\r\n"):
@@ -349,13 +353,13 @@ class TestBodies:
         assert served.store.commands == []
         assert_goes_on(served)
 
-    def test_a_body_cut_short_is_not_stored(self, served: Any) -> None:
+    def test_truncated_body_is_not_stored(self, served: Any) -> None:
         """If a client disconnects in the middle of a value, nothing is written."""
         for head in (b"Content-Length: 10\r\n\r\n12345", b"Transfer-Encoding: chunked\r\n\r\n5\r\n12345\r\n"):
             assert served.raw(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + head) == b""
         assert served.store.commands == []
 
-    def test_all_bodies_together_are_bounded(self, serve: Callable[..., Any]) -> None:
+    def test_total_memory_of_unfinished_bodies_is_bounded(self, serve: Callable[..., Any]) -> None:
         """Many unfinished bodies cannot fill the memory. When they are gone, there is room again."""
         served = serve(body_bytes_max=2 << 20, bodies_bytes_max=4 << 20)
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 2097152\r\n\r\n"
@@ -372,7 +376,7 @@ class TestBodies:
         assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000).status == 204
         wait_for(lambda: served.state.bodies_bytes == 0, "the room of a whole one")
 
-    def test_strangers_take_no_room(self, serve: Callable[..., Any], tmp_path: Path) -> None:
+    def test_unauthenticated_requests_use_no_body_memory(self, serve: Callable[..., Any], tmp_path: Path) -> None:
         """Requests without a token are refused before their body, and bodies of health checks are not read, so
         neither uses the common limit."""
         (tmp_path / "tokens").write_text("good")
@@ -389,7 +393,7 @@ class TestBodies:
             good = {"Authorization": "Bearer good"}
             assert served.request("PUT", "/v1/kv/a", b"x" * 1_000_000, good).status == 204
 
-    def test_expect_continue(self, served: Any) -> None:
+    def test_expect_header_gets_100_continue_or_an_early_refusal(self, served: Any) -> None:
         """The client is told to continue, or refused before it sends the body."""
         with served.connect() as connection:
             connection.sendall(
@@ -401,7 +405,7 @@ class TestBodies:
         too_much = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Expect: 100-continue\r\nContent-Length: 9999999\r\n\r\n"
         assert_refused(served.raw(too_much), 413, "value_too_large")
 
-    def test_the_answer_arrives_though_the_body_is_not_read(self, served: Any) -> None:
+    def test_refusal_arrives_while_the_client_is_still_sending(self, served: Any) -> None:
         """No reset destroys the refusal while the client still sends."""
         with served.connect() as connection:
             connection.sendall(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 6000000\r\n\r\n")
@@ -415,7 +419,7 @@ class TestBodies:
 class TestConnections:
     """Keep-alive, pipelining, half-closed connections, upgrades, and how many there may be."""
 
-    def test_keep_alive(self, served: Any) -> None:
+    def test_connection_is_reused_unless_the_request_closes_it(self, served: Any) -> None:
         """A connection serves many requests; HTTP/1.0 and `Connection: close` end it."""
         with served.connect() as connection:
             for _ in range(3):
@@ -451,21 +455,21 @@ class TestConnections:
                 received += connection.recv(65_536)
         assert [body for status, _, body in answers(received) if status == 200] == [b"%03d" % n for n in range(100)]
 
-    def test_a_bad_request_after_good_ones(self, served: Any) -> None:
+    def test_malformed_pipelined_request_is_refused_after_the_valid_ones(self, served: Any) -> None:
         """The valid requests are answered first, then the bad one, and the connection closes."""
         good = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 1\r\n\r\nx"
         received = served.raw(good + good + b"NONSENSE\r\n\r\n" + good)
         assert [status for status, _, _ in answers(received)] == [204, 204, 400]
         assert len(served.store.commands) == 2
 
-    def test_bytes_after_a_closing_request_are_nobodys(self, served: Any) -> None:
+    def test_data_after_connection_close_is_ignored(self, served: Any) -> None:
         """Data after `Connection: close` is neither answered nor carried out."""
         last = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Connection: close\r\nContent-Length: 1\r\n\r\nx"
         received = served.raw(last + b"PUT /v1/kv/b HTTP/1.1\r\n" + HOST + b"Content-Length: 1\r\n\r\nx")
         assert [status for status, _, _ in answers(received)] == [204]
         assert len(served.store.commands) == 1
 
-    def test_nothing_is_carried_out_after_a_last_request(self, served: Any) -> None:
+    def test_requests_after_a_closing_request_are_not_executed(self, served: Any) -> None:
         """This includes HTTP/1.0 requests, after which the connection always closes."""
         put = b"PUT /v1/kv/%b HTTP/1.0\r\nHost: 127.0.0.1\r\nConnection: keep-alive\r\nContent-Length: 1\r\n\r\nx"
         get = b"GET /livez HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
@@ -474,7 +478,7 @@ class TestConnections:
         assert len(served.store.commands) == 1
 
     @pytest.mark.long
-    def test_a_slow_reader_gets_everything(self, served: Any) -> None:
+    def test_slow_reader_gets_the_whole_response(self, served: Any) -> None:
         """This holds even if the connection closes after the answer."""
         served.request("PUT", "/v1/kv/a", b"v" * 300_000)
         with served.connect() as connection:
@@ -488,7 +492,7 @@ class TestConnections:
 
     @pytest.mark.parametrize("end", [b"", b"Connection: close\r\n"])
     @pytest.mark.long
-    def test_a_slow_reader_of_tls_is_waited_for(self, serve: Callable[..., Any], end: bytes) -> None:
+    def test_slow_tls_reader_does_not_count_as_idle(self, serve: Callable[..., Any], end: bytes) -> None:
         """The connection does not count as idle while the client reads."""
         served = serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE, keepalive_s=0.05, page_bytes_max=16 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number:02d}": b"v" * (1 << 20) for number in range(16)}))
@@ -565,7 +569,7 @@ class TestConnections:
         wait_for(lambda: served.connections() == 0, "its end")
         assert served.store.commands == []
 
-    def test_a_connection_that_waited_long_gets_only_a_read(self, served: Any, monkeypatch: Any) -> None:
+    def test_long_queued_connection_may_only_read(self, served: Any, monkeypatch: Any) -> None:
         """Its writes may be older than the store promises, as after a worker was replaced."""
         monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
         rest = b" HTTP/1.1\r\n" + HOST + b"Content-Length: 20000\r\n\r\n" + bytes(20_000)
@@ -592,13 +596,13 @@ class TestConnections:
             assert [status for status, _headers, _body in answers(read_all(connection))] == statuses
         assert (len(served.store.commands), served.call(lambda: served.state.bodies_bytes)) == (not closes, 0)
 
-    def test_half_closed_clients_get_their_answer(self, served: Any) -> None:
+    def test_half_closed_client_gets_its_response(self, served: Any) -> None:
         """A client may shut down its sending side after the request."""
         received = served.raw(b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + b"Content-Length: 1\r\n\r\nx")
         assert answers(received)[0][0] == 204
 
     @pytest.mark.parametrize("split", [False, True])
-    def test_upgrades_are_not_taken_up(self, served: Any, split: bool) -> None:
+    def test_upgrade_offer_is_ignored(self, served: Any, split: bool) -> None:
         """Some clients offer HTTP/2 with each request. That changes nothing, and the body is read."""
         offer = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + HOST + offer + b"Content-Length: 5\r\n\r\n"
@@ -612,7 +616,7 @@ class TestConnections:
             connection.sendall(b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + offer + b"\r\n")
             assert connection.recv(65_536).endswith(b"value")
 
-    def test_a_close_beside_an_upgrade(self, served: Any) -> None:
+    def test_connection_close_is_honoured_beside_an_upgrade_offer(self, served: Any) -> None:
         """After `Connection: close, Upgrade`, the connection closes. HTTP/1.0 requests stay HTTP/1.0."""
         for line, offer in (
             (b"GET /livez HTTP/1.1\r\n" + HOST, b"Connection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n"),
@@ -626,7 +630,9 @@ class TestConnections:
             [(status, headers, _body)] = answers(received)
             assert (status, headers["connection"]) == (200, "close")
 
-    def test_a_read_ends_with_its_client(self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_read_is_cancelled_when_its_client_disconnects(
+        self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """A read is cancelled when its client disconnects. Half-closed clients get their answer, and writes
         continue."""
         monkeypatch.setattr(connection_module, "_PROBE_INTERVAL_S", 0.05)
@@ -651,12 +657,14 @@ class TestConnections:
             assert (response.status, response.read()) == (200, b"1")
         wait_for(lambda: served.store.record(b"a") is None, "the write")
 
-    def test_websocket_is_refused_as_a_path(self, served: Any) -> None:
+    def test_websocket_request_is_not_upgraded(self, served: Any) -> None:
         """The server supports no upgrades."""
         offer = b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: x\r\nSec-WebSocket-Version: 13\r\n"
         assert answers(served.raw(b"GET /ws HTTP/1.1\r\n" + HOST + offer + b"\r\n"))[0][0] == 404
 
-    def test_a_client_that_was_gone_at_once(self, served: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def test_immediate_reset_leaves_no_open_file_or_log_line(
+        self, served: Any, caplog: pytest.LogCaptureFixture
+    ) -> None:
         """Port checks connect and reset. They leave no open file and no log message."""
         assert_goes_on(served)  # the loop opens a spare file with its first connection
         files = len(list(Path("/proc/self/fd").iterdir()))
@@ -668,7 +676,7 @@ class TestConnections:
         assert not caplog.records
 
     @pytest.mark.long
-    def test_silence_before_tls(self, serve: Callable[..., Any]) -> None:
+    def test_connection_without_a_tls_handshake_counts_and_times_out(self, serve: Callable[..., Any]) -> None:
         """A connection counts before its TLS handshake, and closes in time without one."""
         tls = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}
         served = serve(**tls, connections_max=5, header_timeout_s=2.0)
@@ -688,7 +696,7 @@ class TestConnections:
         wait_for(lambda: served.connections() == 0, "the room")
         assert ask().startswith(b"HTTP/1.1 200")
 
-    def test_too_many_connections(self, serve: Callable[..., Any]) -> None:
+    def test_connections_above_the_limit_get_503(self, serve: Callable[..., Any]) -> None:
         """Above the limit, connections are answered 503 at once. When others have closed, there is room again."""
         served = serve(connections_max=5)
         held = [served.connect() for _ in range(5)]
@@ -707,7 +715,7 @@ class TestConnections:
         assert_goes_on(served)
 
     @pytest.mark.long
-    def test_a_thousand_idle_connections(self, serve: Callable[..., Any]) -> None:
+    def test_idle_connections_block_a_worker_only_while_open(self, serve: Callable[..., Any]) -> None:
         """They fill the worker, but only block it while they are open."""
         served = serve(connections_max=1_000, header_timeout_s=60.0)
         held = [served.connect() for _ in range(1_000)]

@@ -16,7 +16,7 @@ def set_state(served: Any, state: LeaderState) -> None:
     served.call(lambda: served.store.set_leader_state(state))
 
 
-def test_a_stream_outlasts_an_election_but_not_a_cut(served: Any) -> None:
+def test_stream_survives_an_election_but_not_a_partition(served: Any) -> None:
     """Its last event tells the client to retry."""
     with watching(served, "/v1/watch") as stream:
         set_state(served, LeaderState.ELECTION)
@@ -39,7 +39,7 @@ def test_a_stream_outlasts_an_election_but_not_a_cut(served: Any) -> None:
         ("POST", "/v1/semaphores/x?ttl_s=1000&holders=1&"),
     ],
 )
-def test_waiting_requests_end(served: Any, method: str, path: str) -> None:
+def test_waiting_requests_get_503_on_a_partitioned_node(served: Any, method: str, path: str) -> None:
     """Long polls, observers and waiters get 503, and not "no change" or "held" at the end of their wait."""
     if "/x" in path:
         assert served.request("POST", path.replace("after=1", "ttl_s=1000").rstrip("&")).status == 200
@@ -50,7 +50,7 @@ def test_waiting_requests_end(served: Any, method: str, path: str) -> None:
         answer.result().assert_problem(503, "no_leader")
 
 
-def test_the_changes_that_the_node_has_can_still_be_read(served: Any) -> None:
+def test_partitioned_node_still_serves_the_changes_it_has(served: Any) -> None:
     """Only a request that would have to wait is refused."""
     served.request("PUT", "/v1/kv/a", b"1")
     set_state(served, LeaderState.CUT_OFF)

@@ -62,7 +62,7 @@ def test_every_status_is_described() -> None:
     assert used <= documented, used - documented
 
 
-def test_codes_that_are_named_exist() -> None:
+def test_documented_error_codes_exist_in_the_source() -> None:
     """The code raises every error code in the reference."""
     ours = [path for package in ("raftkv_core", "raftkv_server") for path in (ROOT / package).rglob("*.py")]
     everything = "".join(path.read_text() for path in [*SOURCES, *ours])

@@ -65,7 +65,9 @@ def test_correct_files_get_no_warning(tmp_path: Path) -> None:
         ("async def process_request", "def process_request", 2, "middleware 'hello' cannot be used"),
     ],
 )
-def test_mistakes_of_a_plugin_are_named(tmp_path: Path, right: str, wrong: str, status: int, message: str) -> None:
+def test_plugin_mistakes_are_reported_as_errors_or_warnings(
+    tmp_path: Path, right: str, wrong: str, status: int, message: str
+) -> None:
     """A mistake that stops the node is an error, and any other a warning."""
     found, text = check(tmp_path, PLUGIN.replace(right, wrong, 1))
     assert found == status
@@ -89,7 +91,7 @@ def test_unusable_settings_of_gunicorn_are_refused(tmp_path: Path, gunicorn: str
     assert message in text
 
 
-def test_gunicorns_variable_gets_a_warning(tmp_path: Path) -> None:
+def test_gunicorn_cmd_args_causes_a_warning(tmp_path: Path) -> None:
     """GUNICORN_CMD_ARGS is not ignored silently."""
     assert "warning: GUNICORN_CMD_ARGS is ignored" in check(tmp_path, GUNICORN_CMD_ARGS="--workers 3")[1]
 

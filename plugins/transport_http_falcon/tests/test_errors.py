@@ -23,7 +23,7 @@ RAISED = [
 
 
 @pytest.mark.parametrize(("error", "status", "code", "outcome", "retryable"), RAISED)
-def test_what_the_store_raises(
+def test_store_errors_map_to_the_same_status_for_reads_and_writes(
     served: Any, error: Exception, status: int, code: str, outcome: str, retryable: bool
 ) -> None:
     """Reads and writes report errors alike. Answers with 429 and 503 have a Retry-After."""
@@ -77,7 +77,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("status", [status for status in Status if status is not Status.OK])
-def test_what_the_state_machine_refuses(served: Any, status: Status) -> None:
+def test_state_machine_refusals_are_reported_by_every_write_route(served: Any, status: Status) -> None:
     """All ways to write report each status of an outcome. For a range that is too large, the error explains how to
     remove it in parts."""
     served.store.outcome = Outcome(status, 7, "the reason")
@@ -100,13 +100,13 @@ def test_what_the_state_machine_refuses(served: Any, status: Status) -> None:
         assert problem["retryable"] == (REFUSED[status] in (429, 503))
 
 
-def test_an_unknown_refusal(served: Any) -> None:
+def test_unknown_outcome_status_counts_as_a_refusal(served: Any) -> None:
     """An unknown status, from a newer release, also counts as a refusal."""
     served.store.outcome = Outcome(99, 7, None)
     served.request("PUT", "/v1/kv/a", b"x").assert_problem(409, "refused")
 
 
-def test_a_defect_is_500_without_details(served: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_unexpected_exception_returns_500_without_details(served: Any, caplog: pytest.LogCaptureFixture) -> None:
     """The log has the traceback, the client does not get it. After a write, the outcome is unknown."""
     served.store.error = ZeroDivisionError("secret detail")
     problem = served.get("/v1/kv/a").assert_problem(500, "internal_error", "not_applied")
@@ -115,13 +115,13 @@ def test_a_defect_is_500_without_details(served: Any, caplog: pytest.LogCaptureF
     assert "secret detail" in caplog.text
 
 
-def test_storage_that_fails(served: Any) -> None:
+def test_storage_failure_is_a_server_error_and_not_applied(served: Any) -> None:
     """This is not the client's fault, and nothing was applied."""
     served.store.error = errors.StorageError("lmdb: read: Input/output error")
     served.get("/v1/kv/a").assert_problem(500, "storage_failed")
 
 
-def test_unknown_paths_under_v1(served: Any) -> None:
+def test_unknown_path_returns_a_problem_document_only_under_v1(served: Any) -> None:
     """They get a problem document; other paths get the text that old clients expect."""
     served.get("/v1/nowhere").assert_problem(404, "not_found")
     assert served.get("/nowhere").body == b"404 Not Found"

@@ -19,7 +19,7 @@ def insert(served: Any, document: Any) -> Any:
     return served.request("POST", "/insert-val", msgpack.packb(document), MSGPACK)
 
 
-def test_set_get_delete(served: Any) -> None:
+def test_legacy_api_sets_gets_and_deletes_a_key(served: Any) -> None:
     """This is the round trip of the predecessor's own test client."""
     answer = insert(served, {"op": "SET", "key": "hello", "value": "world"})
     assert (answer.status, answer.body) == (200, b"ok")
@@ -30,7 +30,7 @@ def test_set_get_delete(served: Any) -> None:
     assert (answer.status, answer.body) == (200, b"Key Not Found")
 
 
-def test_one_store_behind_both_apis(served: Any) -> None:
+def test_legacy_and_v1_apis_share_one_store(served: Any) -> None:
     """Each API reads what the other one writes."""
     insert(served, {"op": "SET", "key": "a/ü", "value": "1\n=2"})
     assert served.get("/v1/kv/a/%C3%BC").body == b"1\n=2"
@@ -48,14 +48,14 @@ def test_one_store_behind_both_apis(served: Any) -> None:
         {"op": "DELETE", "key": "missing", "value": "x"},
     ],
 )
-def test_ok(served: Any, document: Any) -> None:
+def test_valid_legacy_command_returns_ok(served: Any, document: Any) -> None:
     """Binary keys and values work, deletes need no value, missing keys are fine, and unknown fields are ignored."""
     answer = insert(served, document)
     assert (answer.status, answer.body) == (200, b"ok")
 
 
 @pytest.mark.parametrize("body", BAD_INSERTS)
-def test_error(served: Any, body: bytes) -> None:
+def test_invalid_legacy_command_returns_error_and_proposes_nothing(served: Any, body: bytes) -> None:
     """Invalid commands are answered `error` with status 200, and propose nothing."""
     answer = served.request("POST", "/insert-val", body, MSGPACK)
     assert (answer.status, answer.body) == (200, b"error")
@@ -64,14 +64,14 @@ def test_error(served: Any, body: bytes) -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("no leader"), OutcomeUnknown("no answer")])
-def test_a_failed_write_is_error(served: Any, error: Exception) -> None:
+def test_failed_legacy_write_returns_error(served: Any, error: Exception) -> None:
     """The answer is `error` with status 200, whatever the outcome."""
     served.store.error = error
     answer = insert(served, {"op": "SET", "key": "a", "value": "1"})
     assert (answer.status, answer.body) == (200, b"error")
 
 
-def test_a_refused_write_is_error(served: Any) -> None:
+def test_refused_legacy_write_returns_error(served: Any) -> None:
     """This includes refusals of the state machine."""
     served.store.outcome = Outcome(8, 1, "sealed")
     assert insert(served, {"op": "SET", "key": "a", "value": "1"}).body == b"error"
@@ -94,7 +94,7 @@ def test_a_refused_write_is_error(served: Any) -> None:
         ("POST", "/nowhere", ""),
     ],
 )
-def test_everything_else_is_404(served: Any, method: str, path: str, content_type: str) -> None:
+def test_unknown_legacy_request_returns_404(served: Any, method: str, path: str, content_type: str) -> None:
     """Other routes, methods and content types get the predecessor's answer."""
     answer = served.request(method, path, b"", {"Content-Type": content_type})
     assert answer.status == 404
@@ -115,7 +115,7 @@ def test_keys_that_cannot_exist_are_not_found(served: Any, query: str) -> None:
     assert (answer.status, answer.body) == (200, b"Key Not Found")
 
 
-def test_reads_are_linearizable_unless_asked_otherwise(served: Any) -> None:
+def test_legacy_reads_are_linearizable_by_default(served: Any) -> None:
     """The predecessor read locally, which `level=stale` still does."""
     served.get("/get-val?key=a")
     assert served.store.asked[-1][1]["level"] == "linearizable"
@@ -123,13 +123,13 @@ def test_reads_are_linearizable_unless_asked_otherwise(served: Any) -> None:
     assert served.store.asked[-1][1]["level"] == "stale"
 
 
-def test_a_failed_read_is_no_value(served: Any) -> None:
+def test_failed_legacy_read_returns_an_error_status(served: Any) -> None:
     """The predecessor's reads could not fail. Ours report it by the status."""
     served.store.error = Unavailable("the node is away")
     served.get("/get-val?key=a").assert_problem(503, "unavailable")
 
 
-def test_with_a_token(serve: Callable[..., Any], tmp_path: Any) -> None:
+def test_legacy_routes_require_the_token(serve: Callable[..., Any], tmp_path: Any) -> None:
     """The token protects these routes like all others."""
     (tmp_path / "token").write_text("secret\n")
     served = serve(token_file=str(tmp_path / "token"))

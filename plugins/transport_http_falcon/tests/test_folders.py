@@ -46,7 +46,9 @@ def shown(document: dict[str, Any]) -> tuple[list[str], list[str]]:
         ("delimiter=/&level=stale", ["apple"], ["app/", "b/"]),
     ],
 )
-def test_folders(tree: Any, query: str, rows: list[str], folders: list[str]) -> None:
+def test_delimiter_lists_each_folder_once_in_order(
+    tree: Any, query: str, rows: list[str], folders: list[str]
+) -> None:
     """Keys and folders come in order. A folder ends with the delimiter, and is listed once."""
     document = tree.get(f"/v1/kv?{query}").json()
     assert shown(document) == (rows, folders)
@@ -55,7 +57,7 @@ def test_folders(tree: Any, query: str, rows: list[str], folders: list[str]) -> 
 
 
 @pytest.mark.parametrize("flags", ["", "&keys_only", "&reverse", "&level=stale"])
-def test_pages_of_folders(tree: Any, flags: str) -> None:
+def test_folder_pages_share_one_revision(tree: Any, flags: str) -> None:
     """`limit` counts keys and folders, `next` continues after either, and all pages show one revision."""
     document = tree.get(f"/v1/kv?prefix=app/&delimiter=/&limit=1{flags}").json()
     tree.request("DELETE", "/v1/kv?prefix=app/")
@@ -68,7 +70,7 @@ def test_pages_of_folders(tree: Any, flags: str) -> None:
     assert found == sorted(["app/", "app/b/", "app/c", "app/d/", "app/d0"], reverse="reverse" in flags)
 
 
-def test_a_folder_is_stepped_over(served: Any) -> None:
+def test_folder_listing_reads_only_the_first_key_of_each_folder(served: Any) -> None:
     """A full folder costs no more than an empty one, because only its first key is read."""
     served.call(lambda: served.store.set_up(**{f"f{i}/{j:03}": b"v" for i in range(3) for j in range(300)}))
     served.store.asked.clear()
@@ -85,7 +87,7 @@ def test_large_values_end_a_page_of_folders(serve: Callable[..., Any]) -> None:
     assert shown(served.get(document["next"]).json())[1] == ["z_"]
 
 
-def test_folders_that_are_no_text(served: Any) -> None:
+def test_binary_folder_names_are_encoded_like_keys(served: Any) -> None:
     """Folders are encoded like keys."""
     served.request("PUT", "/v1/kv/%FF/1", b"")
     assert served.get("/v1/kv?delimiter=/").json()["folders"] == [{"key_base64": "/y8="}]
@@ -94,7 +96,7 @@ def test_folders_that_are_no_text(served: Any) -> None:
 
 
 @pytest.mark.parametrize("query", ["delimiter=", "delimiter=/&count"])
-def test_what_folders_have_not(tree: Any, query: str) -> None:
+def test_empty_delimiter_or_delimiter_with_count_gets_400(tree: Any, query: str) -> None:
     """An empty delimiter, and counting, are refused with 400."""
     tree.get(f"/v1/kv?{query}").assert_problem(400, "bad_parameter")
 
@@ -125,7 +127,7 @@ some_bytes = st.text("a/\xff", max_size=5).map(lambda text: text.encode("latin-1
     st.integers(1, 5),
     st.booleans(),
 )
-def test_any_keys_and_any_delimiter(
+def test_folder_listing_matches_the_model_for_any_keys_and_delimiter(
     keys: set[bytes], prefix: bytes, delimiter: bytes, limit: int, reverse: bool
 ) -> None:
     """All pages together contain exactly what splitting each key gives."""

@@ -23,7 +23,7 @@ def protected(serve: Callable[..., Any], tmp_path: Path) -> Any:
 
 
 @pytest.mark.parametrize("credential", [None, "Bearer wrong"])
-def test_every_route_asks_for_the_token(protected: Any, credential: str | None) -> None:
+def test_every_route_except_health_checks_requires_a_token(protected: Any, credential: str | None) -> None:
     """This covers all methods of all routes except health checks, unknown paths and trailing slashes."""
     headers = {} if credential is None else {"Authorization": credential}
     for route in ROUTES:
@@ -43,19 +43,19 @@ def test_every_route_asks_for_the_token(protected: Any, credential: str | None) 
 @pytest.mark.parametrize(
     "credential", ["", "Bearer", "Bearer ", "Bearer firs", "Bearer # comment", "Basic first", "first"]
 )
-def test_only_a_whole_token_opens_them(protected: Any, credential: str) -> None:
+def test_partial_or_malformed_token_is_refused(protected: Any, credential: str) -> None:
     """Part of a token, a comment of the file or another scheme is refused."""
     assert protected.request("PUT", "/v1/kv/a", b"1", {"Authorization": credential}).status == 401
     assert protected.store.commands == []
 
 
 @pytest.mark.parametrize("credential", ["Bearer first", "bearer second", "BEARER  first "])
-def test_a_token_opens_them(protected: Any, credential: str) -> None:
+def test_every_token_in_the_file_is_accepted(protected: Any, credential: str) -> None:
     """Every token in the file works."""
     assert protected.request("PUT", "/v1/kv/a", b"1", {"Authorization": credential}).status == 204
 
 
-def test_a_withdrawn_token_gets_nothing_more(
+def test_revoked_token_aborts_waiting_requests(
     serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client that waits for changes or a lock is refused when its token is removed, and holds no lock."""
@@ -104,7 +104,7 @@ class TestBrowsers:
         assert served.store.commands == []
         assert served.request("GET", "/v1/kv", None, headers).status == 200
 
-    def test_the_stores_own_pages_may_write(self, served: Any) -> None:
+    def test_same_origin_writes_are_allowed(self, served: Any) -> None:
         """Requests of the same origin are allowed."""
         headers = {"Host": f"127.0.0.1:{served.port}", "Origin": f"http://127.0.0.1:{served.port}"}
         request = "PUT /v1/kv/a HTTP/1.1\r\n" + "".join(f"{n}: {v}\r\n" for n, v in headers.items())
@@ -129,13 +129,15 @@ class TestBrowsers:
             ("notlocalhost", False),
         ],
     )
-    def test_names_on_loopback(self, serve: Callable[..., Any], host: str, is_known: bool) -> None:
+    def test_loopback_listener_refuses_foreign_host_names(
+        self, serve: Callable[..., Any], host: str, is_known: bool
+    ) -> None:
         """A foreign name that points to 127.0.0.1 is refused (DNS rebinding)."""
         answer = serve(hosts=["listed.example"]).raw(b"GET /version HTTP/1.1\r\nHost: %b\r\n\r\n" % host.encode())
         assert answer.startswith(b"HTTP/1.1 200" if is_known else b"HTTP/1.1 421")
         assert (b'"unknown_host"' in answer) != is_known
 
-    def test_names_beyond_loopback(self, serve: Callable[..., Any], protected: Any) -> None:
+    def test_non_loopback_listener_accepts_any_host_name(self, serve: Callable[..., Any], protected: Any) -> None:
         """Other listeners may have names that we cannot know, and a token protects them."""
         request = b"GET /version HTTP/1.1\r\nHost: anything.example\r\nAuthorization: Bearer first\r\n\r\n"
         for served in (serve(bind="0.0.0.0:8080"), protected):  # the fixture listens on loopback whatever `bind` says

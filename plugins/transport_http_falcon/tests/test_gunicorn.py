@@ -36,7 +36,7 @@ def workers(server: Any) -> list[psutil.Process]:
     return psutil.Process(server.process.pid).children()
 
 
-def test_both_listeners_answer(gunicorn: Start) -> None:
+def test_data_and_management_listeners_both_respond(gunicorn: Start) -> None:
     """One port serves data, the other management."""
     server = gunicorn()
     assert server.request("PUT", "/v1/kv/a", b"1").status == 204
@@ -51,7 +51,7 @@ def test_both_listeners_answer(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_without_a_management_listener(gunicorn: Start) -> None:
+def test_empty_management_bind_disables_the_listener(gunicorn: Start) -> None:
     """`management_bind = ""` disables it."""
     server = gunicorn(management_bind="")
     assert server.get("/livez").status == 200
@@ -60,7 +60,7 @@ def test_without_a_management_listener(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_no_environment_variable_decides(gunicorn: Start, tmp_path: Path) -> None:
+def test_gunicorn_environment_variables_have_no_effect(gunicorn: Start, tmp_path: Path) -> None:
     """Variables that gunicorn normally reads have no effect."""
     server = gunicorn(
         environ={
@@ -97,7 +97,7 @@ def test_a_dead_worker_is_replaced(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_workers_count_together(gunicorn: Start) -> None:
+def test_metrics_are_summed_over_all_workers(gunicorn: Start) -> None:
     """/metrics of each worker shows the sum."""
     server = gunicorn(workers=2)
     wait_for(lambda: len(workers(server)) == 2, "both workers")
@@ -107,7 +107,7 @@ def test_workers_count_together(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_connections_are_dealt_out(gunicorn: Start) -> None:
+def test_connections_are_distributed_among_workers(gunicorn: Start) -> None:
     """Each worker gets a share of many connections. Those waiting for a dead worker get its successor."""
     server = gunicorn(workers=2, header_timeout_s=60.0)
     connections = [server.connect() for _ in range(40)]
@@ -166,7 +166,7 @@ def test_every_socket_is_served_after_a_reload(gunicorn: Start) -> None:
 
 
 @pytest.mark.long
-def test_fewer_workers_leave_no_socket_behind(gunicorn: Start) -> None:
+def test_sigttou_and_sigttin_remove_and_add_a_worker_with_its_socket(gunicorn: Start) -> None:
     """SIGTTOU removes a worker with its socket, and SIGTTIN adds one with a new socket."""
     server = gunicorn(workers=2)
     wait_for(lambda: len(workers(server)) == 2, "both workers")
@@ -197,7 +197,7 @@ def test_no_worker_outlives_its_master(gunicorn: Start, number: signal.Signals) 
 
 
 @pytest.mark.long
-def test_it_ends_with_its_supervisor(gunicorn: Start) -> None:
+def test_master_exits_with_its_supervisor(gunicorn: Start) -> None:
     """The master ends with the process in RAFTKV_PARENT_PID, and at once if that is not its parent."""
     server = gunicorn(environ={"RAFTKV_PARENT_PID": "1"}, wait=False)
     assert server.process.wait(60) == -signal.SIGKILL
@@ -207,7 +207,7 @@ class TestStopping:
     """Stopping with SIGTERM. The contract suite covers requests in progress."""
 
     @pytest.mark.long
-    def test_idle_connections_and_watches_do_not_hold_it_up(self, gunicorn: Start) -> None:
+    def test_idle_connections_and_watches_do_not_delay_shutdown(self, gunicorn: Start) -> None:
         """A stop closes them at once, long before their timeouts."""
         server = gunicorn(graceful_timeout_s=3_600.0, keepalive_s=3_000.0, header_timeout_s=3_000.0)
         with server.connect() as idle, server.connect() as watch, server.connect() as half:
@@ -220,7 +220,7 @@ class TestStopping:
         assert "Traceback" not in server.output()
 
     @pytest.mark.long
-    def test_who_waits_for_a_lock_does_not_hold_it_up(self, gunicorn: Start) -> None:
+    def test_lock_waiters_do_not_delay_shutdown(self, gunicorn: Start) -> None:
         """A stop sends waiting clients to another node at once."""
         server = gunicorn(graceful_timeout_s=3_600.0)
 
@@ -241,7 +241,7 @@ class TestStopping:
         assert "Traceback" not in server.output()
 
     @pytest.mark.long
-    def test_it_is_quiet_about_it(self, gunicorn: Start) -> None:
+    def test_clean_start_and_stop_log_one_line(self, gunicorn: Start) -> None:
         """A clean start and stop log one line, in the configured format."""
         server = gunicorn()
         server.stop()
@@ -267,7 +267,7 @@ class TestTls:
                 received += part
             return received
 
-    def test_requests_over_tls(self, gunicorn: Start) -> None:
+    def test_both_listeners_serve_tls_and_refuse_plain_http(self, gunicorn: Start) -> None:
         """Both listeners use TLS, and do not answer plain HTTP."""
         server = gunicorn(wait=False, tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
         context = ssl.create_default_context(cafile=CERTIFICATE)
@@ -282,7 +282,7 @@ class TestTls:
         assert server.raw(b"GET /livez HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n") == b""
 
     @pytest.mark.long
-    def test_client_certificates(self, gunicorn: Start) -> None:
+    def test_client_without_a_trusted_certificate_is_refused(self, gunicorn: Start) -> None:
         """With `tls_client_ca_file`, clients without a certificate of that CA are refused."""
         server = gunicorn(
             wait=False, tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE, tls_client_ca_file=CERTIFICATE
@@ -318,7 +318,9 @@ class TestRefusals:
         ],
     )
     @pytest.mark.long
-    def test_missing_files(self, gunicorn: Start, settings: dict[str, str], message: str) -> None:
+    def test_missing_tls_files_fail_before_any_port_is_bound(
+        self, gunicorn: Start, settings: dict[str, str], message: str
+    ) -> None:
         """The error comes before any port is bound."""
         server = gunicorn(wait=False, **settings)
         assert server.process.wait(60) == 2
@@ -326,7 +328,7 @@ class TestRefusals:
 
     @pytest.mark.long
     @pytest.mark.parametrize("workers", [1, 2])
-    def test_a_port_in_use(self, gunicorn: Start, workers: int) -> None:
+    def test_port_in_use_fails_the_start(self, gunicorn: Start, workers: int) -> None:
         """A second node on the same port is detected, although workers share theirs."""
         first = gunicorn(workers=2)
         second = gunicorn(wait=False, workers=workers, bind=f"127.0.0.1:{first.port}")
@@ -334,14 +336,14 @@ class TestRefusals:
         assert "Address already in use; another process listens there" in second.output()
 
     @pytest.mark.long
-    def test_an_address_of_another_machine(self, gunicorn: Start) -> None:
+    def test_non_local_bind_address_error_names_the_setting(self, gunicorn: Start) -> None:
         """The error names the setting."""
         server = gunicorn(wait=False, bind="192.0.2.1:0", insecure=True)
         assert server.process.wait(60) == 2
         assert "transport.http.bind = '192.0.2.1:0'" in server.output()
 
     @pytest.mark.long
-    def test_without_a_configuration(self) -> None:
+    def test_start_without_a_configuration_prints_instructions(self) -> None:
         """Started by hand, the program explains how to start it."""
         environ = {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")}
         result = subprocess.run(
@@ -356,7 +358,7 @@ class TestRefusals:
 
     @pytest.mark.parametrize("module", ["httptools", "uvloop"])
     @pytest.mark.long
-    def test_without_its_fast_parts(self, module: str, tmp_path: Path) -> None:
+    def test_missing_fast_library_fails_the_start(self, module: str, tmp_path: Path) -> None:
         """If a fast library is missing, the start fails instead of using a slow one."""
         resolved = tmp_path / "resolved.json"
         resolved.write_text('{"storage": {"name": "memory"}, "consensus": {"name": "solo"}, "transports": []}')
@@ -374,7 +376,7 @@ class TestRefusals:
 
 
 @pytest.mark.long
-def test_hooks_of_a_config_file_run_beside_ours(gunicorn: Start, tmp_path: Path) -> None:
+def test_config_file_hooks_run_beside_the_builtin_hooks(gunicorn: Start, tmp_path: Path) -> None:
     """Each hook runs once, `raw_env` is set, and our own hooks still work."""
     hooks = ["on_starting(s)", "when_ready(s)", "pre_fork(s, w)", "post_fork(s, w)", "post_worker_init(w)"]
     hooks += ["worker_exit(s, w)", "child_exit(s, w)", "on_exit(s)"]

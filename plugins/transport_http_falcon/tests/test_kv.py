@@ -153,7 +153,7 @@ class TestConditions:
         served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": "*"}).assert_problem(412, "precondition_failed")
         assert served.get("/v1/kv/a").body == b"1"
 
-    def test_if_none_match_with_a_tag(self, served: Any) -> None:
+    def test_if_none_match_with_an_etag_excludes_that_revision(self, served: Any) -> None:
         """A PUT can exclude a certain revision."""
         served.request("PUT", "/v1/kv/a", b"1")
         served.request("PUT", "/v1/kv/a", b"2", {"If-None-Match": '"1"'}).assert_problem(412, "precondition_failed")
@@ -191,7 +191,7 @@ class TestConditions:
         levels = [options["level"] for what, options in served.store.asked if what == "get"]
         assert levels[-2:] == ["stale", "linearizable"]
 
-    def test_get_with_if_match(self, served: Any) -> None:
+    def test_get_with_a_stale_if_match_returns_412(self, served: Any) -> None:
         """GET with If-Match answers 412 after the key was changed, with its current ETag."""
         served.call(lambda: served.store.set_up(other=b"1", a=b"1"))
         for tags in ('"2"', "*", '"1", "2"'):
@@ -210,7 +210,7 @@ class TestConditions:
         served.request("DELETE", "/v1/kv/a", None, {header: value}).assert_problem(400, "bad_precondition")
 
     @pytest.mark.parametrize("value", ['"1"', 'W/"1"', '"7", "1"', "*"])
-    def test_get_if_none_match(self, served: Any, value: str) -> None:
+    def test_get_with_a_current_if_none_match_returns_304(self, served: Any, value: str) -> None:
         """The answer is 304 without the value if the client has the current one."""
         served.request("PUT", "/v1/kv/a", b"1")
         answer = served.get("/v1/kv/a", If_None_Match=value)

@@ -28,7 +28,7 @@ GETS = b'{"then": [{"op": "get", "key": "a", "end": "z"}, {"op": "get", "key": "
 @pytest.mark.parametrize(
     ("path", "body"), [("/v1/kv", None), ("/v1/changes?after=0&previous=true", None), ("/v1/txn", GETS)]
 )
-def test_a_large_document_has_the_same_bytes(
+def test_large_document_is_identical_whether_chunked_or_not(
     served: Any, monkeypatch: pytest.MonkeyPatch, path: str, body: bytes | None, accept: str
 ) -> None:
     """It has a Content-Length if it fits into one part, and is chunked otherwise."""
@@ -73,7 +73,7 @@ def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.Monke
     assert max(encoded.values()) < 2_000
 
 
-def test_the_longest_event_is_kept_for_the_next_watcher() -> None:
+def test_largest_event_is_cached_for_the_next_watcher() -> None:
     """Each would otherwise encode it again."""
     record = Record(1, 1, 1, 0, b"\1" * LARGE_VALUE_BYTES_MAX)
     page = ChangesPage([Change(2, 0, b"\1" * LONG_KEY_BYTES_MAX, record, record)], 2)
@@ -115,7 +115,7 @@ def test_a_large_event_reaches_all_its_watchers(
     [[0] * 300_000, [""] * 300_000, [dict.fromkeys(map(str, range(1_000)), 0)] * 60],
     ids=["numbers", "strings", "fields"],
 )
-def test_documents_of_countless_tiny_parts_are_refused(document: Any) -> None:
+def test_document_with_too_many_elements_is_refused(document: Any) -> None:
     """Decoding them would occupy the worker, and no request needs them. A string may contain any characters."""
     with pytest.raises(ValueError, match="send it in parts"):
         decode_json(json.dumps(document).encode())

@@ -17,7 +17,7 @@ def grant(served: Any, ttl_s: float = 30) -> str:
     return lease
 
 
-def test_keys_end_with_their_lease(served: Any) -> None:
+def test_revoking_a_lease_deletes_its_keys(served: Any) -> None:
     """A lease is listed with its time and keys, renewed and ended. Then its keys are gone."""
     lease = grant(served)
     for key in ("b", "a"):
@@ -34,7 +34,7 @@ def test_keys_end_with_their_lease(served: Any) -> None:
     served.request("PUT", f"/v1/kv/a?lease={lease}", b"x").assert_problem(404, "lease_not_found")
 
 
-def test_a_key_has_a_time_of_its_own_until_it_is_put_again(served: Any) -> None:
+def test_put_without_a_ttl_removes_the_previous_ttl(served: Any) -> None:
     """Putting the key again also removes the lease."""
     lease = served.request("PUT", "/v1/kv/a?ttl_s=2.5", b"x").headers["raftkv-lease"]
     assert served.get(f"/v1/leases/{lease}").json()["ttl_s"] == 2.5
@@ -47,7 +47,7 @@ def test_a_key_has_a_time_of_its_own_until_it_is_put_again(served: Any) -> None:
     ("method", "path", "body"),
     [("PUT", "/v1/kv/a?ttl_s=9", b"x"), ("POST", "/v1/leases?ttl_s=9", b""), ("POST", "/v1/counters/a", b"")],
 )
-def test_a_retry_is_answered_and_not_applied(served: Any, method: str, path: str, body: bytes) -> None:
+def test_retried_lease_grant_is_applied_once(served: Any, method: str, path: str, body: bytes) -> None:
     """The id of a new lease is derived from the idempotency key, so that a retry is the same command."""
     first, again = [served.request(method, path, body, {"Idempotency-Key": "i"}) for _ in range(2)]
     assert first.status == again.status
@@ -56,7 +56,7 @@ def test_a_retry_is_answered_and_not_applied(served: Any, method: str, path: str
     assert len(served.get("/v1/leases").json()["leases"]) == ("counters" not in path)
 
 
-def test_many_are_kept_alive_at_once(served: Any) -> None:
+def test_batch_keepalive_marks_missing_leases(served: Any) -> None:
     """The answer marks leases that no longer exist."""
     leases = [grant(served) for _ in range(3)]
     served.request("DELETE", f"/v1/leases/{leases[1]}")
@@ -80,7 +80,7 @@ def test_leases_are_listed_page_by_page(served: Any) -> None:
     assert found == leases
 
 
-def test_transactions_lease_and_count(served: Any) -> None:
+def test_transactions_support_leases_and_counters(served: Any) -> None:
     """Transactions can use new and existing leases, add to numbers, and compare leases by id."""
     lease = grant(served)
     transaction = {
@@ -102,7 +102,7 @@ def test_transactions_lease_and_count(served: Any) -> None:
     assert served.request("POST", "/v1/txn", json.dumps(compare).encode(), JSON).json()["succeeded"]
 
 
-def test_a_repeated_addition_is_answered_with_its_sum(served: Any) -> None:
+def test_retried_addition_returns_the_original_sum(served: Any) -> None:
     """This works even if the store keeps no results, as long as its history goes back far enough."""
     settings = b'{"dedupe_outcome_bytes": 0}'
     assert served.management.request("PUT", "/v1/settings", settings, JSON).status == 204
@@ -144,7 +144,7 @@ def test_a_counter_is_an_ordinary_value(served: Any) -> None:
         ("POST", "/v1/counters/n?add=99999999999999999999", "bad_parameter"),
     ],
 )
-def test_bad_input_is_named(served: Any, method: str, path: str, code: str) -> None:
+def test_invalid_lease_or_counter_request_proposes_nothing(served: Any, method: str, path: str, code: str) -> None:
     """Invalid requests propose nothing."""
     served.request(method, path, b"").assert_problem(400, code)
     assert served.store.commands == []

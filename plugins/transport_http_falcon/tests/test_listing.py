@@ -34,7 +34,7 @@ def read_only(shared: Any) -> Any:
     return fill(shared)
 
 
-def test_a_list_shows_everything_that_is_known(filled: Any) -> None:
+def test_list_returns_sorted_rows_with_values_and_revisions(filled: Any) -> None:
     """Rows are sorted by key, with values and revisions. The page has its own revision."""
     answer = filled.get("/v1/kv")
     document = answer.json()
@@ -69,13 +69,13 @@ def test_a_list_shows_everything_that_is_known(filled: Any) -> None:
         ("revision=2", ["a1", "a2"]),
     ],
 )
-def test_ranges(read_only: Any, query: str, expected: list[str]) -> None:
+def test_range_parameters_select_keys_in_both_directions(read_only: Any, query: str, expected: list[str]) -> None:
     """A range has a prefix, or a start (inclusive) and end (exclusive), and may continue after a key, in both
     directions."""
     assert keys(read_only.get(f"/v1/kv?{query}").json()) == expected
 
 
-def test_pages_follow_each_other_at_one_revision(filled: Any) -> None:
+def test_all_pages_share_one_revision(filled: Any) -> None:
     """`next` leads through all pages, and later writes do not affect them."""
     document = filled.get("/v1/kv?limit=2&prefix=").json()
     seen = keys(document)
@@ -92,7 +92,7 @@ def test_pages_follow_each_other_at_one_revision(filled: Any) -> None:
     assert not document["more"]
 
 
-def test_pages_go_backwards_too(filled: Any) -> None:
+def test_next_link_keeps_reverse_order(filled: Any) -> None:
     """`next` keeps the parameter `reverse`."""
     document = filled.get("/v1/kv?limit=2&reverse&keys_only=true").json()
     seen = keys(document)
@@ -103,7 +103,7 @@ def test_pages_go_backwards_too(filled: Any) -> None:
     assert seen == ["b2", "b1", "a3", "a2", "a1"]
 
 
-def test_pages_are_as_fresh_as_the_first_was_asked_for(filled: Any) -> None:
+def test_next_link_keeps_the_consistency_level(filled: Any) -> None:
     """`next` keeps the level and its bound, and waits on a node that lacks the revision."""
     document = filled.get("/v1/kv?limit=2&level=stale&max_lag_ms=60000").json()
     seen = keys(document)
@@ -114,7 +114,7 @@ def test_pages_are_as_fresh_as_the_first_was_asked_for(filled: Any) -> None:
     assert seen == ["a1", "a2", "a3", "b1", "b2"]
 
 
-def test_next_survives_any_key(served: Any) -> None:
+def test_next_link_works_after_a_binary_key(served: Any) -> None:
     """Keys that are not text are base64 in JSON, and `next` works after them."""
     for byte in range(250, 256):
         served.request("PUT", f"/v1/kv/%{byte:02x}%26%2B", bytes([byte]))
@@ -128,14 +128,14 @@ def test_next_survives_any_key(served: Any) -> None:
     assert all("key" not in row and "value" not in row for row in seen)
 
 
-def test_text_needs_no_decoding(served: Any) -> None:
+def test_valid_utf_8_is_returned_as_text(served: Any) -> None:
     """All valid UTF-8 is shown as text."""
     served.request("PUT", "/v1/kv/%C3%A4%00", "ü\u2028\x00".encode())
     assert served.get("/v1/kv").json()["rows"][0]["key"] == "ä\x00"
     assert served.get("/v1/kv").json()["rows"][0]["value"] == "ü\u2028\x00"
 
 
-def test_msgpack_has_bytes(served: Any) -> None:
+def test_msgpack_response_has_raw_bytes(served: Any) -> None:
     """With Accept, a client gets msgpack, which needs no base64."""
     served.request("PUT", "/v1/kv/%FF", b"\xfe", {"Content-Type": "image/png"})
     answer = served.get("/v1/kv", Accept="application/msgpack")
@@ -154,17 +154,17 @@ def test_msgpack_has_bytes(served: Any) -> None:
         ("application/json, application/msgpack", "application/json"),
     ],
 )
-def test_what_accept_gets(served: Any, accept: str, expected: str) -> None:
+def test_accept_header_selects_the_first_supported_format(served: Any, accept: str, expected: str) -> None:
     """The first supported format in Accept is used, and JSON by default."""
     assert served.get("/v1/kv", Accept=accept).headers["content-type"] == expected
 
 
-def test_what_cannot_be_had(served: Any) -> None:
+def test_unsupported_accept_header_gets_406(served: Any) -> None:
     """Unsupported formats are answered 406."""
     served.get("/v1/kv", Accept="image/png").assert_problem(406, "not_acceptable")
 
 
-def test_counting(filled: Any) -> None:
+def test_count_covers_the_whole_remaining_range(filled: Any) -> None:
     """`count` covers the whole range, or the part after `after`. With limit=0, the answer has only the count."""
     document = filled.get("/v1/kv?prefix=a&limit=1&count").json()
     assert (document["count"], keys(document), document["more"]) == (3, ["a1"], True)
@@ -191,7 +191,7 @@ def test_large_values_make_short_pages(serve: Callable[..., Any]) -> None:
     assert {options["bytes_max"] for what, options in served.store.asked if what == "range"} == {1 << 20}
 
 
-def test_a_large_page_is_read_in_pieces(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_page_is_read_in_chunks(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
     """Large values after many small ones are not all read at once. Only the first piece asks the cluster."""
     monkeypatch.setattr(paging, "PIECE_BYTES", 400_000)
     served = serve(page_bytes_max=1 << 20)
@@ -215,7 +215,9 @@ def test_many_small_rows_come_in_one_page(serve: Callable[..., Any], monkeypatch
     assert (document["count"], document["more"]) == (700, True)
 
 
-def test_history_that_goes_while_a_page_is_read(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_during_a_read_fails_only_an_explicit_revision(
+    serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node low on space compacts all history. A client that wanted the newest page gets a newer one. Only a client
     that asked for a revision gets an error."""
     monkeypatch.setattr(paging, "PIECE_BYTES", 200)
@@ -244,7 +246,7 @@ def test_history_that_goes_while_a_page_is_read(serve: Callable[..., Any], monke
 
 
 @pytest.mark.parametrize(("query", "code"), BAD_RANGES)
-def test_wrong_ranges_are_named(read_only: Any, query: str, code: str) -> None:
+def test_invalid_range_gets_a_specific_error_code(read_only: Any, query: str, code: str) -> None:
     """Each error has its own code, and nothing is read."""
     read_only.get(f"/v1/kv?{query}").assert_problem(400, code)
 
@@ -252,7 +254,7 @@ def test_wrong_ranges_are_named(read_only: Any, query: str, code: str) -> None:
 class TestDelete:
     """Removing a range is one command."""
 
-    def test_a_range_goes_at_once(self, filled: Any) -> None:
+    def test_range_is_deleted_in_one_revision(self, filled: Any) -> None:
         """All keys are removed in one revision, and the answer counts them."""
         answer = filled.request("DELETE", "/v1/kv?prefix=a")
         assert (answer.status, answer.json()) == (200, {"revision": 6, "deleted": 3})
@@ -267,7 +269,7 @@ class TestDelete:
             ({"If-None-Match": "*"}, 400, "bad_precondition"),
         ],
     )
-    def test_what_is_refused_removes_nothing(
+    def test_refused_range_delete_removes_nothing(
         self, filled: Any, field: dict[str, str], status: int, code: str
     ) -> None:
         """This covers unsupported formats, and conditions, which only apply to single keys."""
@@ -275,7 +277,7 @@ class TestDelete:
         answer.assert_problem(status, code, "not_applied")
         assert len(keys(filled.get("/v1/kv").json())) == 5
 
-    def test_the_whole_store_takes_a_word_more(self, filled: Any) -> None:
+    def test_deleting_all_keys_requires_confirmation(self, filled: Any) -> None:
         """An empty variable in a script must not remove all keys."""
         for query in ("", "?prefix=", "?start=&end="):
             filled.request("DELETE", f"/v1/kv{query}").assert_problem(400, "whole_store")
@@ -289,7 +291,7 @@ class TestDelete:
         assert "with limit=1000" in problem["detail"]
         assert served.get("/v1/kv?limit=0&count").json()["count"] == 1_030
 
-    def test_many_keys_go_in_parts(self, serve: Callable[..., Any]) -> None:
+    def test_delete_with_a_limit_removes_keys_in_batches(self, serve: Callable[..., Any]) -> None:
         """`limit` removes the first keys and tells whether there are more. Large values make the parts smaller."""
         served = serve(page_bytes_max=1 << 20)
         served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(1_030)}, other=b"x"))
@@ -310,14 +312,14 @@ class TestDelete:
         assert (part["deleted"], part["more"]) == (11, True)
 
     @pytest.mark.parametrize("query", ["prefix=a&limit=0", "prefix=a&limit=1001", "limit=10"])
-    def test_parts_that_cannot_be(self, filled: Any, query: str) -> None:
+    def test_batched_delete_refuses_invalid_limits_and_idempotency_keys(self, filled: Any, query: str) -> None:
         """Invalid limits are refused, and so are idempotency keys, because a retry would remove the next part."""
         assert filled.request("DELETE", f"/v1/kv?{query}").status == 400
         headers = {"Idempotency-Key": "once"}
         filled.request("DELETE", "/v1/kv?prefix=a&limit=1", None, headers).assert_problem(400, "bad_parameter")
         assert filled.store.revision == 5
 
-    def test_it_can_be_retried(self, filled: Any) -> None:
+    def test_retried_range_delete_returns_the_same_response(self, filled: Any) -> None:
         """With an idempotency key, a retry gets the same answer."""
         headers = {"Idempotency-Key": "once"}
         first = filled.request("DELETE", "/v1/kv?prefix=a", None, headers).json()

@@ -17,7 +17,7 @@ from raftkv_core.errors import InvalidRequest, NotApplied, Unavailable
 from raftkv_core.interfaces.consensus import Member
 
 
-def test_status_and_health(served: Any) -> None:
+def test_status_and_health_return_the_legacy_responses(served: Any) -> None:
     """The answers are those of the predecessor."""
     answer = served.management.get("/status")
     assert (answer.status, answer.json()) == (200, {"is_leader": True, "leader_addr": "127.0.0.1:8088"})
@@ -25,7 +25,7 @@ def test_status_and_health(served: Any) -> None:
     assert (answer.status, answer.body) == (200, b"OK")
 
 
-def test_status_of_a_follower(served: Any) -> None:
+def test_follower_status_has_the_leader_address(served: Any) -> None:
     """It has the leader's Raft address, or none without a leader."""
     served.store.facts.update(
         role="follower", leader="node2", members=[{"node_id": "node2", "address": "10.0.0.2:8088"}]
@@ -44,7 +44,7 @@ def test_solo_cannot_be_joined(served: Any, method: str) -> None:
     assert served.store.asked[-1][1]["member"] == Member("node2", "10.0.0.2:8088")
 
 
-def test_joining(served: Any) -> None:
+def test_join_accepts_query_or_form_parameters(served: Any) -> None:
     """Parameters come from the query or a form, and the engine decides."""
 
     async def add(member: Any, *, timeout_s: float | None = None) -> None:
@@ -62,7 +62,7 @@ def test_joining(served: Any) -> None:
     assert (answer.status, served.joined) == (200, Member("node3", "node3:8088"))
 
 
-def test_joining_tells_the_cluster(served: Any) -> None:
+def test_join_returns_the_cluster_id_and_refuses_another_cluster(served: Any) -> None:
     """The answer has the cluster's id. A node of another cluster is refused before the engine is called."""
 
     async def add(_member: Any, *, timeout_s: float | None = None) -> None:
@@ -77,7 +77,7 @@ def test_joining_tells_the_cluster(served: Any) -> None:
         assert (answer.status, answer.headers["raftkv-cluster-id"]) == (200, "c1")
 
 
-def test_leaving(served: Any) -> None:
+def test_remove_accepts_query_or_form_and_reports_unknown_ids(served: Any) -> None:
     """Parameters come from the query or a form. Unknown and missing ids are reported as text."""
     removed: list[str] = []
 
@@ -100,7 +100,7 @@ def test_leaving(served: Any) -> None:
 
 
 @pytest.mark.parametrize("error", [Unavailable("there is no leader"), NotApplied("node is not the leader")])
-def test_a_join_that_fails(served: Any, error: Exception) -> None:
+def test_failed_join_returns_500_with_the_reason(served: Any, error: Exception) -> None:
     """The answer is 500 with the reason as text."""
     served.store.error = error
     answer = served.management.get("/join?peerID=node2&peerAddress=10.0.0.2:8088")
@@ -108,14 +108,14 @@ def test_a_join_that_fails(served: Any, error: Exception) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?peerID=node2", "?peerAddress=a:1", "?peerID=&peerAddress="])
-def test_missing_parameters(served: Any, query: str) -> None:
+def test_missing_parameters_get_the_legacy_400(served: Any, query: str) -> None:
     """The answer is 400 with the predecessor's text."""
     answer = served.management.get(f"/join{query}")
     assert (answer.status, answer.body) == (400, b"Missing peerAddress or peerID")
 
 
 @pytest.mark.parametrize(("node_id", "address"), NO_MEMBERS)
-def test_members_that_cannot_be(served: Any, node_id: str, address: str) -> None:
+def test_invalid_member_is_refused_before_the_engine_is_called(served: Any, node_id: str, address: str) -> None:
     """Invalid members are refused before the engine is called."""
     answer = served.management.get(f"/join?peerID={node_id}&peerAddress={address}")
     assert answer.status == 400
@@ -125,7 +125,7 @@ def test_members_that_cannot_be(served: Any, node_id: str, address: str) -> None
     assert served.store.asked == []
 
 
-def test_other_methods(served: Any) -> None:
+def test_other_methods_get_the_legacy_405(served: Any) -> None:
     """The answer is 405 with the predecessor's text."""
     for path in ("/join", "/remove", "/status", "/health"):
         for method in ("PUT", "DELETE", "OPTIONS", "PROPFIND"):
@@ -133,7 +133,7 @@ def test_other_methods(served: Any) -> None:
             assert (answer.status, answer.body) == (405, b"Method not allowed")
 
 
-def test_the_listeners_do_not_mix(served: Any) -> None:
+def test_each_listener_serves_only_its_own_routes(served: Any) -> None:
     """The management port serves no data, and the clients' port accepts no changes of members."""
     for route in ROUTES:
         other = served if route.listener == "management" else served.management
@@ -166,7 +166,7 @@ def test_the_listeners_do_not_mix(served: Any) -> None:
         (("::", 6000), ("fe80::1", 6000, 0, 0), True),
     ],
 )
-def test_which_listener_a_connection_came_in_by(
+def test_local_address_identifies_the_listener(
     management_at: tuple[str, int], server: tuple[Any, ...], is_management: bool
 ) -> None:
     """The connection's local address decides. Wildcards match every address."""
@@ -178,7 +178,7 @@ def test_which_listener_a_connection_came_in_by(
     assert manager.application_at(server) is (management if is_management else data)
 
 
-def test_a_token_of_its_own(serve: Callable[..., Any], tmp_path: Any) -> None:
+def test_join_token_file_protects_only_the_management_listener(serve: Callable[..., Any], tmp_path: Any) -> None:
     """`join_token_file` protects only the management listener. Without it, `token_file` protects both."""
     (tmp_path / "join").write_text("join-secret")
     (tmp_path / "data").write_text("data-secret")

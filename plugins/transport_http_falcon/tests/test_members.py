@@ -11,7 +11,7 @@ from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 
 
-def test_the_list(served: Any) -> None:
+def test_member_list_has_null_for_unknown_values(served: Any) -> None:
     """The members are those of the store, with null for unknown values."""
 
     async def members() -> list[MemberStatus]:
@@ -48,7 +48,9 @@ def test_the_list(served: Any) -> None:
         ("POST", "/v1/leader", ("transfer_leadership", {"node_id": None}, 30.0)),
     ],
 )
-def test_changes(served: Any, method: str, path: str, asked: tuple[str, dict[str, Any], float]) -> None:
+def test_membership_request_makes_one_store_call(
+    served: Any, method: str, path: str, asked: tuple[str, dict[str, Any], float]
+) -> None:
     """Each request makes one call of the store, with its own timeout. Success is 204, and errors keep their code."""
     name, arguments, timeout_s = asked
     calls: list[Any] = []
@@ -81,7 +83,9 @@ def test_changes(served: Any, method: str, path: str, asked: tuple[str, dict[str
         ("node1 node4", "node_id=node4", ["add node4 node4:1"]),
     ],
 )
-def test_replacing(served: Any, members: str, query: str, asked: list[str]) -> None:
+def test_replace_adds_the_new_member_first_and_can_be_repeated(
+    served: Any, members: str, query: str, asked: list[str]
+) -> None:
     """The new member is added first, by default at the old address. A repeated request does only what is left."""
     calls = _changeable(served, members)
     assert served.management.request("POST", f"/v1/members?{query}&replaces=node3").status == 204
@@ -97,14 +101,14 @@ def test_replacing(served: Any, members: str, query: str, asked: list[str]) -> N
         ("replaces=node3", "bad_parameter"),
     ],
 )
-def test_replacements_that_cannot_be(served: Any, query: str, code: str) -> None:
+def test_invalid_replacement_does_not_reach_the_engine(served: Any, query: str, code: str) -> None:
     """A member cannot replace itself or an unknown one, and needs a reachable address. The engine is not called."""
     calls = _changeable(served, "node1 node3")
     served.management.request("POST", f"/v1/members?{query}").assert_problem(400, code)
     assert calls == []
 
 
-def test_nobody_is_added_where_a_member_is(served: Any) -> None:
+def test_adding_at_an_existing_member_address_suggests_a_replacement(served: Any) -> None:
     """That member may be down, and the new node in its place. Both APIs suggest a replacement."""
     calls = _changeable(served, "node1 node3", away="node3")
     problem = served.management.request("POST", "/v1/members?node_id=node4&address=node3:1")
@@ -140,7 +144,7 @@ def test_only_a_live_learner_delays_a_node_that_takes_an_address(
     assert calls == asked
 
 
-def test_nobody_goes_while_the_newcomer_is_none(served: Any) -> None:
+def test_old_member_stays_if_the_new_one_does_not_catch_up(served: Any) -> None:
     """If the new member does not catch up, the old one stays."""
     calls = _changeable(served, "node1 node3")
 
@@ -153,7 +157,7 @@ def test_nobody_goes_while_the_newcomer_is_none(served: Any) -> None:
     assert calls == []
 
 
-def test_nobody_goes_who_is_needed(served: Any) -> None:
+def test_old_member_stays_if_the_quorum_needs_it(served: Any) -> None:
     """If the new member is down again, the old one stays, because the others would have no majority."""
     calls = _changeable(served, "node1 node3 node4", away="node4")
     answer = served.management.request("POST", "/v1/members?node_id=node4&replaces=node3")
@@ -184,7 +188,7 @@ def test_observer_replaces_a_voter_if_another_voter_remains(served: Any) -> None
     assert calls == ["add node2 node3:1", "remove node3"]
 
 
-def test_removing_who_is_needed(served: Any) -> None:
+def test_removal_that_would_lose_the_quorum_requires_force(served: Any) -> None:
     """Both APIs refuse this without `force`. A member that is down can be removed."""
     calls = _changeable(served, "node1 node2 node3", away="node3")
     problem = served.management.request("DELETE", "/v1/members?node_id=node2").assert_problem(400, "too_few_left")
@@ -207,7 +211,7 @@ def test_removing_who_is_needed(served: Any) -> None:
         ("POST", "/v1/leader"),
     ],
 )
-def test_without_a_majority_the_way_out_is_named(
+def test_change_without_a_quorum_fails_early_with_a_remedy(
     served: Any, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
     """The error comes soon, not after the timeout of a change."""
@@ -250,13 +254,13 @@ def _changeable(served: Any, names: str, away: str = "") -> list[str]:
         ("DELETE", "/v1/members?node_id=node2&force=perhaps"),
     ],
 )
-def test_requests_that_are_wrong(served: Any, method: str, path: str) -> None:
+def test_invalid_membership_request_gets_400(served: Any, method: str, path: str) -> None:
     """The answer is 400, and the engine is not called."""
     assert served.management.request(method, path).status == 400
     assert served.store.asked == []
 
 
-def test_a_page_of_another_origin_changes_nothing(served: Any) -> None:
+def test_cross_origin_request_cannot_change_members(served: Any) -> None:
     """A web page cannot add or remove members through its visitor's browser."""
     for method, path in (("POST", "/v1/members?node_id=n&address=a:1"), ("POST", "/v1/leader")):
         answer = served.management.request(method, path, headers={"Origin": "http://elsewhere.example"})
@@ -264,7 +268,7 @@ def test_a_page_of_another_origin_changes_nothing(served: Any) -> None:
     assert served.store.asked == []
 
 
-def test_the_successor_of_a_promoted_observer_votes(served: Any) -> None:
+def test_replacement_of_a_promoted_observer_is_a_voter(served: Any) -> None:
     """The predecessor's role counts, although the node's file still asks to observe."""
     _changeable(served, "node1 node2 node3", away="node3")
     added = []

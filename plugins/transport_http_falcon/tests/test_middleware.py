@@ -93,7 +93,7 @@ def test_middleware_sees_refusals_and_unknown_routes(serve: Any) -> None:
         assert (answer.status, answer.headers["x-seen"], recorder.calls[-1]) == (status, "yes", f"a {status} False")
 
 
-def test_a_refused_client_is_not_asked_for_its_body(serve: Any) -> None:
+def test_refused_request_gets_no_100_continue(serve: Any) -> None:
     """With `Expect`, the refusal passes middleware and replaces `100 Continue`."""
     with serve(Recorder(), access="names").connect() as connection, connection.makefile("rb") as lines:
         connection.sendall(b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
@@ -218,7 +218,7 @@ def test_an_echoed_path_cannot_add_a_header(serve: Any, line_break: str) -> None
     assert (answer.status, "x-forged" in answer.headers) == (500, False)
 
 
-def test_cors_opens_reads_only(serve: Any) -> None:
+def test_cors_middleware_allows_only_reads(serve: Any) -> None:
     """Falcon's CORSMiddleware works on a listener with tokens, whose preflights carry none."""
     origin = {"Origin": "https://app.example"}
     served = serve(falcon.CORSMiddleware(allow_origins=origin["Origin"]), access="names")
@@ -231,7 +231,7 @@ def test_cors_opens_reads_only(serve: Any) -> None:
     served.request("PUT", "/v1/kv/a", b"1", origin | admin).assert_problem(403, "cross_origin")
 
 
-def test_watches_and_exports_stream(serve: Any) -> None:
+def test_watches_and_exports_stream_through_middleware(serve: Any) -> None:
     """An event arrives while the watch is open, and an export is sent in chunks."""
     served = serve(Recorder())
     with served.connect() as connection, connection.makefile("rb") as lines:
@@ -280,7 +280,9 @@ class Orders:
         ("GET", "/v1/kv", {"X-Fail": "after", "X-Write": "1"}, 502, "unknown"),
     ],
 )
-def test_a_failure_after_a_write_is_unknown(method: str, path: str, headers: Any, status: int, outcome: str) -> None:
+def test_failure_after_a_write_reports_an_unknown_outcome(
+    method: str, path: str, headers: Any, status: int, outcome: str
+) -> None:
     """A failed route or middleware reports `not_applied` only if the request wrote nothing."""
     app = HttpApp(routes=[HttpRoute("/orders/{how}", f"{__name__}:Orders")], middleware=[Obedient()])
 
@@ -384,7 +386,7 @@ def test_client_retries_a_transient_status_after_a_write(serve: Any, status: int
         assert (client.add("n"), failures) == (1, [])
 
 
-def test_the_test_kit_has_users() -> None:
+def test_test_kit_enforces_user_permissions() -> None:
     """With `falcon.testing`, a user's permissions apply as on a node."""
 
     async def statuses() -> list[int]:

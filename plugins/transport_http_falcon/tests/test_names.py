@@ -40,7 +40,7 @@ def bearer(added: Answer) -> dict[str, str]:
     return {"Authorization": f"Bearer {added.json()['token']}"}
 
 
-def test_a_token_is_made_rotated_and_removed(served: Any) -> None:
+def test_token_can_be_created_rotated_and_removed(served: Any) -> None:
     """The file's token is an admin's. The list never shows a token."""
     first, second = add(served, "deploy", {"write": ["app/*"], "read": ["a", "b", "c"]}), add(served, "deploy")
     assert [served.request("PUT", "/v1/kv/app/a", b"1", bearer(each)).status for each in (first, second)] == [
@@ -75,13 +75,13 @@ def test_a_removal_that_selects_nothing_is_refused(served: Any, query: str) -> N
     ("name", "body"),
     [("a", {"reads": ["x"]}), ("a", {"read": "x*"}), ("a", {"admin": "no"}), ("a", []), ("", {}), ("a%0Ab", {})],
 )
-def test_a_wrong_grant_makes_no_name(served: Any, name: str, body: Any) -> None:
+def test_invalid_grant_creates_no_user(served: Any, name: str, body: Any) -> None:
     """A misspelt field is not ignored, and a text is not taken for a list of rules."""
     assert add(served, name, body).status == 400
     assert listed(served) == []
 
 
-def test_a_refusal_says_name_right_and_key(served: Any) -> None:
+def test_forbidden_error_reports_user_permission_and_key(served: Any) -> None:
     """The problem has them in its text and as fields. An import also names the line, and writes those before it."""
     deploy = served.add_name("deploy", write=["app/*"], read=["config/*"])
     refused = served.request("PUT", "/v1/kv/config/port", b"1", deploy)
@@ -102,7 +102,7 @@ def test_a_large_body_is_refused_before_it_arrives(served: Any) -> None:
         assert connection.recv(65_536).startswith(b"HTTP/1.1 403")
 
 
-def test_reads_say_who_wrote_last(served: Any) -> None:
+def test_reads_report_the_last_writer(served: Any) -> None:
     """An export with writers can be imported, but its rows cannot claim another writer."""
     one, other = (served.add_name(name, write=["*"]) for name in ("one", "other"))
     served.request("PUT", "/v1/kv/a", b"1", one)
@@ -119,7 +119,7 @@ def test_reads_say_who_wrote_last(served: Any) -> None:
 
 
 @pytest.mark.parametrize("target", ["/v1/leases?ttl_s=600", "/v1/locks/NAME?ttl_s=600"])
-def test_names_do_not_share_idempotency_keys(served: Any, target: str) -> None:
+def test_users_do_not_share_idempotency_keys(served: Any, target: str) -> None:
     """The same key gives each name a lease of its own, and the same again on a retry."""
     tokens = {name: served.add_name(name, write=["*"]) | {"Idempotency-Key": "same"} for name in ("a", "b")}
     leases = [
@@ -128,14 +128,14 @@ def test_names_do_not_share_idempotency_keys(served: Any, target: str) -> None:
     assert leases[0] == leases[2] != leases[1]
 
 
-def test_an_open_listener_stays_open(serve: Callable[..., Any]) -> None:
+def test_open_listener_ignores_users_and_tokens(serve: Callable[..., Any]) -> None:
     """Names can be prepared before `access = "names"` is set; until then, tokens are ignored."""
     served = serve()
     token = bearer(add(served, "deploy"))
     assert [served.request("PUT", "/v1/kv/a", b"1", headers).status for headers in ({}, token)] == [204, 204]
 
 
-def test_a_certificate_leads_to_a_name_unless_there_is_a_token(serve: Callable[..., Any]) -> None:
+def test_certificate_identifies_the_user_unless_a_token_is_sent(serve: Callable[..., Any]) -> None:
     """A wrong token is refused even beside a good certificate."""
     tls = {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE, "tls_client_ca_file": CLIENT_CERTIFICATE}
     served = serve(access="names", **tls)
@@ -161,7 +161,7 @@ def test_a_certificate_leads_to_a_name_unless_there_is_a_token(serve: Callable[.
         assert put("app/a").status == 401
 
 
-def test_a_removal_in_parts_needs_the_right_on_the_whole_range(served: Any) -> None:
+def test_batched_delete_needs_permission_on_the_whole_range(served: Any) -> None:
     """A caller that may read more than it may write is refused at once, not after its own keys are gone."""
     deploy = served.add_name("deploy", write=["app/*"], read=["*"])
     served.call(lambda: served.store.set_up(**{"app/a": b"1", "other": b"2"}))
@@ -169,7 +169,7 @@ def test_a_removal_in_parts_needs_the_right_on_the_whole_range(served: Any) -> N
     assert served.store.value(b"app/a") == b"1"
 
 
-def test_every_caller_learns_its_own_rights(served: Any, serve: Callable[..., Any]) -> None:
+def test_whoami_returns_the_permissions_of_the_caller(served: Any, serve: Callable[..., Any]) -> None:
     """The end is that of the token in use. A token file and an open listener give an admin without a name."""
     lasting = add(served, "red", {"write": ["red/*"], "read": ["motd"]})
     ending = add(served, "red", {"ttl_s": 3_600})
@@ -181,7 +181,7 @@ def test_every_caller_learns_its_own_rights(served: Any, serve: Callable[..., An
     assert served.get("/v1/whoami", **BOSS).json() == serve().get("/v1/whoami").json() == admin
 
 
-def test_only_an_admin_learns_where_the_management_listener_is(served: Any) -> None:
+def test_only_an_admin_sees_the_management_address(served: Any) -> None:
     """The console puts it into the command for a backup."""
     monitor = add(served, "monitor", {"metrics": True})
     assert served.get("/v1/cluster", **BOSS).json()["management_url"].startswith("http://127.0.0.1:")

@@ -27,12 +27,12 @@ NEVER_SENT = {"connection_closing"}
 OPERATIONS = [(route, method) for route in ROUTES for method in route.methods if method != "HEAD"]
 
 
-def test_every_method_that_may_change_something_says_so() -> None:
+def test_every_mutating_method_is_marked_as_mutating() -> None:
     """The guards against other sites' pages depend on it."""
     assert all(route.methods[method].changes for route, method in OPERATIONS if method != "GET")
 
 
-def test_each_listener_describes_itself(served: Any) -> None:
+def test_each_listener_serves_a_valid_openapi_document(served: Any) -> None:
     """The description is OpenAPI 3.1, and every reference resolves."""
     for listener, endpoint in (("http", served), ("management", served.management)):
         answer = endpoint.get("/openapi.json")
@@ -45,7 +45,7 @@ def test_each_listener_describes_itself(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("route", "method"), OPERATIONS, ids=lambda it: getattr(it, "path", it))
-def test_parameters_are_those_that_are_taken(shared: Any, route: Any, method: str) -> None:
+def test_described_parameters_match_the_accepted_ones(shared: Any, route: Any, method: str) -> None:
     """A route that refuses a parameter lists the ones it knows, which are the described ones."""
     operation = route.methods[method]
     endpoint = shared if route.listener == "http" else shared.management
@@ -69,7 +69,7 @@ def test_every_code_is_described() -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(1_200)
-def test_random_requests_are_answered_as_described(tmp_path: Path) -> None:
+def test_responses_to_random_requests_match_the_description(tmp_path: Path) -> None:
     """The requests cover valid and invalid input, each parameter's limits, and follow-ups to answers.
 
     Only the clients' listener is tested, because the other one connects to any address that it is given.

@@ -11,7 +11,7 @@ import raftkv_core
 from raftkv_core.errors import Unavailable
 
 
-def test_status_is_the_nodes_own(served: Any) -> None:
+def test_status_returns_everything_the_node_reports(served: Any) -> None:
     """The answer has everything that the node reports."""
     document = served.get("/v1/status").json()
     assert document["node_id"] == "node1"
@@ -21,14 +21,14 @@ def test_status_is_the_nodes_own(served: Any) -> None:
     assert problem["retryable"]
 
 
-def test_live_means_this_process(served: Any) -> None:
+def test_livez_succeeds_while_the_node_process_is_down(served: Any) -> None:
     """`/livez` stays ok while the node is away: restarting the worker would not help."""
     served.store.error = Unavailable("away")
     answer = served.get("/livez")
     assert (answer.status, answer.body) == (200, b"ok\n")
 
 
-def test_ready(served: Any) -> None:
+def test_readyz_and_health_succeed_on_a_ready_node(served: Any) -> None:
     """`/readyz` and `/health` succeed when the node is ready."""
     assert served.get("/readyz").body == b"ok\n"
     assert served.get("/readyz?verbose").body == b"[+]http ok\n[+]node ok\nreadyz check passed\n"
@@ -36,7 +36,7 @@ def test_ready(served: Any) -> None:
     assert (answer.status, answer.json()) == (200, {"health": "true"})
 
 
-def test_a_node_that_takes_no_writes_is_ready_and_says_so(served: Any) -> None:
+def test_read_only_node_is_ready_and_reports_the_reason(served: Any) -> None:
     """It still serves reads, so a load balancer should keep it."""
     served.store.facts["alarms"] = ["no writes are taken"]
     assert (served.get("/readyz").status, served.get("/readyz").body) == (200, b"ok, but no writes are taken\n")
@@ -44,7 +44,7 @@ def test_a_node_that_takes_no_writes_is_ready_and_says_so(served: Any) -> None:
 
 
 @pytest.mark.parametrize("is_away", [False, True])
-def test_not_ready(served: Any, is_away: bool) -> None:
+def test_unready_node_returns_503_with_the_reasons(served: Any, is_away: bool) -> None:
     """The answer is 503 with the reasons, from the node or because it is down."""
     if is_away:
         served.store.error = Unavailable("no quorum")
@@ -58,7 +58,7 @@ def test_not_ready(served: Any, is_away: bool) -> None:
     assert (answer.status, answer.json()) == (503, {"health": "false", "reason": "no quorum"})
 
 
-def test_version(served: Any) -> None:
+def test_version_returns_release_and_api_version(served: Any) -> None:
     """The answer has the versions of raftkv and the API."""
     assert served.get("/version").json() == {"version": raftkv_core.__version__, "api": "v1"}
 
@@ -66,7 +66,7 @@ def test_version(served: Any) -> None:
 class TestMetrics:
     """Numbers for Prometheus."""
 
-    def test_requests_and_node(self, served: Any) -> None:
+    def test_metrics_cover_requests_connections_and_the_node(self, served: Any) -> None:
         """There are responses by route and class, latencies, connections, and the node's figures."""
         for _ in range(3):
             served.request("PUT", "/v1/kv/a", b"1")
@@ -87,7 +87,7 @@ class TestMetrics:
         assert 'raftkv_node_role{role="leader"} 1.0' in text
         assert f'raftkv_node_info{{cluster_id="{b"c".hex() * 16}",consensus="solo"' in text
 
-    def test_without_the_node(self, served: Any) -> None:
+    def test_worker_metrics_are_served_while_the_node_is_down(self, served: Any) -> None:
         """The worker's own metrics are available while the node is down."""
         served.store.error = Unavailable("away")
         text = served.get("/metrics").body.decode()
@@ -95,13 +95,13 @@ class TestMetrics:
         assert "raftkv_http_connections" in text
 
     @pytest.mark.parametrize("version", ["x", "1.x.0", "", ".", "1.0.\xff", "9" * 400])
-    def test_versions_that_are_none(self, served: Any, version: str) -> None:
+    def test_invalid_version_in_accept_is_ignored(self, served: Any, version: str) -> None:
         """An invalid version in Accept is ignored."""
         answer = served.get("/metrics", Accept=f"application/openmetrics-text; version={version}")
         assert answer.status == 200
         assert b"raftkv_http_connections" in answer.body
 
-    def test_openmetrics(self, served: Any) -> None:
+    def test_accept_header_selects_openmetrics(self, served: Any) -> None:
         """Accept selects this format."""
         answer = served.get("/metrics", Accept="application/openmetrics-text; version=1.0.0")
         assert answer.headers["content-type"].startswith("application/openmetrics-text")
@@ -111,7 +111,7 @@ class TestMetrics:
 class TestCounters:
     """Counters cover all workers, including those that have ended."""
 
-    def test_totals_are_of_all_workers(self) -> None:
+    def test_totals_sum_the_counters_of_all_workers(self) -> None:
         """Each worker has its own counters, and the totals add them up."""
         counters = Counters(["none", "a"], 2)
         one, other = counters.of(counters.acquire(1)), counters.of(counters.acquire(2))
@@ -124,7 +124,7 @@ class TestCounters:
         assert sum(totals[:2]) == 11
         assert sum(totals) == 11 + 3 + 3 + 3_000 + 20_000_000
 
-    def test_a_successor_goes_on(self) -> None:
+    def test_replacement_worker_continues_the_counters(self) -> None:
         """A new worker continues the counters of the old one, but not its number of open connections."""
         counters = Counters(["none"], 1)
         slot = counters.acquire(1)
@@ -136,14 +136,14 @@ class TestCounters:
         assert counters.acquire(3) == slot
         assert sum(counters.totals()) == 2
 
-    def test_more_workers_than_planned(self) -> None:
+    def test_extra_workers_share_a_counter_array(self) -> None:
         """Additional workers share an array."""
         counters = Counters(["none"], 1)
         slots = [counters.acquire(age) for age in range(1, 6)]
         assert set(slots) == {0, 1}
 
 
-def test_what_is_called_a_total_is_a_counter(served: Any) -> None:
+def test_metrics_with_the_total_suffix_are_counters(served: Any) -> None:
     """Prometheus reserves this suffix for counters."""
     served.store.facts["figures"] = {"sync_s_total": 1.5, "sync_s_max": 0.5}
     text = served.get("/metrics").body.decode()
@@ -151,7 +151,7 @@ def test_what_is_called_a_total_is_a_counter(served: Any) -> None:
     assert "# TYPE raftkv_node_figures_sync_s_max gauge\n" in text
 
 
-def test_metrics_of_members(served: Any) -> None:
+def test_metrics_have_a_series_for_each_member(served: Any) -> None:
     """Each member with known values has a line."""
     served.store.facts["members"] = [
         {"node_id": "node1", "address": "a:1", "reachable": True, "lag": 0},

@@ -28,7 +28,7 @@ def registered(hook: Any) -> list[Any]:
     return found
 
 
-def test_it_is_found() -> None:
+def test_entry_point_registers_the_transport_and_its_commands() -> None:
     """The entry point registers the transport and its commands."""
     registry = Registry.discover()
     assert registry.transport("http").settings is HttpSettings
@@ -55,7 +55,7 @@ def test_commands_can_be_loaded() -> None:
         assert callable(registry.load(command))
 
 
-def test_the_process_is_this_interpreters() -> None:
+def test_command_line_uses_this_interpreter() -> None:
     """The command line only depends on the settings."""
     transport = registered(plugin.raftkv_register_transport)[0]
     assert isinstance(transport, TransportPlugin)
@@ -73,7 +73,9 @@ def test_the_process_is_this_interpreters() -> None:
         ({"management_bind": ""}, [("http", False)]),
     ],
 )
-def test_listeners(settings: dict[str, Any], expected: list[tuple[str, bool]]) -> None:
+def test_listeners_report_their_address_and_protection(
+    settings: dict[str, Any], expected: list[tuple[str, bool]]
+) -> None:
     """Each listener has its address, and whether it is protected."""
     listeners = registered(plugin.raftkv_register_transport)[0].listeners(HttpSettings(**settings))
     assert [(listener.name, listener.protected) for listener in listeners] == expected
@@ -111,18 +113,18 @@ def test_every_setting_is_described() -> None:
         ({"wrokers": 2}, "workers"),
     ],
 )
-def test_settings_that_contradict_each_other(table: dict[str, Any], message: str) -> None:
+def test_conflicting_settings_are_refused(table: dict[str, Any], message: str) -> None:
     """They are refused when the configuration is read, and the error names the key."""
     with pytest.raises(Exception, match=message):
         convert_table(HttpSettings, table, "transport.http")
 
 
-def test_port_zero_is_no_conflict() -> None:
+def test_two_listeners_on_port_zero_do_not_conflict() -> None:
     """The system chooses two different ports."""
     assert msgspec.convert({"bind": "127.0.0.1:0", "management_bind": "127.0.0.1:0"}, HttpSettings)
 
 
-def test_workers_are_as_many_as_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_worker_count_follows_the_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, there is one for each available core, up to 8."""
     for cores, workers in ((1, 1), (2, 2), (8, 8), (9, 8)):
         monkeypatch.setattr("os.sched_getaffinity", lambda _pid, cores=cores: set(range(cores)))
@@ -130,7 +132,7 @@ def test_workers_are_as_many_as_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     assert HttpSettings(workers=3).worker_count == 3
 
 
-def test_requests_under_way_have_the_time_that_is_configured(tmp_path: Path) -> None:
+def test_supervisor_waits_longer_than_the_graceful_timeout(tmp_path: Path) -> None:
     """The supervisor waits longer for gunicorn than gunicorn for its workers."""
     registry = Registry.discover()
     options = {"node.data_dir": str(tmp_path), "node.bootstrap": True, "transport.http.graceful_timeout_s": 3_600.0}
@@ -141,7 +143,7 @@ def test_requests_under_way_have_the_time_that_is_configured(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("key", ["token_file", "join_token_file", "tls_cert_file"])
-def test_a_file_of_no_use_is_told_before_a_node_begins(tmp_path: Path, key: str) -> None:
+def test_unusable_file_is_reported_before_the_node_starts(tmp_path: Path, key: str) -> None:
     """The error names the key, and comes before the data directory is created."""
     (tmp_path / "empty").touch()
     settings = dict.fromkeys([key, "tls_key_file"] if key == "tls_cert_file" else [key], str(tmp_path / "empty"))

@@ -34,7 +34,7 @@ def start(script: Path, port: int, *command: str | Path) -> subprocess.Popen[byt
     return subprocess.Popen(words, env=environ, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
 
-def test_one_machine_works(served: Any, script: Path, tmp_path: Path) -> None:
+def test_job_runs_on_only_one_machine(served: Any, script: Path, tmp_path: Path) -> None:
     """The others report that and succeed. The pipe ends with the job, and its exit code is passed on."""
     begun = tmp_path / "begun"
     first = start(script, served.port, "sh", "-c", f"{WORK}; exit 3", begun)
@@ -46,7 +46,7 @@ def test_one_machine_works(served: Any, script: Path, tmp_path: Path) -> None:
     assert not served.get("/v1/locks/nightly").json()["holders"]
 
 
-def test_a_store_that_is_down_is_no_other_machine(script: Path) -> None:
+def test_script_fails_without_running_the_job_if_the_store_is_down(script: Path) -> None:
     """The job does not run, and the script fails, so that the operator notices."""
     job = start(script, free_ports(1)[0], "echo", "never")
     said, _ = job.communicate(timeout=DEADLINE_S)
@@ -56,7 +56,7 @@ def test_a_store_that_is_down_is_no_other_machine(script: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_lost_lock_ends_the_job(served: Any, script: Path, tmp_path: Path) -> None:
+def test_lost_lock_terminates_the_job(served: Any, script: Path, tmp_path: Path) -> None:
     """All processes of the job end, and the script fails, whatever the job's exit code."""
     begun = tmp_path / "begun"
     job = start(script, served.port, "sh", "-c", f"trap 'exit 0' TERM; sh -c '{WORK}' $0 & wait", begun)

@@ -46,7 +46,7 @@ def test_the_access_log_is_off_by_default(served: Any, caplog: pytest.LogCapture
     assert access_lines(caplog) == []
 
 
-def test_waiting_on_purpose_is_not_slow(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_poll_is_not_logged_as_slow(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a threshold that every request exceeds, only those without `wait_s` are logged."""
     lines: list[Any] = []
     monkeypatch.setattr(request_log, "slow_requests", SlowLog(lambda **line: lines.append(line), time.monotonic, 0))
@@ -70,7 +70,9 @@ def test_waiting_on_purpose_is_not_slow(serve: Any, monkeypatch: pytest.MonkeyPa
         (["10.0.0.1"], "10.0.0.1", "", "10.0.0.1"),
     ],
 )
-def test_only_trusted_proxies_name_the_client(proxies: list[str], peer: str, header: str, client: str) -> None:
+def test_forwarded_for_counts_only_from_trusted_proxies(
+    proxies: list[str], peer: str, header: str, client: str
+) -> None:
     """The client is the last address in X-Forwarded-For that is not a trusted proxy."""
     log = request_log.RequestLog(HttpSettings(trusted_proxies=proxies))
     assert log.client_of({"client": (peer, 1), "headers": [(b"x-forwarded-for", header.encode())]}) == client

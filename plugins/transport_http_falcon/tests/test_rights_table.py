@@ -63,7 +63,7 @@ def assert_forbidden(answer: Answer, name: str, about: Any) -> None:
     assert name in problem["detail"], about
 
 
-def test_every_route_has_a_row() -> None:
+def test_every_route_is_in_the_permission_table() -> None:
     """A new route fails here until it has one; so does a new wait, or a right that differs from the described one."""
     assert ROWS.keys() == DESCRIBED.keys()
     for name, row in ROWS.items():
@@ -75,7 +75,7 @@ def test_every_route_has_a_row() -> None:
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_the_right_is_enough(fresh: Teams, name: str) -> None:
+def test_minimal_permission_is_sufficient(fresh: Teams, name: str) -> None:
     """The control: each row succeeds for the caller with the fewest rights that allow it."""
     row = ROWS[name]
     callers = {"token": "nobody", "read": "reader", "metrics": "monitor", "backup": "archive", "admin": "boss"}
@@ -94,7 +94,7 @@ def test_unsupported_accept_header_is_refused_before_a_write(teams: Teams) -> No
 
 
 @pytest.mark.parametrize("header", [None, "Bearer rkv_guessed", "Bearer ", "Basic cmVkOg=="])
-def test_no_token(teams: Teams, header: str | None) -> None:
+def test_missing_or_invalid_token_gets_401(teams: Teams, header: str | None) -> None:
     """Every guarded route answers 401 to a missing, unknown or malformed token."""
     for name, row in rows(*GUARDED):
         answer = teams.ask(name, row, {} if header is None else {"Authorization": header})
@@ -102,7 +102,7 @@ def test_no_token(teams: Teams, header: str | None) -> None:
         assert answer.headers["www-authenticate"] == "Bearer"
 
 
-def test_removed(teams: Teams) -> None:
+def test_removed_token_is_refused(teams: Teams) -> None:
     """Every guarded route refuses an admin's token after its removal."""
     former = teams.served.add_name("former", admin=True)
     for endpoint in (teams.served, teams.served.management):
@@ -112,7 +112,7 @@ def test_removed(teams: Teams) -> None:
         assert_refused(teams.ask(name, row, former), 401, about=name)
 
 
-def test_expired(fresh: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expired_token_is_refused(fresh: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every guarded route refuses an admin's token after its end, although no command has removed it."""
     former = fresh.served.add_name("former", admin=True, ttl_s=3_600)
     assert fresh.served.get("/v1/members", **former).status == 200
@@ -124,7 +124,7 @@ def test_expired(fresh: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "the token expired at" in fresh.served.get("/v1/whoami", **former).json()["detail"]
 
 
-def test_unconfirmed(fresh: Teams) -> None:
+def test_leaderless_node_refuses_tokens_except_for_monitoring(fresh: Teams) -> None:
     """A node without a leader cannot know whether a token was removed. Monitors still get answers."""
     served, boss = fresh.served, fresh.tokens["boss"]
     served.call(lambda: setattr(served.store, "is_cut_off", True))
@@ -145,13 +145,13 @@ def test_unconfirmed(fresh: Teams) -> None:
         ("red", ("metrics", "backup", "admin")),
     ],
 )
-def test_wrong_name(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
+def test_user_with_another_permission_is_refused(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
     """No right includes another, except that `write` includes `read`, and `admin` all."""
     for name, row in rows(*needs):
         assert_forbidden(teams.ask(name, row, teams.tokens[caller]), caller, name)
 
 
-def test_other_prefix(teams: Teams) -> None:
+def test_team_cannot_access_the_prefix_of_another_team(teams: Teams) -> None:
     """A team cannot reach the other team's keys, claims or leases, and lists only its own leases."""
     red = teams.tokens["red"]
     for name, row in rows(*OF_A_TEAM):
@@ -163,7 +163,7 @@ def test_other_prefix(teams: Teams) -> None:
     assert teams.fill("LEASE", "blue", "") not in [each["lease"] for each in mine]
 
 
-def test_trailing_slash(teams: Teams) -> None:
+def test_trailing_slash_does_not_bypass_authorization(teams: Teams) -> None:
     """A trailing slash leads to another key or an unknown path, and never bypasses a check."""
     for name, row in rows(*OF_A_TEAM, "metrics", "backup", "admin"):
         path, mark, query = row.target.partition("?")
@@ -172,7 +172,7 @@ def test_trailing_slash(teams: Teams) -> None:
         assert_refused(teams.ask(name, slashed, {}, "blue"), 401, about=name)
 
 
-def test_head(teams: Teams) -> None:
+def test_head_needs_the_same_permission_as_get(teams: Teams) -> None:
     """HEAD needs the same right as GET, because headers reveal a key's existence, size and revision."""
     for name, row in rows(*OF_A_TEAM, "metrics", "backup", "admin"):
         if " GET " in name:
@@ -181,7 +181,7 @@ def test_head(teams: Teams) -> None:
             assert_refused(teams.ask(name, row, {}, "blue", "HEAD"), 401, about=name)
 
 
-def test_encoded_slash(teams: Teams) -> None:
+def test_permissions_apply_to_the_decoded_key(teams: Teams) -> None:
     """Rights apply to the decoded key, and an encoded path is no route."""
     red = teams.tokens["red"]
     for name, row in rows("read", "write"):
@@ -199,7 +199,7 @@ def test_encoded_slash(teams: Teams) -> None:
 RANGES = ("prefix=red", "prefix=", "start=red/", "end=red0", "start=red/&end=red1", "start=red.&end=red0")
 
 
-def test_range_over_the_border(teams: Teams) -> None:
+def test_partly_permitted_range_is_refused(teams: Teams) -> None:
     """A range beyond the caller's keys is refused, not filtered, even if the requested page lies within them."""
     of_ranges = [
         (name, row) for name, row in ROWS.items() if "prefix" in DESCRIBED[name].limits and row.needs != "admin"
@@ -217,7 +217,7 @@ def test_range_over_the_border(teams: Teams) -> None:
                 assert "'red/*'" in answer.json()["detail"], "it says what the caller may use"
 
 
-def test_inside_a_transaction(teams: Teams) -> None:
+def test_every_compare_and_operation_of_a_transaction_is_authorized(teams: Teams) -> None:
     """Each compare and each operation counts, also in the branch that would not run; so do conditions of one key."""
     red, lease = teams.tokens["red"], teams.fill("LEASE", "blue", "")
     allowed = {"op": "put", "key": "red/b", "value": "1"}
@@ -258,7 +258,7 @@ WITHDRAWALS = pytest.mark.parametrize(
 
 @WITHDRAWALS
 @pytest.mark.parametrize("name", [name for name, row in ROWS.items() if row.waits])
-def test_wait_after_a_withdrawn_right(fresh: Teams, name: str, parts: dict[str, Any], status: int) -> None:
+def test_revoked_permission_aborts_a_wait(fresh: Teams, name: str, parts: dict[str, Any], status: int) -> None:
     """The wait ends at once with the error, although nothing else happens, and leaves no claim behind."""
     served, row, boss = fresh.served, ROWS[name], fresh.tokens["boss"]
     token = served.add_name("leaving", write=rules("red"))
@@ -274,7 +274,7 @@ def test_wait_after_a_withdrawn_right(fresh: Teams, name: str, parts: dict[str, 
 
 
 @WITHDRAWALS
-def test_watch_after_a_withdrawn_right(serve: Callable[..., Any], parts: dict[str, Any], status: int) -> None:
+def test_revoked_permission_closes_a_watch(serve: Callable[..., Any], parts: dict[str, Any], status: int) -> None:
     """The stream ends with an event that says why, without waiting for a change or a heartbeat."""
     served = serve(access="names")
     watches = silence(served)
@@ -290,7 +290,7 @@ def test_watch_after_a_withdrawn_right(serve: Callable[..., Any], parts: dict[st
 
 
 @WITHDRAWALS
-def test_export_after_a_withdrawn_right(serve: Callable[..., Any], parts: dict[str, Any], status: int) -> None:
+def test_revoked_permission_aborts_an_export(serve: Callable[..., Any], parts: dict[str, Any], status: int) -> None:
     """The next page is not sent, and the last line says why."""
     served = serve(access="names", page_bytes_max=1 << 20)
     served.call(lambda: served.store.set_up(**{f"red/{number:02}": b"v" * (1 << 20) for number in range(24)}))

@@ -15,7 +15,7 @@ def pages(served: Any, path: str) -> list[Any]:
     return found
 
 
-def test_a_search_finds_any_part_below_the_prefix(served: Any) -> None:
+def test_search_finds_any_substring_after_the_prefix(served: Any) -> None:
     """Case does not matter, keys need not be text, and neither the prefix itself nor a value is searched."""
     for key in ("app/db/TimeOut", "app/gr%C3%9Cn", "app/x", "app/%FFtimeout", "other/timeout"):
         served.request("PUT", f"/v1/kv/{key}", b"timeout")
@@ -30,7 +30,7 @@ def test_a_search_finds_any_part_below_the_prefix(served: Any) -> None:
     served.get("/v1/search?prefix=app/").assert_problem(400, "bad_parameter")
 
 
-def test_a_search_looks_in_values_if_asked(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_includes_values_on_request(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """It returns the values, still finds names, and takes shorter steps through large values."""
     monkeypatch.setattr(search, "_READ_BYTES", 1_000)
     large = {f"large{number:02}": b"x" * 1_000 for number in range(20)}
@@ -42,7 +42,9 @@ def test_a_search_looks_in_values_if_asked(served: Any, monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("limit", [1, 2, 100])
-def test_a_search_goes_in_bounded_steps(served: Any, monkeypatch: pytest.MonkeyPatch, limit: int) -> None:
+def test_search_reads_each_key_once_in_bounded_steps(
+    served: Any, monkeypatch: pytest.MonkeyPatch, limit: int
+) -> None:
     """No step reads more than its share, and together they look at each key once."""
     monkeypatch.setattr(search, "_READ_KEYS", 3)
     monkeypatch.setattr(search, "_READS_MAX", 2)
@@ -61,7 +63,9 @@ def test_long_keys_shorten_a_step(served: Any, monkeypatch: pytest.MonkeyPatch) 
 
 
 @pytest.mark.parametrize("kind", ["locks", "elections", "semaphores"])
-def test_a_list_has_what_each_name_shows(served: Any, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+def test_paged_lock_list_matches_the_individual_locks(
+    served: Any, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
     """Pages end by names or by claims and miss none. Other keys among the claims hide no name."""
     for name in ("a", "red/1", "red/2", "x%252F"):
         assert served.request("POST", f"/v1/{kind}/{name}?ttl_s=600" + "&holders=2" * (kind == "semaphores")).status

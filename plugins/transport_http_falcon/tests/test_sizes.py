@@ -19,7 +19,7 @@ def put(served: Any, key: bytes, value: bytes = b"") -> None:
     assert served.request("PUT", f"/v1/kv/{quote(key)}", value).status == 204
 
 
-def test_a_page_may_name_three_of_the_longest_keys(served: Any) -> None:
+def test_list_request_accepts_three_keys_of_maximum_length(served: Any) -> None:
     """Its start, its end and the last key of the page before."""
     for last in b"\x80\x81\x82\x83":
         put(served, STEM + bytes((last,)), b"%d" % last)
@@ -27,7 +27,7 @@ def test_a_page_may_name_three_of_the_longest_keys(served: Any) -> None:
     assert [row["value"] for row in served.get(f"/v1/kv?{query}").json()["rows"]] == ["130"]
 
 
-def test_the_longest_key_can_be_a_range_of_its_own(served: Any) -> None:
+def test_single_key_range_works_for_the_longest_key(served: Any) -> None:
     """Clients watch one key so. The range ends a byte above the longest key."""
     key = STEM + b"k"
     put(served, key)
@@ -86,7 +86,7 @@ def test_a_revert_takes_one_large_value_in_each_part(served: Any) -> None:
     ],
     ids=["older release", "malformed", "small values", "all"],
 )
-def test_only_a_node_that_can_hold_the_store_reaches_the_engine(served: Any, headers: Any, said: bytes) -> None:
+def test_join_refuses_a_node_whose_size_limits_are_too_small(served: Any, headers: Any, said: bytes) -> None:
     """This engine then refuses it for a reason of its own."""
     served.call(lambda: served.store.apply(commands.raise_limits(3)))
     answer = served.management.get("/join?peerID=n&peerAddress=a:1&clusterID=", **headers)

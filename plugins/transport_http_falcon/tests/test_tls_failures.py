@@ -69,7 +69,7 @@ def test_a_refused_client_gets_an_alert(
     assert logged in line
 
 
-def test_a_new_authority_counts_from_the_next_connection(serve: Callable[..., Any], tmp_path: Path) -> None:
+def test_new_ca_applies_from_the_next_connection(serve: Callable[..., Any], tmp_path: Path) -> None:
     """Clients of the old one are refused then; a file that is half written changes nothing."""
     old, new = Authority("old"), Authority("new")
     trusted = tmp_path / "clients.pem"
@@ -113,7 +113,7 @@ def test_a_session_does_not_outlast_its_certificate(
     assert ("certificate has expired" in caplog.text) == (version == ssl.TLSVersion.TLSv1_2)
 
 
-def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], caplog: Any) -> None:
+def test_valid_clients_and_port_checks_are_not_logged(serve: Callable[..., Any], caplog: Any) -> None:
     """Port checks that connect, and then close or reset, leave neither a line in the log nor a connection."""
     served = serve(**TLS, tls_client_ca_file=CLIENT_CERTIFICATE, header_timeout_s=3_600.0)
     assert served.raw() == b""
@@ -128,7 +128,7 @@ def test_a_valid_certificate_is_served_in_silence(serve: Callable[..., Any], cap
     assert caplog.messages == []
 
 
-def test_other_mistakes_are_logged(serve: Callable[..., Any], caplog: Any) -> None:
+def test_plain_http_and_distrusting_clients_are_logged(serve: Callable[..., Any], caplog: Any) -> None:
     """A client speaks plain HTTP, or does not trust the node."""
     served = serve(**TLS)
     assert not served.raw(REQUEST).startswith(b"HTTP")
@@ -139,7 +139,7 @@ def test_other_mistakes_are_logged(serve: Callable[..., Any], caplog: Any) -> No
     assert "alert 'unknown ca'" in caplog.messages[1]
 
 
-def test_the_next_line_counts_those_left_out(caplog: Any) -> None:
+def test_next_log_line_counts_suppressed_failures(caplog: Any) -> None:
     """An operator sees how often a failure happens."""
     log, error = FailureLog(), ssl.SSLError()
     error.reason = "NO_SHARED_CIPHER"

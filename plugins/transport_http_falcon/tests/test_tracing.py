@@ -102,7 +102,7 @@ def test_excluded_urls_get_no_span(
     assert ("'*' is ignored" in caplog.text) == excluded.startswith("*")
 
 
-def test_a_missing_exporter_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_exporter_error_lists_the_installed_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error lists the installed exporters."""
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "nothing")
     with pytest.raises(ConfigError, match=r"'nothing' is not installed.*console"):

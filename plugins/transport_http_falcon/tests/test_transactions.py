@@ -25,7 +25,7 @@ def send(served: Any, document: Any, **headers: str) -> Any:
     )
 
 
-def test_then_or_else(served: Any) -> None:
+def test_conditions_select_the_then_or_else_branch(served: Any) -> None:
     """If all conditions hold, `then` is carried out, otherwise `else`. Each operation has a result."""
     transaction = {
         "compare": [{"key": "a", "target": "mod_revision", "operator": "=", "value": 0}],
@@ -66,7 +66,9 @@ def test_then_or_else(served: Any) -> None:
         ("value", "!=", "new", False),
     ],
 )
-def test_compares(served: Any, target: str, operator: str, value: Any, holds: bool) -> None:
+def test_every_compare_target_works_with_every_operator(
+    served: Any, target: str, operator: str, value: Any, holds: bool
+) -> None:
     """Every target works with every operator."""
     served.request("PUT", "/v1/kv/a", b"old")
     served.request("PUT", "/v1/kv/a", b"new")
@@ -74,7 +76,7 @@ def test_compares(served: Any, target: str, operator: str, value: Any, holds: bo
     assert send(served, {"compare": [compare]}).json()["succeeded"] is holds
 
 
-def test_bytes_in_json(served: Any) -> None:
+def test_json_uses_base64_for_binary_data(served: Any) -> None:
     """Requests and answers use base64 for bytes that are not text."""
     document = {
         "compare": [{"key_base64": "/w==", "target": "value", "operator": "!=", "value_base64": "AA=="}],
@@ -85,7 +87,7 @@ def test_bytes_in_json(served: Any) -> None:
     assert served.get("/v1/kv/%FF").body == b"\xfe\xff"
 
 
-def test_msgpack_both_ways(served: Any) -> None:
+def test_msgpack_carries_raw_bytes_in_both_directions(served: Any) -> None:
     """Bytes need no base64 in msgpack."""
     document = {"then": [{"op": "put", "key": b"\xff", "value": b"\x00"}, {"op": "get", "key": b"\xff"}]}
     headers = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -102,12 +104,12 @@ def test_a_retry_applies_once(served: Any) -> None:
 
 
 @pytest.mark.parametrize("document", MALFORMED_TRANSACTIONS)
-def test_malformed_transactions_are_named(served: Any, document: Any) -> None:
+def test_malformed_transaction_gets_400_and_proposes_nothing(served: Any, document: Any) -> None:
     """They are answered 400, and propose nothing."""
     send(served, document).assert_problem(400, "malformed_body")
 
 
-def test_an_unknown_field_is_refused_with_those_there_are(served: Any) -> None:
+def test_unknown_field_error_lists_the_valid_fields(served: Any) -> None:
     """A client that sends `if` learns about `compare`."""
     problem = send(served, {"if": [], "then": []}).assert_problem(400, "malformed_body")
     assert problem["detail"].endswith("no field 'if'; its fields are compare, then, else. Did you mean 'compare'?")
@@ -117,7 +119,7 @@ def test_an_unknown_field_is_refused_with_those_there_are(served: Any) -> None:
     assert served.store.commands == []
 
 
-def test_the_range_of_a_time_to_live_is_in_plain_digits(served: Any) -> None:
+def test_ttl_error_shows_its_range_without_an_exponent(served: Any) -> None:
     """The error shows the range without an exponent, for a query and for a transaction."""
     in_query = served.request("PUT", "/v1/kv/a?ttl_s=0", b"1")
     in_body = send(served, {"then": [{"op": "put", "key": "a", "value": "1", "ttl_s": 0}]})
@@ -125,7 +127,7 @@ def test_the_range_of_a_time_to_live_is_in_plain_digits(served: Any) -> None:
         assert "ttl_s must be seconds, above 0 and up to 316,224,000" in answer.json()["detail"]
 
 
-def test_what_is_wrong_among_many_puts_is_named(served: Any) -> None:
+def test_invalid_operation_among_many_puts_is_identified(served: Any) -> None:
     """Lists of puts are decoded together, with fields in any order, and one by one if they contain anything else."""
     puts: list[dict[str, Any]] = [{"value": "x", "key": f"k{number}", "op": "put"} for number in range(20)]
     assert send(served, {"then": puts}).json()["results"] == [{"op": "put"}] * 20
@@ -137,13 +139,13 @@ def test_what_is_wrong_among_many_puts_is_named(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("document", "status", "code"), TRANSACTIONS_BEYOND_LIMITS)
-def test_limits(served: Any, document: Any, status: int, code: str) -> None:
+def test_each_exceeded_limit_has_its_own_error_code(served: Any, document: Any, status: int, code: str) -> None:
     """Each limit of the format has its own code."""
     send(served, document).assert_problem(status, code)
 
 
 @pytest.mark.parametrize(("body", "content_type", "status", "code"), NO_TRANSACTIONS)
-def test_bodies_that_are_no_documents(served: Any, body: bytes, content_type: str, status: int, code: str) -> None:
+def test_undecodable_body_is_refused(served: Any, body: bytes, content_type: str, status: int, code: str) -> None:
     """This covers truncated and deeply nested bodies, trailing bytes, huge announced lengths, extension types and
     other content types."""
     answer = served.request("POST", "/v1/txn", body, {"Content-Type": content_type})
@@ -151,7 +153,7 @@ def test_bodies_that_are_no_documents(served: Any, body: bytes, content_type: st
     assert served.store.commands == []
 
 
-def test_the_empty_transaction(served: Any) -> None:
+def test_empty_transaction_is_valid_and_does_nothing(served: Any) -> None:
     """A transaction without conditions and operations is valid, and does nothing."""
     assert send(served, {}).json() == {"revision": 0, "succeeded": True, "results": []}
 
@@ -169,7 +171,7 @@ MILLION = b"\xdd" + (1_000_000).to_bytes(4, "big")
     ],
     ids=["JSON maps", "JSON lists", "msgpack maps", "msgpack lists"],
 )
-def test_a_million_of_nothing_is_refused_early(decode: Any, document: bytes, refusal: type[Exception]) -> None:
+def test_flood_of_empty_containers_is_refused_early(decode: Any, document: bytes, refusal: type[Exception]) -> None:
     """Creating many empty maps or lists would take much time and memory."""
     tracemalloc.start()
     try:
@@ -180,7 +182,7 @@ def test_a_million_of_nothing_is_refused_early(decode: Any, document: bytes, ref
         tracemalloc.stop()
 
 
-def test_a_text_may_hold_any_brackets(served: Any) -> None:
+def test_brackets_in_strings_do_not_count_as_containers(served: Any) -> None:
     """Brackets in strings do not count as lists and maps."""
     value = '\\"[{' * 100_000
     assert send(served, {"then": [{"op": "put", "key": "a", "value": value}]}).status == 200

@@ -26,7 +26,7 @@ from raftkv_server.fsm.storage import reads
 from raftkv_testing.waiting import wait_for
 
 
-def test_changes_arrive_as_they_happen(served: Any) -> None:
+def test_watch_streams_puts_and_deletes_under_its_prefix(served: Any) -> None:
     """The watch reports puts and deletes below its prefix, with values and revisions."""
     with watching(served, "/v1/watch?prefix=a") as stream:
         assert b"content-type: text/event-stream\r\n" in stream.head
@@ -60,7 +60,7 @@ def test_a_watch_resumes_without_gap_or_repetition(served: Any) -> None:
 
 
 @pytest.mark.parametrize("last", BAD_EVENT_IDS)
-def test_an_event_id_that_is_none_is_refused(served: Any, last: bytes) -> None:
+def test_invalid_last_event_id_is_refused(served: Any, last: bytes) -> None:
     """Starting anywhere else would lose changes silently."""
     head = b"GET /v1/watch?after=0 HTTP/1.1\r\nHost: 127.0.0.1\r\nLast-Event-ID: " + last + b"\r\n\r\n"
     answer = served.raw(head)
@@ -68,7 +68,7 @@ def test_an_event_id_that_is_none_is_refused(served: Any, last: bytes) -> None:
     assert b'"code":"bad_last_event_id"' in answer
 
 
-def test_a_transaction_is_never_half_resumed(served: Any) -> None:
+def test_only_the_last_event_of_a_transaction_has_an_id(served: Any) -> None:
     """Only its last change has an id."""
     operations = [commands.op_put(key, b"x") for key in (b"a", b"b", b"c")]
     served.call(lambda: served.store.apply(commands.txn([], operations)))
@@ -81,7 +81,7 @@ def test_a_transaction_is_never_half_resumed(served: Any) -> None:
     ]
 
 
-def test_previous_values_on_request(served: Any) -> None:
+def test_previous_parameter_adds_the_old_row(served: Any) -> None:
     """`previous` adds the replaced or removed row."""
     served.request("PUT", "/v1/kv/a", b"old")
     with watching(served, "/v1/watch?after=1&previous") as stream:
@@ -107,7 +107,7 @@ def test_a_change_that_many_watch_is_encoded_once(served: Any, monkeypatch: pyte
     assert encoded == [b"a"]
 
 
-def test_silence_is_broken(serve: Callable[..., Any]) -> None:
+def test_idle_watch_gets_progress_events(serve: Callable[..., Any]) -> None:
     """Periodic empty events move the point to resume past changes of other keys."""
     served = serve(heartbeat_s=0.05)
     with watching(served, "/v1/watch?prefix=a") as stream:
@@ -118,7 +118,7 @@ def test_silence_is_broken(serve: Callable[..., Any]) -> None:
             assert set(stream.block()) == {"id"}
 
 
-def test_silence_is_broken_while_others_change(serve: Callable[..., Any]) -> None:
+def test_progress_events_continue_while_other_keys_change(serve: Callable[..., Any]) -> None:
     """This also works during frequent changes of other keys, and detects disconnected clients."""
     served = serve(heartbeat_s=0.5)
 
@@ -135,7 +135,7 @@ def test_silence_is_broken_while_others_change(serve: Callable[..., Any]) -> Non
             assert set(stream.block()) == {"id"}
 
 
-def test_changes_far_apart_are_found(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sparse_changes_cause_no_empty_page(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page is only empty at the end, although a read covers a part of the history."""
     monkeypatch.setattr(reads, "_EXAMINED_MAX", 3)
     served.call(lambda: served.store.set_up(**{f"b{number}": b"" for number in range(10)}, a=b"1", c=b"2"))
@@ -144,7 +144,7 @@ def test_changes_far_apart_are_found(served: Any, monkeypatch: pytest.MonkeyPatc
     assert served.get(f"/v1/changes?after={page['revision']}&prefix=a").json() == {"revision": 12, "changes": []}
 
 
-def test_what_is_compacted_is_410(served: Any) -> None:
+def test_compacted_revision_gets_410(served: Any) -> None:
     """A client learns that changes are no longer kept."""
     served.call(lambda: served.store.set_up(a=b"1", b=b"2", c=b"3"))
     served.call(lambda: served.store.compact(2))
@@ -153,7 +153,7 @@ def test_what_is_compacted_is_410(served: Any) -> None:
     assert [change["key"] for change in served.get("/v1/changes?after=2").json()["changes"]] == ["c"]
 
 
-def test_a_revision_that_nobody_has_seen_is_refused(served: Any) -> None:
+def test_future_revision_is_refused(served: Any) -> None:
     """It is a mistake, or from another store, and the client would wait forever."""
     served.call(lambda: served.store.set_up(a=b"1", b=b"2"))
     for path in ("watch?after=3", "changes?after=3", "changes?after=3&wait_s=60"):
@@ -163,7 +163,9 @@ def test_a_revision_that_nobody_has_seen_is_refused(served: Any) -> None:
 
 
 @pytest.mark.parametrize("cluster", ["is ahead", "cannot be asked"])
-def test_a_node_that_lags_lets_a_watch_wait(served: Any, monkeypatch: pytest.MonkeyPatch, cluster: str) -> None:
+def test_watch_on_a_lagging_node_waits_for_its_revision(
+    served: Any, monkeypatch: pytest.MonkeyPatch, cluster: str
+) -> None:
     """A watch that resumes on a node without the revision gets only the changes after it."""
     read = served.store.range
 
@@ -182,7 +184,7 @@ def test_a_node_that_lags_lets_a_watch_wait(served: Any, monkeypatch: pytest.Mon
         assert stream.event()[1]["key"] == "c"
 
 
-def test_a_browser_comes_back(served: Any) -> None:
+def test_event_source_gets_temporary_failures_as_events(served: Any) -> None:
     """An EventSource stops for good at any status but 200, so an event reports the temporary failure."""
     served.store.error = Unavailable("no leader")
     answer = served.get("/v1/watch", Accept="text/event-stream")
@@ -194,7 +196,7 @@ def test_a_browser_comes_back(served: Any) -> None:
     served.get("/v1/watch").assert_problem(503, "unavailable")
 
 
-def test_a_watch_that_falls_behind_is_told(served: Any) -> None:
+def test_watch_that_falls_behind_gets_an_error_event(served: Any) -> None:
     """The stream ends with an `error` event with the problem, never with a silent gap."""
     with watching(served, "/v1/watch") as stream:
         served.request("PUT", "/v1/kv/a", b"1")
@@ -207,7 +209,7 @@ def test_a_watch_that_falls_behind_is_told(served: Any) -> None:
             stream.block()
 
 
-def test_a_withdrawn_token_ends_its_watches(
+def test_revoked_token_closes_its_watches(
     serve: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The watch ends before the next event."""
@@ -224,7 +226,7 @@ def test_a_withdrawn_token_ends_its_watches(
             stream.block()
 
 
-def test_a_watcher_that_leaves_costs_nothing(served: Any) -> None:
+def test_disconnect_cancels_the_watch_task(served: Any) -> None:
     """Its task ends at once, even without changes."""
     for _ in range(3):
         with watching(served, "/v1/watch"):
@@ -232,7 +234,7 @@ def test_a_watcher_that_leaves_costs_nothing(served: Any) -> None:
     wait_for(lambda: served.call(lambda: not served.state.connections and not served.state.tasks), "the end")
 
 
-def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any]) -> None:
+def test_watcher_that_never_reads_is_disconnected(serve: Callable[..., Any]) -> None:
     """Events for it do not pile up in memory."""
     served = serve(write_timeout_s=0.3)
     with served.connect() as connection:
@@ -244,7 +246,7 @@ def test_a_watcher_that_never_reads_is_cut_off(serve: Callable[..., Any]) -> Non
     assert served.get("/livez").status == 200
 
 
-def test_many_who_never_read_share_a_limit(serve: Callable[..., Any]) -> None:
+def test_stalled_watchers_share_one_buffer_limit(serve: Callable[..., Any]) -> None:
     """Of eight different events, four fit. The clients of the others are disconnected, and one that reads stays."""
     served = serve(answers_bytes_max=4 << 20)
     for number in range(8):
@@ -282,7 +284,7 @@ def test_one_large_event_for_many_watchers_drops_none(serve: Callable[..., Any])
         assert all(stream.event()[1]["value"] == value for stream in streams)
 
 
-def test_stopping_ends_watches(served: Any) -> None:
+def test_shutdown_closes_watches(served: Any) -> None:
     """A stop does not wait for watching clients."""
     with watching(served, "/v1/watch") as stream:
         stream.block()
@@ -291,7 +293,7 @@ def test_stopping_ends_watches(served: Any) -> None:
             stream.drain()
 
 
-def test_stopping_ends_waits_for_changes(served: Any) -> None:
+def test_shutdown_aborts_long_polls_with_a_retryable_error(served: Any) -> None:
     """The client is told to ask again. A stop that waited for it would stall the hand-over of a `file:` store."""
     with served.connect() as connection:
         connection.sendall(b"GET /v1/changes?after=0&wait_s=60 HTTP/1.1\r\nhost: localhost\r\n\r\n")
@@ -303,7 +305,7 @@ def test_stopping_ends_waits_for_changes(served: Any) -> None:
 class TestChanges:
     """One page at a time, for scripts."""
 
-    def test_pages(self, served: Any) -> None:
+    def test_changes_are_paged_by_revision(self, served: Any) -> None:
         """Read pages, each after the revision of the previous one, until one is empty."""
         served.call(lambda: served.store.set_up(a=b"1", b=b"2", c=b"3"))
         page = served.get("/v1/changes?after=0&limit=2").json()
@@ -313,14 +315,14 @@ class TestChanges:
         assert served.get("/v1/changes?after=3").json() == {"revision": 3, "changes": []}
         assert served.get("/v1/changes").json() == {"revision": 3, "changes": []}
 
-    def test_waiting(self, served: Any) -> None:
+    def test_long_poll_returns_at_a_change_or_the_timeout(self, served: Any) -> None:
         """`wait_s` answers as soon as there is a change, or when the time is over."""
         assert served.get("/v1/changes?after=0&wait_s=0.05").json() == {"revision": 0, "changes": []}
         served.loop.call_soon_threadsafe(served.loop.call_later, 0.1, lambda: served.store.set_up(b=b"1", a=b"2"))
         page = served.get("/v1/changes?after=0&wait_s=20&prefix=a").json()
         assert [change["key"] for change in page["changes"]] == ["a"]
 
-    def test_a_wait_keeps_the_limit(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_long_poll_respects_the_limit(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         """A watch may bring many changes at once. The page still ends with a whole revision."""
 
         async def watch(_after: int, **_options: Any) -> AsyncIterator[ChangesPage]:
@@ -331,7 +333,9 @@ class TestChanges:
             page = served.get(f"/v1/changes?after=0&wait_s=20&limit={limit}").json()
             assert (len(page["changes"]), page["revision"]) == expected
 
-    def test_a_page_has_the_events_that_were_sent(self, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_page_includes_events_already_sent_to_watchers(
+        self, served: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """It waits for storage to show them. A long poll does not, because it continues with a watch."""
         served.call(lambda: served.store.set_up(a=b"1"))
         read, asked = type(served.store).changes, []
@@ -345,6 +349,6 @@ class TestChanges:
         assert asked == [False, True]
 
     @pytest.mark.parametrize("query", ["after=x", "after=-1", "limit=0", "limit=1001", "wait_s=61", "since=1"])
-    def test_wrong_parameters(self, served: Any, query: str) -> None:
+    def test_invalid_parameters_get_400(self, served: Any, query: str) -> None:
         """Wrong parameters are answered 400."""
         assert served.get(f"/v1/changes?{query}").status == 400

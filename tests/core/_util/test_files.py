@@ -11,7 +11,7 @@ import pytest
 from raftkv_core._util.files import saving
 
 
-def test_writers_of_one_name_do_not_mix(tmp_path: Path) -> None:
+def test_concurrent_writers_of_one_file_do_not_interleave(tmp_path: Path) -> None:
     """The writer that ends last wins, with all of its bytes."""
     path = tmp_path / ("n" * 255)
     with saving(path) as slow:
@@ -25,7 +25,7 @@ def test_writers_of_one_name_do_not_mix(tmp_path: Path) -> None:
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"slow, whole"]
 
 
-def test_the_next_writer_removes_what_a_killed_one_left(tmp_path: Path) -> None:
+def test_next_writer_removes_temporary_files_of_a_killed_writer(tmp_path: Path) -> None:
     """Whatever its name was to be. A file that is being written stays, and so does a user's with a similar name."""
     users = tmp_path / "report.20240506.new"
     users.touch()
@@ -39,7 +39,7 @@ def test_the_next_writer_removes_what_a_killed_one_left(tmp_path: Path) -> None:
     assert {each.name for each in tmp_path.iterdir()} == {users.name, "monday", "slow", "tuesday"}
 
 
-def test_a_file_that_appeared_meanwhile_stays(tmp_path: Path) -> None:
+def test_concurrently_created_file_is_not_overwritten(tmp_path: Path) -> None:
     """Without `replace`, the second writer fails and leaves nothing."""
     path = tmp_path / "file"
     with pytest.raises(FileExistsError), saving(path, replace=False):
@@ -47,7 +47,7 @@ def test_a_file_that_appeared_meanwhile_stays(tmp_path: Path) -> None:
     assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"first"]
 
 
-def test_a_file_system_without_links_takes_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_succeeds_without_hard_link_support(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Such as FAT, and many that are mounted from an object store."""
 
     def refuse(*_paths: Path) -> None:

@@ -54,7 +54,7 @@ def test_a_size_may_have_a_unit(written: object, size: int) -> None:
 
 
 @pytest.mark.parametrize("written", ["64M", "MiB", "1.5GiB", "-1KiB", True, 1.5, "", "1B"])
-def test_what_is_no_size_is_refused(written: object) -> None:
+def test_invalid_size_is_refused_with_an_example(written: object) -> None:
     """An ambiguous unit, a fraction or a value out of range is an error that shows a valid example."""
     with pytest.raises(ValueError, match='a size like "64MiB" from 1KiB to 1TiB'):
         convert_value(FIELDS["map_size"], written)
@@ -82,7 +82,7 @@ def test_only_sizes_have_units() -> None:
         ("name", "x", "x"),
     ],
 )
-def test_text_becomes_the_type_of_its_key(key: str, text: str, value: object) -> None:
+def test_environment_string_is_converted_to_the_option_type(key: str, text: str, value: object) -> None:
     """The environment holds strings only."""
     assert convert_value(FIELDS[key], text, text=True) == value
 
@@ -101,7 +101,7 @@ def test_text_becomes_the_type_of_its_key(key: str, text: str, value: object) ->
         ("peers", {"a": "x"}, "a table, each value an integer"),
     ],
 )
-def test_a_file_is_taken_at_its_word(key: str, value: object, words: str) -> None:
+def test_toml_value_of_the_wrong_type_is_refused(key: str, value: object, words: str) -> None:
     """TOML has types: "3" is not a number there, and the error says what was expected."""
     with pytest.raises(ValueError, match=f"expected {words}"):
         convert_value(FIELDS[key], value)
@@ -113,7 +113,9 @@ def test_a_pair_without_a_value_is_refused() -> None:
         convert_value(FIELDS["peers"], "a=1,b", text=True)
 
 
-def test_paths_are_taken_from_their_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relative_path_is_resolved_against_its_base_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A relative path means the same wherever the command is run; an absolute one stays."""
     field = FIELDS["token_file"]
     monkeypatch.setenv("HOME", "/home/someone")
@@ -123,7 +125,7 @@ def test_paths_are_taken_from_their_folder(tmp_path: Path, monkeypatch: pytest.M
     assert convert_value(field, "", base=tmp_path) == ""
 
 
-def test_an_unknown_key_of_a_table_names_the_nearest() -> None:
+def test_unknown_key_error_suggests_the_nearest_key() -> None:
     """A misspelt key does not silently fall back to the default."""
     with pytest.raises(ConfigError, match=r"storage\.x\.map_sise is not known; .* Did you mean 'map_size'\?"):
         convert_table(Example, {"map_sise": 1}, "storage.x")
@@ -138,7 +140,7 @@ def test_every_key_is_listed_with_its_path() -> None:
     assert paths[-1] == "transport.x.main.bind"
 
 
-def test_limits_are_told_in_words() -> None:
+def test_ranges_and_choices_are_described_in_words() -> None:
     """Documentation shows ranges and choices, and sizes with their unit."""
     assert hint(FIELDS["map_size"]) == "from 1KiB to 1TiB"
     assert hint(FIELDS["mode"]) == "one of fast, safe"
@@ -147,7 +149,7 @@ def test_limits_are_told_in_words() -> None:
     assert [size_text(size) for size in (0, 1, 1536, 2048, 3 << 30)] == ["0", "1", "1536", "2KiB", "3GiB"]
 
 
-def test_secrets_are_known_by_their_name() -> None:
+def test_secret_options_are_recognized_by_name() -> None:
     """The name of a file that holds a secret is not itself a secret."""
     assert [is_secret(key) for key in ("token", "cluster_secret", "api_key", "password")] == [True] * 4
     assert [is_secret(key) for key in ("token_file", "secretary", "key", "map_size")] == [False] * 4

@@ -16,7 +16,7 @@ MARK = b"\xef\xbb\xbf"
 
 
 @pytest.mark.parametrize("content", [b"a\n# b\n", MARK + b"a\n# b\n", MARK + b"a\r\n# b\r\n", b"a\r# b\r"])
-def test_the_same_text_is_read_whatever_the_editor(tmp_path: Path, content: bytes) -> None:
+def test_byte_order_mark_and_line_endings_are_normalized(tmp_path: Path, content: bytes) -> None:
     """A byte-order mark and a system's line ends are not part of the text."""
     (tmp_path / "file").write_bytes(content)
     assert read_text(tmp_path / "file") == "a\n# b\n"
@@ -32,7 +32,7 @@ def test_the_same_text_is_read_whatever_the_editor(tmp_path: Path, content: byte
         (None, "cannot be read: No such file"),
     ],
 )
-def test_another_encoding_is_refused_by_name(tmp_path: Path, content: bytes | None, said: str) -> None:
+def test_non_utf_8_file_is_refused_with_a_remedy(tmp_path: Path, content: bytes | None, said: str) -> None:
     """The encoding is never guessed. The message says what to do, and quotes nothing from the file."""
     file = tmp_path / "file"
     if content is not None:
@@ -42,13 +42,13 @@ def test_another_encoding_is_refused_by_name(tmp_path: Path, content: bytes | No
     assert str(file) in str(refused.value)
 
 
-def test_the_first_token_counts_behind_a_mark(tmp_path: Path) -> None:
+def test_first_token_is_read_after_a_byte_order_mark(tmp_path: Path) -> None:
     """Windows editors save a token file with a byte-order mark."""
     (tmp_path / "tokens").write_bytes(MARK + b"first \r\n\r\n# mine\r\n\tsecond")
     assert read_tokens(tmp_path / "tokens") == [b"first", b"second"]
 
 
-def test_a_configuration_that_windows_saved_is_the_same(tmp_path: Path) -> None:
+def test_configuration_saved_on_windows_parses_identically(tmp_path: Path) -> None:
     """A byte-order mark and Windows line ends do not change the configuration."""
     (tmp_path / "raftkv.toml").write_bytes(MARK + b'[node]\r\nid = "a"\r\n[storage]\r\nuse = "memory"\r\n')
     found = load_config(tmp_path / "raftkv.toml", environ={}, options={}, registry=Registry.discover())
@@ -56,7 +56,7 @@ def test_a_configuration_that_windows_saved_is_the_same(tmp_path: Path) -> None:
     assert found.origins["storage.use"].endswith("raftkv.toml:4")
 
 
-def test_nodes_share_a_secret_however_its_copies_were_saved(tmp_path: Path) -> None:
+def test_secret_ignores_bytes_added_by_editors(tmp_path: Path) -> None:
     """Bytes that an editor adds on one machine do not lock a node out."""
     file = tmp_path / "secret"
     assert make_secret(file)
@@ -70,7 +70,7 @@ def test_nodes_share_a_secret_however_its_copies_were_saved(tmp_path: Path) -> N
     ("content", "said"),
     [(b"too short\n", "has 9 bytes; at least 16"), (None, "cannot be read"), (b"\xff\xfet\0o\0o\0", "is UTF-16")],
 )
-def test_a_secret_of_no_use_is_refused(tmp_path: Path, content: bytes | None, said: str) -> None:
+def test_unusable_secret_is_refused_without_being_shown(tmp_path: Path, content: bytes | None, said: str) -> None:
     """The error names the key, the file and the command that makes a secret, and never shows the secret."""
     file = tmp_path / "secret"
     if content is not None:

@@ -21,7 +21,7 @@ OPERATORS = "use Operator.EQUAL, Operator.NOT_EQUAL, Operator.LESS, Operator.GRE
         (lambda: compare(b"k", Target.MOD, "==", 0), f"operator '=='; {OPERATORS}"),
     ],
 )
-def test_a_wrong_name_is_refused_with_the_list(make, text) -> None:
+def test_unknown_compare_name_error_lists_the_valid_names(make, text) -> None:
     """The transport's client learns that its request was invalid, not that the outcome is unknown."""
     with pytest.raises(InvalidRequest) as caught:
         make()

@@ -71,7 +71,7 @@ def pack(value: Any) -> bytes:
 
 @given(st.one_of(st.binary(max_size=60), anything.map(pack), shaped.map(pack)))
 @examples(400)
-def test_whatever_bytes_arrive_are_a_command_or_a_bad_one(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_raises_only_bad_command(data: bytes) -> None:
     """Decoding raises only BadCommand, and every decoded command can be weighed."""
     try:
         operation = decode_command(data).operation
@@ -142,7 +142,7 @@ def damaged(draw: Any) -> bytes:
 
 @given(st.lists(st.one_of(damaged(), shaped.map(pack), st.binary(max_size=8)), min_size=1, max_size=8))
 @examples(400)
-def test_apply_takes_whatever_decodes(storages: Storages, batch: list[bytes]) -> None:
+def test_apply_never_raises_for_a_decoded_command(storages: Storages, batch: list[bytes]) -> None:
     """No command raises at apply: a bad one is INVALID and leaves no trace; those beside it work, up to a seal."""
     with Node(storages) as node:
         node.begin()
@@ -165,7 +165,7 @@ def test_apply_takes_whatever_decodes(storages: Storages, batch: list[bytes]) ->
 
 
 @pytest.mark.parametrize("data", GARBAGE, ids=lambda data: data.hex()[:40])
-def test_bad_commands_leave_no_trace(begun: Node, data: bytes) -> None:
+def test_invalid_commands_change_no_state(begun: Node, data: bytes) -> None:
     """Each of these is INVALID and changes no table, no counter and no digest."""
     before = dump(Pending(begun.machine))["kv"], begun.machine.digest, begun.machine.digest_local
     (outcome,) = begun.do(data)
@@ -173,7 +173,7 @@ def test_bad_commands_leave_no_trace(begun: Node, data: bytes) -> None:
     assert (dump(Pending(begun.machine))["kv"], begun.machine.digest, begun.machine.digest_local) == before
 
 
-def test_a_claim_of_four_billion_elements_costs_nothing() -> None:
+def test_huge_declared_length_is_refused_at_once() -> None:
     """Lengths beyond the data, and endless nesting, are refused at once."""
     for data in (b"\xdd\xff\xff\xff\xff", b"\xdf\xff\xff\xff\xff", b"\xc6\xff\xff\xff\xff", b"\x91" * 100_000):
         with pytest.raises(BadCommand):
@@ -246,7 +246,7 @@ built = st.one_of(
 
 @given(built)
 @examples(400)
-def test_what_builders_make_decodes_to_itself(data: bytes) -> None:
+def test_built_commands_survive_a_decode_and_encode_round_trip(data: bytes) -> None:
     """Encoding is canonical: a decoded command packs to the same bytes."""
     command = decode_command(data)
     assert encode(command.operation, command.idempotency_key) == data
@@ -258,7 +258,7 @@ def decoded(command: bytes) -> list:
     return msgpack.unpackb(command)
 
 
-def test_a_time_to_live_needs_no_lease_from_the_caller() -> None:
+def test_put_with_a_ttl_derives_its_own_lease() -> None:
     """Each key gets its own lease, and a retry names the same one."""
     leases = [decoded(commands.put(b"k", b"", ttl_ms=9))[4] for _ in range(2)]
     assert 0 not in leases
@@ -269,7 +269,7 @@ def test_a_time_to_live_needs_no_lease_from_the_caller() -> None:
     assert decoded(commands.txn([], [commands.op_put(b"k", b"", ttl_ms=9)]))[3][0][3] > 0
 
 
-def test_builders_say_what_they_were_given() -> None:
+def test_builders_encode_each_argument() -> None:
     """One example of each, argument by argument."""
     assert decoded(commands.put(b"k", b"v", attributes={"t": "x"}, want_previous=True, idempotency_key=b"i")) == [
         Op.PUT,
@@ -321,7 +321,7 @@ def test_builders_say_what_they_were_given() -> None:
     ]
 
 
-def test_a_failed_builder_spoils_no_later_command() -> None:
+def test_failed_builder_does_not_corrupt_the_next_command() -> None:
     """The packer is shared, so the remains of a failed call must not appear in the next."""
     expected = commands.put(b"a", b"1")
     for wrong in ({"t": "\ud800"}, {"x" * 100: "y" * 5_000}):
@@ -452,7 +452,7 @@ odd_commands = st.one_of(
 
 @given(st.one_of(odd_commands, odd_commands, odd_operations, odd_compares))
 @examples(400)
-def test_whatever_a_builder_is_given_it_refuses_or_makes_a_command(storages: Storages, call: Any) -> None:
+def test_builder_returns_a_valid_command_or_raises_invalid_request(storages: Storages, call: Any) -> None:
     """Every argument is checked before the proposal, so a caller need only expect InvalidRequest. Otherwise a lease
     of 70 bits would fail in the packer, and a negative lease or a flag of 1 only at apply.
     """
@@ -485,7 +485,7 @@ def test_whatever_a_builder_is_given_it_refuses_or_makes_a_command(storages: Sto
     ],
     ids=["format", "target", "operator", "operation", "setting", "interval"],
 )
-def test_a_deep_nest_is_refused_in_a_few_words(begun: Node, around: bytes, depth: int) -> None:
+def test_deep_nesting_is_refused_with_a_short_message(begun: Node, around: bytes, depth: int) -> None:
     """The refusal must not print its input: arrays a thousand deep would exceed the recursion limit in the middle of
     apply, on every node and at each replay.
     """
@@ -494,7 +494,7 @@ def test_a_deep_nest_is_refused_in_a_few_words(begun: Node, around: bytes, depth
     assert len(outcome.payload) < 200
 
 
-def test_a_refusal_does_not_repeat_what_it_was_given(begun: Node) -> None:
+def test_error_does_not_echo_a_huge_input(begun: Node) -> None:
     """A name of half a mebibyte is not sent back."""
     (outcome,) = begun.do(msgpack.packb([5, None, {"x" * (1 << 19): 1}]))
     assert outcome.status == Status.INVALID
@@ -502,7 +502,7 @@ def test_a_refusal_does_not_repeat_what_it_was_given(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("key", [1, 1.5, True, None, msgpack.Timestamp(1, 2), msgpack.ExtType(1, b"")])
-def test_maps_have_text_or_bytes_for_keys(begun: Node, key: Any) -> None:
+def test_map_keys_must_be_text_or_bytes(begun: Node, key: Any) -> None:
     """Other types hash less safely: keys chosen to collide would stall every node, at every replay."""
     (outcome,) = begun.do(msgpack.packb([9, None, {key: 1}]))
     assert (outcome.status, "well-formed" in outcome.payload) == (Status.INVALID, True)
@@ -570,7 +570,7 @@ BAD: dict[str, tuple[Any, str]] = {
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_the_largest_allowed_is_built_and_applied(begun: Node, name: str) -> None:
+def test_command_at_the_limit_is_built_and_applied(begun: Node, name: str) -> None:
     """At its limit a command is good everywhere: in its builder, in decoding, at apply and in storage."""
     data = GOOD[name]()
     assert len(data) <= limits.COMMAND_BYTES_MAX
@@ -583,7 +583,7 @@ def test_the_largest_allowed_is_built_and_applied(begun: Node, name: str) -> Non
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_one_more_is_refused_by_the_builder(name: str) -> None:
+def test_command_over_the_limit_is_refused_by_the_builder(name: str) -> None:
     """One beyond the limit is refused before anything is proposed, with a code that names it."""
     build, code = BAD[name]
     with pytest.raises(InvalidRequest) as raised:
@@ -629,7 +629,7 @@ def test_one_more_is_refused_by_the_builder(name: str) -> None:
     ],
     ids=lambda command: msgpack.packb(command).hex()[:24],
 )
-def test_one_more_is_refused_at_apply_too(begun: Node, command: list[Any]) -> None:
+def test_command_over_the_limit_is_refused_at_apply(begun: Node, command: list[Any]) -> None:
     """A command that a builder would refuse is INVALID on every node, wherever it came from."""
     (outcome,) = begun.do(msgpack.packb(command))
     assert outcome.status == Status.INVALID

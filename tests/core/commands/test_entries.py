@@ -39,7 +39,7 @@ SAMPLE = encode_entry(HISTORY, ProposalId("node", 7, 9), [commands.put(b"a", b"1
 
 @given(st.binary(min_size=16, max_size=16), proposals, st.lists(st.binary(max_size=50), min_size=1, max_size=300))
 @examples(100)
-def test_what_goes_in_comes_out(history: bytes, proposal: ProposalId, batch: list[bytes]) -> None:
+def test_entry_survives_a_round_trip(history: bytes, proposal: ProposalId, batch: list[bytes]) -> None:
     """History, proposal id and commands survive, and the size is the one that the proposer computes."""
     batch = batch[:ENTRY_COMMANDS_MAX]
     data = encode_entry(history, proposal, batch)
@@ -49,7 +49,7 @@ def test_what_goes_in_comes_out(history: bytes, proposal: ProposalId, batch: lis
     assert len(data) == framing + sum(map(len, batch))
 
 
-def test_as_many_commands_as_allowed_fit() -> None:
+def test_entry_holds_1_to_256_commands() -> None:
     """256 commands make an entry; none or 257 make none."""
     proposal = ProposalId("n" * 64, U64, U64)
     assert len(decode_entry(encode_entry(HISTORY, proposal, [b"x"] * 256)).commands) == 256
@@ -68,7 +68,7 @@ def test_every_flipped_bit_is_found_before_the_entry_is_appended() -> None:
                 check_entry(bytes(damaged))
 
 
-def test_a_shortened_or_lengthened_entry_is_found() -> None:
+def test_truncated_or_extended_entry_is_refused() -> None:
     """An entry that is cut anywhere, or one byte too long, is refused, even with a valid checksum."""
     for cut in range(len(SAMPLE)):
         with pytest.raises(MachineFault):
@@ -92,7 +92,7 @@ def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
 
 @given(st.integers(0, len(SAMPLE) - 1), st.binary(min_size=1, max_size=4))
 @examples(300)
-def test_no_bytes_under_a_right_checksum_raise_anything_else(at: int, put: bytes) -> None:
+def test_arbitrary_bytes_with_a_valid_checksum_raise_only_machine_fault(at: int, put: bytes) -> None:
     """Any bytes with a valid checksum, as from a bug in a proposer, are decoded or refused with MachineFault."""
     data = resealed((SAMPLE[:at] + put + SAMPLE[at + len(put) :])[: len(SAMPLE)])
     with contextlib.suppress(MachineFault):
@@ -112,14 +112,14 @@ def unchanged_by(node: Node, *handed: Entry, prev_index: int | None = None) -> N
     assert node.machine.applied == position
 
 
-def test_a_gap_stops_the_node(begun: Node) -> None:
+def test_index_gap_stops_the_node(begun: Node) -> None:
     """An entry that does not follow the applied position is never applied."""
     entry = begun.entry([commands.put(b"a", b"1")])
     unchanged_by(begun, entry._replace(index=entry.index + 1))
     unchanged_by(begun, entry, prev_index=begun.machine.applied.index + 1)
 
 
-def test_a_gap_between_entries_keeps_those_before_it(begun: Node) -> None:
+def test_entries_before_an_index_gap_stay_applied(begun: Node) -> None:
     """Entries before the gap stay applied; those after it are not applied."""
     first = begun.entry([commands.put(b"a", b"1")])
     beyond = first._replace(index=first.index + 2)
@@ -129,7 +129,7 @@ def test_a_gap_between_entries_keeps_those_before_it(begun: Node) -> None:
     assert begun.machine.revision == 1
 
 
-def test_a_damaged_entry_stops_the_node(begun: Node) -> None:
+def test_checksum_mismatch_stops_the_node(begun: Node) -> None:
     """A wrong checksum leaves the state unchanged."""
     entry = begun.entry([commands.put(b"a", b"1")])
     damaged = bytearray(entry.data)
@@ -138,12 +138,12 @@ def test_a_damaged_entry_stops_the_node(begun: Node) -> None:
     unchanged_by(begun, entry._replace(data=b""))
 
 
-def test_an_entry_of_another_history_stops_the_node(begun: Node) -> None:
+def test_entry_of_another_epoch_stops_the_node(begun: Node) -> None:
     """Nodes of another history cannot mix in."""
     unchanged_by(begun, begun.entry([commands.put(b"a", b"1")], history=b"another-history!"))
 
 
-def test_a_kind_of_a_newer_release_stops_the_node(begun: Node) -> None:
+def test_unknown_entry_kind_stops_the_node(begun: Node) -> None:
     """A kind of entry that this release does not know is refused with the advice to upgrade."""
     unchanged_by(begun, Entry(begun.next_index, 1, 3, b""))
 
@@ -158,7 +158,7 @@ def test_an_entry_without_commands_stops_the_node(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("first", [b"", b"\x98", b"\x97\x01"])
-def test_before_genesis_nothing_else_is_taken(node: Node, first: bytes) -> None:
+def test_command_before_genesis_is_a_machine_fault(node: Node, first: bytes) -> None:
     """Any other command before the genesis is a MachineFault, even one shorter than two bytes."""
     unchanged_by(node, node.entry([first]))
     unchanged_by(node, node.entry([commands.put(b"a", b"1"), genesis()]))
@@ -177,7 +177,7 @@ def test_entries_that_were_applied_are_skipped(begun: Node) -> None:
     assert dump(Pending(begun.machine)) != before
 
 
-def test_what_became_of_an_entry_names_its_proposal(begun: Node) -> None:
+def test_entry_result_has_the_proposal_id_and_outcomes(begun: Node) -> None:
     """The result also has one outcome per command. Engine entries have neither."""
     entry = begun.entry([commands.put(b"a", b"1"), b"garbage", commands.delete(b"a")], term=3)
     applied = begun.apply(entry)
@@ -236,11 +236,11 @@ def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list
         (commands.txn([], [commands.op_put(b"a", b""), commands.op_delete(b"", b"")]), 16),
     ],
 )
-def test_weights_count_what_may_be_replaced(command: bytes, weight: int) -> None:
+def test_weight_counts_the_records_a_command_may_replace(command: bytes, weight: int) -> None:
     """Each named key may replace one record, and a range any number."""
     assert decode_command(command).operation.weight() == entries.command_weight(msgpack.unpackb(command)) == weight
 
 
-def test_a_heavy_command_fits_an_entry() -> None:
+def test_heaviest_command_fits_into_an_entry() -> None:
     """No command weighs more than an entry may, or it could never be proposed."""
     assert entries.ENTRY_WEIGHT_MAX >= 16

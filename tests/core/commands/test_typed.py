@@ -47,7 +47,7 @@ def test_an_operation_without_a_description_fails_at_import(monkeypatch):
         (TypedOperation, "all_compares, audit_facts, audit_name, check, count_parts, growth, .*, sender, weight;"),
     ],
 )
-def test_a_description_must_answer_every_question(monkeypatch, base, unsaid):
+def test_incomplete_operation_class_is_refused(monkeypatch, base, unsaid):
     """The error lists what is missing, and the class is not registered."""
     monkeypatch.delitem(TYPES, Op.ADD)
 
@@ -59,7 +59,7 @@ def test_a_description_must_answer_every_question(monkeypatch, base, unsaid):
     assert Op.ADD not in TYPES
 
 
-def test_two_descriptions_cannot_share_a_number():
+def test_two_operation_classes_cannot_share_an_opcode():
     """The error names both."""
     with pytest.raises(TypeError, match=r"both Add and Put describe Op\.ADD"):
         describes(Op.ADD)(Put)
@@ -77,7 +77,7 @@ def test_two_descriptions_cannot_share_a_number():
         ({"attributes": {"a": "b"}}, False),
     ],
 )
-def test_the_short_cuts_for_puts_agree_with_the_description(arguments, is_plain):
+def test_put_fast_paths_agree_with_the_operation_class(arguments, is_plain):
     """They take only puts that the class accepts and that every store takes, and find the same key and value."""
     put = example_of(Put, **arguments)
     branch = [(1, KEY, b"", 0, None, False)] * 8 + [
@@ -103,7 +103,7 @@ def variants(part):
             yield (*part[:place], other, *part[place + 1 :])
 
 
-def test_short_cut_for_compare_and_set_takes_only_what_it_can_apply():
+def test_compare_and_set_fast_path_accepts_only_commands_it_can_apply():
     """A command that it takes is valid, compares the revision of its key, and has a plain put and at most a get."""
     shapes = [
         *(([each], [PUT], [GET]) for each in variants(UNCHANGED)),

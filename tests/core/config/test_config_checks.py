@@ -91,7 +91,7 @@ def test_member_addresses_must_be_unique(tmp_path: Path) -> None:
     assert "node1 and node2 have the same address, a:1" in refusal(tmp_path, text)
 
 
-def test_a_cluster_syncs_its_log(tmp_path: Path) -> None:
+def test_disabling_log_sync_in_a_cluster_requires_unsafe(tmp_path: Path) -> None:
     """Without the sync a majority may forget its promises, so turning it off needs `log.unsafe`."""
     text = MEMBERS + RAFT + "log.sync = false\n"
     assert "log.sync = false (FILE:3) in a cluster: a power loss could undo" in refusal(tmp_path, text)
@@ -115,7 +115,7 @@ def test_member_addresses_are_validated(tmp_path: Path) -> None:
     assert refusal(tmp_path, text).startswith("cluster.members.node1 (FILE:2): expected host:port")
 
 
-def test_first_values_of_replicated_settings_are_checked(tmp_path: Path) -> None:
+def test_initial_replicated_settings_are_validated(tmp_path: Path) -> None:
     """They would fail in the log of every node."""
     assert "there is no setting 'history'" in refusal(tmp_path, "cluster.settings.history = 1")
     assert "tick_ms is an integer from 100" in refusal(tmp_path, "cluster.settings.tick_ms = 1")
@@ -266,7 +266,7 @@ def test_open_listener_beside_a_protected_one_causes_a_warning(
         assert re.fullmatch(rf"{table} lets EVERYBODY in as an admin at 127.*; set {table}.token_file, .*", warning)
 
 
-def test_a_transport_with_settings_of_its_own_is_judged_by_its_listeners() -> None:
+def test_transport_with_custom_settings_is_checked_by_its_listeners() -> None:
     """A plugin need not have `access` or `token_file`."""
 
     def transport(name: str, bind: str, *, protected: bool) -> TransportPlugin:
@@ -358,7 +358,7 @@ def test_bootstrap_without_an_advertised_address_causes_a_warning(bind: str, tmp
     ]
 
 
-def test_one_message_names_all_that_a_container_lacks() -> None:
+def test_one_error_lists_all_variables_that_a_container_lacks() -> None:
     """A start with only the image's variables fails, and setting the variables that it names fixes the next one."""
     image = {
         "RAFTKV_NODE__RAFT_BIND": "0.0.0.0:8088",
@@ -398,7 +398,7 @@ def test_the_sidecars_ports_are_checked_like_listeners() -> None:
         ("cluster.secret_file = 'good'\ncluster.previous_secret_file = 'lost'", "^cluster.previous_secret_file: "),
     ],
 )
-def test_the_previous_secret_is_checked(tmp_path: Path, text: str, said: str) -> None:
+def test_invalid_previous_secret_is_refused(tmp_path: Path, text: str, said: str) -> None:
     """Alone, it would look like a protection while everybody is let in."""
     (tmp_path / "good").write_text("a secret that is long enough")
     with pytest.raises(ConfigError, match=said):

@@ -14,7 +14,7 @@ HOSTS = ["node4..lan", "x" * 64, "."]
 
 @pytest.mark.parametrize("host", HOSTS)
 @pytest.mark.parametrize("key", ["node.raft_bind", "node.raft_advertise", "node.join_addr", "cluster.members.node1"])
-def test_a_mistyped_host_is_refused_by_its_key(tmp_path: Path, key: str, host: str) -> None:
+def test_invalid_host_error_names_the_option(tmp_path: Path, key: str, host: str) -> None:
     """The error names the key and the host, and says what a name may be."""
     said = refusal(tmp_path, f"{RAFT}{key} = '{host}:8088'")
     assert said.startswith(f"{key} (FILE:2): {host!r} is not a valid host name")

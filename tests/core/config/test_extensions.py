@@ -83,7 +83,7 @@ def test_extension_is_validated_before_the_start(plugin: ExtensionPlugin, fault:
 
 
 @pytest.mark.parametrize("protected", [False, True])
-def test_a_sign_in_beside_open_listeners_is_warned_of(protected: bool) -> None:
+def test_sign_in_with_open_listeners_causes_a_warning(protected: bool) -> None:
     """An open listener ignores credentials, so selecting a sign-in alone protects nothing."""
     bound = [Listener("main", "127.0.0.1:8080", protected)]
     registry = registry_of(

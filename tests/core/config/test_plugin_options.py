@@ -104,7 +104,7 @@ def test_members_may_have_different_paths(tmp_path: Path) -> None:
         ("node.leader_priority = -1", False),
     ],
 )
-def test_the_schema_knows_plugins_options(text: str, is_valid: bool) -> None:
+def test_json_schema_validates_plugin_options(text: str, is_valid: bool) -> None:
     """A JSON Schema validator accepts valid files, and finds wrong names, types and ranges."""
     assert jsonschema_rs.is_valid(config_schema(REGISTRY), tomlkit.parse(text).unwrap()) == is_valid
 
@@ -118,7 +118,7 @@ def test_the_printed_schema_accepts_the_sample_files() -> None:
         jsonschema_rs.validate(schema, tomlkit.parse(sample.read_text()).unwrap())
 
 
-def test_a_missing_part_of_a_namespace_package_is_found() -> None:
+def test_missing_part_of_a_namespace_package_is_detected() -> None:
     """OpenTelemetry's API alone does not count as its other distributions."""
     requires = {"opentelemetry.trace": "present", "opentelemetry.nothing": "absent"}
     assert ServicePlugin("dump", "dump:run", requires=requires).why_incomplete().endswith("pip install absent")

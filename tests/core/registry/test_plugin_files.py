@@ -66,7 +66,7 @@ def configured(folder: Path, text: str, code: str = PLUGIN, name: str = "my_plug
 
 
 @pytest.mark.parametrize("text", ['plugins = ["./my_plugin.py"]', '[plugins]\nfiles = ["my_plugin.py"]'])
-def test_a_file_is_a_plugin(text: str, tmp_path: Path) -> None:
+def test_single_file_loads_as_a_plugin(text: str, tmp_path: Path) -> None:
     """Its path starts from the configuration's folder, and `load` names it by its own name."""
     registry = Registry.discover()
     file = configured(tmp_path, f'{text}\n[storage]\nuse = "mine"')
@@ -118,7 +118,7 @@ def test_a_broken_file_stops_the_start(name: str, code: str, reason: str, tmp_pa
         ('plugins = ["my_plugin.py"]\n[plugins]\ndisabled = []', "as `files = "),
     ],
 )
-def test_a_misplaced_line_says_where_it_belongs(text: str, remedy: str, tmp_path: Path) -> None:
+def test_misplaced_option_error_names_the_correct_table(text: str, remedy: str, tmp_path: Path) -> None:
     """TOML puts a key into the table above it, and allows no name twice."""
     with pytest.raises(ConfigError, match=remedy):
         load_config(configured(tmp_path, text), environ={}, registry=Registry.discover())

@@ -237,7 +237,7 @@ def fails(_settings: Any) -> Any:
         (CommandPlugin("x", ""), "load must be 'package.module:attribute'"),
     ],
 )
-def test_a_descriptor_that_cannot_work_is_refused(descriptor: Any, reason: str) -> None:
+def test_invalid_descriptor_is_refused_at_registration(descriptor: Any, reason: str) -> None:
     """A descriptor that would fail later, in a more confusing place, is refused at once."""
     row = only_row(entry_point(descriptor))
     assert row.status == "broken"
@@ -254,13 +254,13 @@ def test_other_api_version_is_detected_without_an_import() -> None:
         Registry([entry]).storage("lmdb")
 
 
-def test_a_plugin_for_both_api_versions_is_no_problem() -> None:
+def test_plugin_may_support_two_api_versions() -> None:
     """A distribution may serve an old and a new core with one release."""
     rows = Registry([entry_point(storage()), entry_point(storage(), api_version="2")]).rows
     assert [row.status for row in rows] == ["ok"]
 
 
-def test_two_plugins_of_one_name_are_both_named() -> None:
+def test_name_conflict_error_lists_both_plugins() -> None:
     """Neither plugin is chosen by chance; using the name asks the user to decide."""
     registry = Registry(
         [
@@ -281,7 +281,7 @@ def test_two_plugins_of_one_name_are_both_named() -> None:
     assert registry.storage("lmdb").name == "lmdb"
 
 
-def test_the_remedy_for_a_conflict_leaves_the_core_alone() -> None:
+def test_conflict_remedy_never_suggests_disabling_the_core() -> None:
     """Disabling the distribution `raftkv` would leave no plugin at all."""
     rival = PluginEntryPoint("rival", "my-memory", "1.0", lambda: plugin_module(storage("memory")))
     (row, _) = (row for row in Registry([BUILTIN, rival]).rows if row.name == "memory")
@@ -343,7 +343,7 @@ def test_capabilities_are_unknown_without_required_settings() -> None:
     assert row.capabilities == ()
 
 
-def test_settings_are_the_plugins_own_schema() -> None:
+def test_settings_are_parsed_into_the_plugin_schema() -> None:
     """A plugin gets an instance of its class, or the error names its key."""
     registry = registry_of(storage(settings=MapSettings))
     plugin = registry.storage("lmdb")
@@ -385,7 +385,7 @@ def test_load_imports_what_the_descriptor_names() -> None:
         ("raftkv_fake_that_fails:Engine", "RuntimeError: no CPU; update or reinstall raftkv-fake"),
     ],
 )
-def test_an_engine_that_cannot_be_imported_says_what_is_missing(
+def test_engine_import_error_names_the_missing_module(
     load: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error names plugin, distribution, module and remedy."""
@@ -429,7 +429,9 @@ def test_installed_distributions_are_discovered(tmp_path: Path, monkeypatch: pyt
     assert len(rows) == 3
 
 
-def test_a_module_that_two_distributions_name_is_one_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_registered_by_two_distributions_is_one_plugin(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An old distribution of one of our plugins may remain next to a `raftkv` that includes the plugin."""
     for name in ("raftkv_storage_lmdb", "raftkv", "raftkv_zebra"):
         info = tmp_path / f"{name}-9.9.dist-info"
