@@ -77,7 +77,7 @@ class _Checkpoint:
         if record is None:
             await self.save(info.revision)
         elif record.value.isdigit() and int(record.value) < record.mod_revision:
-            self._note_saved(int(record.value), record.mod_revision)
+            self._record_saved(int(record.value), record.mod_revision)
         else:
             raise InvalidRequest(f"the key {self._key!r} holds no revision of this store; delete it to begin now")
 
@@ -95,9 +95,9 @@ class _Checkpoint:
 
     async def save(self, revision: int) -> None:
         outcome = await self._store.propose(commands.put(self._key.encode(), b"%d" % revision))
-        self._note_saved(revision, raise_for_status(outcome).revision)
+        self._record_saved(revision, raise_for_status(outcome).revision)
 
-    def _note_saved(self, revision: int, saved_at: int) -> None:
+    def _record_saved(self, revision: int, saved_at: int) -> None:
         """Record that the checkpoint `revision` was saved, by a write at the revision `saved_at`.
 
         If no other write came between the two, the checkpoint's own write counts as handled too.

@@ -46,7 +46,7 @@ from raftkv_core.values import Finding, LeaderState, Quota
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.fsm.keys.query import Query
 from raftkv_server.fsm.quotas import read_quotas
-from raftkv_server.fsm.sizes import largest, needed_by
+from raftkv_server.fsm.sizes import largest, required_sizes
 from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
@@ -154,7 +154,7 @@ class MachineStore:
     @is_cut_off.setter
     def is_cut_off(self, is_cut_off: bool) -> None:
         self._is_cut_off = is_cut_off
-        self._users.answer_now()
+        self._users.complete_long_polls()
 
     def set_leader_state(self, state: LeaderState) -> None:
         """Act like a node that has lost its leader, or found one."""
@@ -219,7 +219,7 @@ class MachineStore:
         the command needs that."""
         with suppress(BadCommand):  # the state machine reports the error
             decoded = decode_command(split_principal(command)[1])
-            if lacking := needed_by(decoded) & ~self._machine.state.sizes:
+            if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
                 self.apply(commands.raise_limits(lacking))
         epoch = b"\x00" * 16 if self.index == 0 else _EPOCH
         self.index += 1
@@ -503,7 +503,7 @@ class MachineStore:
             "term": _TERM,
             "applied_index": self.index,
             "revision": self.revision,
-            "format": self._machine.state.form,
+            "format": self._machine.state.format_version,
             "sizes": {**largest(self._machine.state.sizes), "held": []},
             "storage": "memory",
             "consensus": "solo",

@@ -14,7 +14,7 @@ from raftkv_core.commands.records import KEY_PREFIX, encode_record, row_hash
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, IDENTITY_KEY, STATE_KEY, EpochIdentity, State
-from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.times import TIMES_FORMAT
 
 __all__ = ["NOISE", "Data"]
 
@@ -59,7 +59,9 @@ class _Store(ReadTransaction):
         for key, value in data.pairs():
             size += len(key) + len(value)
             digest += row_hash(key, head + value)
-        state = State(index=1, term=1, revision=1, compacted=1, keys=data.small + data.large, form=TIMES_FORM)
+        state = State(
+            index=1, term=1, revision=1, compacted=1, keys=data.small + data.large, format_version=TIMES_FORMAT
+        )
         state.live_bytes = size + state.keys * len(KEY_PREFIX + head)
         state.kv_digest = digest & DIGEST_MASK
         self._meta = {IDENTITY_KEY: EpochIdentity(b"c" * 16, b"h" * 16).encode(), STATE_KEY: state.encode()}

@@ -22,14 +22,14 @@ __all__ = [
     "check_id",
     "check_idempotency_key",
     "check_key",
+    "check_key_or_range",
     "check_lease",
     "check_node_id",
     "check_number",
-    "check_place",
     "check_range",
     "check_ttl",
     "check_value",
-    "check_wide_place",
+    "check_wide_key_or_range",
     "key_length_of",
 ]
 
@@ -91,7 +91,7 @@ def check_bound(bound: bytes) -> None:
         )
 
 
-def check_wide_place(key: bytes, end: bytes | None) -> None:
+def check_wide_key_or_range(key: bytes, end: bytes | None) -> None:
     """Validate a key, or with `end` the bounds of a range that may be empty. Raises InvalidRequest."""
     if end is None:
         check_key(key)
@@ -100,7 +100,7 @@ def check_wide_place(key: bytes, end: bytes | None) -> None:
         check_bound(end)
 
 
-def check_place(key: bytes, end: bytes | None) -> None:
+def check_key_or_range(key: bytes, end: bytes | None) -> None:
     """Validate a key, or with `end` a key range. Raises InvalidRequest."""
     if end is None:
         check_key(key)

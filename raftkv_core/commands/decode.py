@@ -45,7 +45,7 @@ class DecodedCommand(Struct, gc=False):
     """The encoded command, without `SEQUENCED_HEAD`."""
     sequence: int
     """The client's sequence number; 0 if the command has none."""
-    form: int
+    format_version: int
     """The minimum log entry format that can carry the command."""
 
 
@@ -62,9 +62,9 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
     if len(inner) == len(data):
-        return DecodedCommand(operation, key, data, 0, operation.form)
+        return DecodedCommand(operation, key, data, 0, operation.format_version)
     sequence = split_sequence_number(key or b"")[1]
-    return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.form))
+    return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.format_version))
 
 
 def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:

@@ -126,11 +126,11 @@ def encode_attributes(attributes: Mapping[str, str]) -> bytes:
 
 
 def decode_record(row: bytes) -> Record:
-    form, flags, create, mod, version, lease, _sub = RECORD_HEAD.unpack_from(row)
-    if form != FORMAT or flags & ~HAS_ATTRIBUTES:
-        if form == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
+    format_version, flags, create, mod, version, lease, _sub = RECORD_HEAD.unpack_from(row)
+    if format_version != FORMAT or flags & ~HAS_ATTRIBUTES:
+        if format_version == CHECKSUM_MARK:  # a storage plugin decodes a row that it holds
             return decode_record(row[CHECKSUM_BYTES:])
-        raise _unknown("record", form, flags)
+        raise _unknown("record", format_version, flags)
     start = RECORD_HEAD.size
     attributes = None
     if flags:
@@ -161,9 +161,9 @@ def encode_change(  # noqa: PLR0917 - in the order of `ChangeRow`
 
 
 def decode_change(row: bytes) -> ChangeRow:
-    form, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
-    if form != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
-        raise _unknown("change", form, flags)
+    format_version, flags, op, length, prev_revision, prev_sub, total = CHANGE_HEAD.unpack_from(row)
+    if format_version != FORMAT or flags not in (0, HAS_PREIMAGE, HAS_PREIMAGE | HAS_WRITER):
+        raise _unknown("change", format_version, flags)
     end = CHANGE_HEAD.size + length
     key, writer = row[CHANGE_HEAD.size : end], ""
     if flags & HAS_WRITER:
@@ -187,9 +187,9 @@ def encode_pointer(revision: int, sub: int) -> bytes:
 
 
 def decode_pointer(row: bytes) -> tuple[int, int]:
-    form, flags, revision, sub = POINTER.unpack(row)
-    if form != FORMAT or flags:
-        raise _unknown("pointer", form, flags)
+    format_version, flags, revision, sub = POINTER.unpack(row)
+    if format_version != FORMAT or flags:
+        raise _unknown("pointer", format_version, flags)
     return revision, sub
 
 
@@ -217,12 +217,12 @@ def check_head(what: str, row: bytes) -> None:
         raise _unknown(what, row[0], row[1])
 
 
-def _unknown(what: str, form: Any, flags: Any) -> StorageError:
+def _unknown(what: str, format_version: Any, flags: Any) -> StorageError:
     """Build the error for a row with an unknown format or flags.
 
     A newer release's store is rejected when its state row is read, so such a row in an open store is corrupt.
     """
     return StorageDamaged(
-        f"a {what} of format {form} with flags {flags:#x} is unknown to this release; upgrade raftkv if a newer one "
-        "wrote it"
+        f"a {what} of format {format_version} with flags {flags:#x} is unknown to this release; upgrade raftkv if a "
+        "newer one wrote it"
     )

@@ -63,7 +63,7 @@ def begin(
         )
     typer.echo("If an earlier cluster is only down, its members and this one will never merge.", err=True)
     confirm_by_name(resolved.cluster.name, yes=yes)
-    layout.ask_to_begin()
+    layout.request_bootstrap()
     typer.echo(f"the node on {layout.path} begins the cluster {resolved.cluster.name}, as soon as it runs")
 
 

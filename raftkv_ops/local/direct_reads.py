@@ -53,7 +53,7 @@ class DirectReads(InProcessTransport):
 
     def get(self, key: bytes) -> tuple[Entry | None] | None:
         """Return the key's entry in a 1-tuple, or None if the caller must fall back to HTTP. Thread-safe."""
-        if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.hiding or self._digest_check.faulty:
+        if not 0 < len(key) <= KEY_BYTES_MAX or self._scrubber.census.unreadable_tables or self._digest_check.faulty:
             return None
         with self._view_lock:
             if (view := self._view) is not None and view[1].revision == self._machine.revision:

@@ -61,7 +61,7 @@ class StoreFolder:
                         owner = owner._replace(top=path)
                     make_folder(path)
                     if owner:
-                        owner.give_back()
+                        owner.restore_ownership()
         except OSError as error:
             raise OSError(
                 f"data directory {self.path} is unusable: {error.strerror}; make it writable for this user or choose "

@@ -74,7 +74,7 @@ class _Runtime(NodeRuntime):
 
     def __init__(self, config: Config, registry: Registry, data: DataDirectory, *, listens: bool) -> None:
         super().__init__(_fit_to_disk(config, data), registry, data, logger=_Logger())
-        self._env = replace(self._env, is_guest=True, make_checks=selected_checks(config, registry))
+        self._env = replace(self._env, is_embedded=True, make_checks=selected_checks(config, registry))
         self._listens = listens
         if reserve_bytes := config.storage.settings.get("reserve_bytes"):
             fitting = growing_segment_bytes(config.log, self._env.used_bytes(data.path))

@@ -124,7 +124,7 @@ class FileStore:
         Nothing needs closing: the log has every acknowledged write, and the server notices the end of a session.
         """
         if self._host is not None and (owner := self._folder.other_owner()):
-            owner.give_back()
+            owner.restore_ownership()
 
     def _try_to_connect(self, until: float) -> socket.socket | None:
         """Make one attempt to open the store and connect. Return None if the caller should retry."""

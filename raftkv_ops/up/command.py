@@ -44,7 +44,7 @@ from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.process.addresses import bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
-from raftkv_server.process.forks import holds_more, preload
+from raftkv_server.process.forks import is_fork_unsafe, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.python_build import this_python
 from raftkv_server.process.signals import Signals, exiting_on_sigterm
@@ -195,7 +195,7 @@ def up(
         members = [held.enter_context(closing(LocalMember(node, registry, restart=again))) for node in laid_out]
         ports.check(laid_out, registry)
         own_fds = [*lock.descriptors, *(number for member in members for number in member.own_fds)]
-        if all(preload(node.config, own_fds) for node in laid_out) and not holds_more(own_fds):
+        if all(preload(node.config, own_fds) for node in laid_out) and not is_fork_unsafe(own_fds):
             for member in members:
                 member.use_forks()
         status = _run(members, introduction(members, wanted, data_dir, registry), has_console=has_console)

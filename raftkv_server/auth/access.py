@@ -68,7 +68,7 @@ class Access:
         sign_ins = selected_sign_ins() if sign_ins is None else sign_ins
         self._sign_ins = SignIns(store, sign_ins)
         self._files = _token_files_of_node() if sign_ins else []
-        self._users = UserCache(store, checks_of(store).shown_rules, self._sign_ins.report_gone)
+        self._users = UserCache(store, checks_of(store).shown_rules, self._sign_ins.report_untrusted_issuers)
         self._new_tokens = WaitingSignIn("exchange", lambda _token: self._users.catch_up(), self._sign_ins.log_fault)
         self._passwords = Passwords(store, self._users)
         self._meter = Meter(store)

@@ -110,7 +110,7 @@ class SignIns:
         """Build the error for a credential that no plugin recognizes."""
         return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
 
-    async def report_gone(self, issuers: Set[str]) -> None:
+    async def report_untrusted_issuers(self, issuers: Set[str]) -> None:
         """Report to `raftkv doctor` the issuers with stored tokens that this node no longer trusts."""
         trusted = {*self._issuers}.union(*self._issuers.values())
         findings = [

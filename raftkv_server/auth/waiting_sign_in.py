@@ -16,14 +16,14 @@ from raftkv_server.auth.tokens import digest_of
 __all__ = ["WaitingSignIn"]
 
 TIMEOUT_S: Final = 5.0
-ASKING_MAX: Final = 64
+PENDING_QUERIES_MAX: Final = 64
 """Maximum concurrent checks of new credentials.
 
 Accepted credentials get as many again, so that unauthenticated clients cannot delay them.
 """
-ANSWERS_MAX: Final = 10_000
+CACHED_RESULTS_MAX: Final = 10_000
 """Cache size for accepted credentials, and separately for all others."""
-ASK_AGAIN_S: Final = 10.0
+REVALIDATE_S: Final = 10.0
 KEEP_S: Final = 30.0
 """How long a cached result stays valid, so that no caller waits while it is refreshed."""
 FAILURE_KEEP_S: Final = 1.0
@@ -58,7 +58,7 @@ class WaitingSignIn:
         """
         digest, now = digest_of(credential), boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
-        has_capacity = len(self.asking) < ASKING_MAX * (2 if result.identity else 1)
+        has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
         if now >= result.ask_at and digest not in self.asking and has_capacity:
             self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
         if now < result.until:
@@ -73,7 +73,7 @@ class WaitingSignIn:
 
     async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
         began = boottime()
-        result = _CachedResult(began + ASK_AGAIN_S, began + KEEP_S)
+        result = _CachedResult(began + REVALIDATE_S, began + KEEP_S)
         try:
             result = result._replace(identity=await asyncio.wait_for(self._identify(credential), TIMEOUT_S))
         except InvalidRequest as error:
@@ -88,7 +88,7 @@ class WaitingSignIn:
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
         kept = self._accepted if result.identity else self._others
-        if len(kept) >= ANSWERS_MAX:
+        if len(kept) >= CACHED_RESULTS_MAX:
             del kept[next(iter(kept))]
         kept[digest] = result
 

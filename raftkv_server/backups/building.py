@@ -18,7 +18,7 @@ from raftkv_core.registry import Registry
 from raftkv_core.values import Entry, EntryKind, raise_for_status
 from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.backups.verify import STORAGE
-from raftkv_server.fsm.sizes import needed_by
+from raftkv_server.fsm.sizes import required_sizes
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
 
@@ -54,7 +54,7 @@ def build_backup(filling: Iterable[bytes], to: Path) -> None:
 
 def _with_limits(filling: Iterable[bytes], machine: StateMachine) -> Iterator[bytes]:
     for command in filling:
-        if lacking := needed_by(decode_command(command)) & ~machine.state.sizes:
+        if lacking := required_sizes(decode_command(command)) & ~machine.state.sizes:
             yield commands.raise_limits(lacking)
         yield command
 

@@ -22,7 +22,7 @@ from raftkv_core.errors import StreamInvalid
 from raftkv_core.limits import FORMAT
 from raftkv_server.backups.loose_rows import meta_from
 from raftkv_server.backups.scratch import Row, Scratch, open_scratch
-from raftkv_server.fsm.leases import decode_lease, given_ms
+from raftkv_server.fsm.leases import decode_lease, effective_ttl_ms
 from raftkv_server.fsm.snapshots.increment_pages import LEASE_OF_RECORD, NO_LEASE, ROWS_AT_ONCE
 from raftkv_server.fsm.snapshots.increments import BackupPosition, Begin, End, Rows, read_frames
 from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, encode_label, read_label
@@ -146,7 +146,7 @@ class _Merge:
         self._file.write(bytes(HEAD.size))
         state_at = self._write_meta(tables.rows("meta"))
         self._write("members", self._scratch.kept("members"))
-        self._write("kv", self._noting_leases(_overlay(tables.rows("kv"), self._scratch.records())))
+        self._write("kv", self._recording_leases(_overlay(tables.rows("kv"), self._scratch.records())))
         self._write("lease", self._leases(tables.rows("lease")))
         self._write("lease_keys", self._scratch.kept("lease_keys"))
         tables.finish()
@@ -171,7 +171,7 @@ class _Merge:
         self._write("meta", scratch.kept("meta", TIMES_START + trimmed.to_bytes(8, "big")))
         return state_at
 
-    def _noting_leases(self, records: Iterable[Row]) -> Iterator[Row]:
+    def _recording_leases(self, records: Iterable[Row]) -> Iterator[Row]:
         for key, record in records:
             if (lease := record[LEASE_OF_RECORD]) != NO_LEASE:
                 self._scratch.keep([("lease_keys", lease + user_key(key), _EMPTY_ROW)])
@@ -183,7 +183,7 @@ class _Merge:
         scratch.keep_own_leases()
         scratch.keep_used_leases((key, row) for key, row in old if is_own(row))
         for key, row in scratch.kept("lease"):
-            ttl_ms = given_ms(decode_lease(row).ttl_ms)
+            ttl_ms = effective_ttl_ms(decode_lease(row).ttl_ms)
             yield key, with_expiry(row, expiry_ms(meta.state, ttl_ms, meta.settings["tick_ms"]))
 
     def _write(self, table: str, rows: Iterable[Row]) -> None:

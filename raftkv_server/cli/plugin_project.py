@@ -21,7 +21,7 @@ from raftkv_core import __version__
 from raftkv_core._util.suggest import did_you_mean
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_core.registry.loading import fault_of_name
+from raftkv_core.registry.loading import name_error
 from raftkv_server.process.build_info import installed_from
 
 __all__ = ["EXAMPLES", "example_files", "write_project"]
@@ -90,7 +90,7 @@ def example_files(kind: str) -> dict[str, str]:
 
 def _name_error(kind: str, name: str, distribution: str) -> str:
     """Return why a new plugin cannot have this name, or ""."""
-    if fault := fault_of_name(name):
+    if fault := name_error(name):
         return fault
     if len(name) > NAME_CHARACTERS_MAX:
         return f"it has more than {NAME_CHARACTERS_MAX} characters"

@@ -19,7 +19,7 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.process.addresses import wait_for_addresses
-from raftkv_server.process.forks import holds_more, preload
+from raftkv_server.process.forks import is_fork_unsafe, preload
 from raftkv_server.process.launch import prepare
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
@@ -62,7 +62,7 @@ def serve(
     for warning in resolution.warnings:
         log("warning", warning)
     with closing(prepare(config, registry)) as prepared:
-        forks = is_loaded and not holds_more(prepared.own_fds)
+        forks = is_loaded and not is_fork_unsafe(prepared.own_fds)
         launch = replace(prepared, environ={**prepared.environ, ORIGIN: origin}, forks=forks)
         status = run(NodeSupervisor(launch, log)) if wait_for_addresses(config, registry, log) else 0
     raise typer.Exit(status)

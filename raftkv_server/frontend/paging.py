@@ -169,7 +169,7 @@ class Pages:
         self.count += len(page.rows)
         self.is_over = not page.more or self.count == self._limit
         if page.more:
-            self._go_past(page.rows[-1][0])
+            self._advance_past(page.rows[-1][0])
             if self.is_over:
                 self.count = self._total or self.count + await self._count_rest()
         return page.rows
@@ -195,7 +195,7 @@ class Pages:
         self._level, self._revision = "stale", self._revision or self.revision  # this node has that revision now
         return page
 
-    def _go_past(self, key: bytes) -> None:
+    def _advance_past(self, key: bytes) -> None:
         if self._reverse:
             self._end = key
         else:

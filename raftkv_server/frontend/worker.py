@@ -50,7 +50,7 @@ from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.heartbeat import beat, keep_beating, liveness_failure, start_heartbeat
+from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, start_heartbeat
 from raftkv_server.process.incidents import report
 from raftkv_server.process.observability import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
@@ -101,7 +101,7 @@ async def connect(resolved_path: Path | str | None = None) -> Store:
     registry = node_registry(config.disabled)
     store = _open(config, registry)
     await store.start()
-    store.start_beating()
+    store.start_heartbeat_task()
     return store
 
 
@@ -142,7 +142,9 @@ def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
     return SharedStore(
         config,
         layout,
-        lambda: CheckedReader(engine.open_reader(layout.storage, settings), _report_damage, layout.read_hiding()),
+        lambda: CheckedReader(
+            engine.open_reader(layout.storage, settings), _report_damage, layout.read_unreadable_tables()
+        ),
         make_checks,
     )
 
@@ -227,16 +229,16 @@ class WorkerStore:
     async def start(self) -> None:
         await self._client.start(CONNECT_WAIT_S)
 
-    def start_beating(self) -> None:
+    def start_heartbeat_task(self) -> None:
         self._heartbeat_task = asyncio.create_task(
-            keep_beating(self._client.set_node_silent, self._client.set_node_stuck)
+            send_heartbeats(self._client.set_node_silent, self._client.set_node_stuck)
         )
 
     async def recall(self, command: bytes) -> Outcome | None:
         return await self._call(calls.RecallCall(command))
 
     async def raise_floor(self, revision: int) -> int:
-        floor = self._client.seen.floor()
+        floor = self._client.index_reader.floor()
         if floor is None or floor < revision:
             return await self._call(calls.RaiseFloorCall(revision))
         return floor
@@ -316,7 +318,7 @@ class WorkerStore:
 
     async def close(self) -> None:
         await self.checks.close()
-        self._client.news.fail(node_stopping())
+        self._client.notifier.fail(node_stopping())
         self._client.feed.fail(node_stopping())
         self._client.feed.close()
         await self._client.close()
@@ -336,17 +338,17 @@ class SharedStore(ReadingStore, WorkerStore):
     ) -> None:
         WorkerStore.__init__(self, config, layout)
         self._reader = SharedReader(open_reader)
-        self._client.on_other_store = self._close_reader
+        self._client.on_store_replaced = self._close_reader
         ReadingStore.__init__(
             self,
             ReadScheduler(
                 self._reader,
                 self._client.barrier,
-                self._client.news,
-                self._client.seen.index,
-                floor=self._client.seen.floor,
-                ask_floor=partial(self.raise_floor, 0),
-                is_unchanged=self._client.seen.is_unchanged,
+                self._client.notifier,
+                self._client.index_reader.index,
+                floor=self._client.index_reader.floor,
+                request_floor=partial(self.raise_floor, 0),
+                is_unchanged=self._client.index_reader.is_unchanged,
                 overlay_barrier=self._client.barrier,
             ),
             self._client.feed,
@@ -505,7 +507,7 @@ class _GetBatcher:
         self._waiting_max = waiting_max
         self._loop = asyncio.get_running_loop()
         self._get_rows = get_rows
-        self._gathered: dict[tuple[Level, float], list[_PendingGet]] = {}
+        self._batches: dict[tuple[Level, float], list[_PendingGet]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     def get(self, key: bytes, level: Level, timeout_s: float) -> asyncio.Future[tuple[Record | None, ReadInfo]]:
@@ -514,16 +516,16 @@ class _GetBatcher:
             raise Overloaded(f"{self._waiting_max} reads of this worker are waiting; retry later")
         self._waiting += 1
         kind = level, timeout_s
-        gathered = self._gathered.get(kind)
-        if gathered is None:
-            gathered = self._gathered[kind] = []
+        batch = self._batches.get(kind)
+        if batch is None:
+            batch = self._batches[kind] = []
             self._loop.call_soon(self._send, kind)
         future: asyncio.Future[tuple[Record | None, ReadInfo]] = self._loop.create_future()
-        gathered.append((key, future))
+        batch.append((key, future))
         return future
 
     def _send(self, kind: tuple[Level, float]) -> None:
-        task = self._loop.create_task(self._fetch(*kind, self._gathered.pop(kind)))
+        task = self._loop.create_task(self._fetch(*kind, self._batches.pop(kind)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -31,7 +31,7 @@ from raftkv_server.auth import Forbidden
 from raftkv_server.auth.checks import MakeChecks, NoChecks, Propose
 from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
-from raftkv_server.fsm.parts import Command, leaves_nothing
+from raftkv_server.fsm.parts import Command, is_put_then_delete
 from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 
@@ -117,7 +117,7 @@ class WriteChecks:
                 refusal, changes_rules = await self._refuse_rules(name, its_writes), True
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
-        if refusal is not None and not (leaves_nothing(command.operation) and await self._is_empty()):
+        if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
             return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
         outcome = await self._send(sent, timeout_s=timeout_s - spent_s)

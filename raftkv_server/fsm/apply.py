@@ -21,8 +21,8 @@ from raftkv_server.fsm.format_1 import upgrade
 from raftkv_server.fsm.keys.puts import apply_put_run
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps
 from raftkv_server.fsm.operations import HANDLERS, PAUSING
-from raftkv_server.fsm.operations.moves import disturbs_move
-from raftkv_server.fsm.sizes import check_taken
+from raftkv_server.fsm.operations.moves import conflicts_with_move
+from raftkv_server.fsm.sizes import check_size_limits
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 __all__ = ["MOVING", "SEALED", "Applier"]
@@ -42,16 +42,16 @@ class Applier(ApplyContext):
     """Applies commands to the state machine's write buffer and counters."""
 
     def execute_all(
-        self, commands: Sequence[bytes], at: Position, form: int, outcomes: list[Outcome]
+        self, commands: Sequence[bytes], at: Position, format_version: int, outcomes: list[Outcome]
     ) -> Steps[Outcome] | None:
         """Execute the remaining commands of the log entry at `at`, appending their results to `outcomes`.
 
-        `form` is the entry's data format version. Stops at a long-running command and returns its generator, which
+        `format_version` is that of the entry. Stops at a long-running command and returns its generator, which
         the caller must drive; otherwise returns None.
         """
-        self.entry_format = form
-        idempotency = self.idempotency if form >= _SEQUENCES_FORMAT else None
-        principals = self.users.principals if form >= _USERS_FORMAT else {}
+        self.entry_format = format_version
+        idempotency = self.idempotency if format_version >= _SEQUENCES_FORMAT else None
+        principals = self.users.principals if format_version >= _USERS_FORMAT else {}
         while (done := len(outcomes)) < len(commands):
             if self.accepts_puts:
                 outcomes += apply_put_run(
@@ -83,11 +83,11 @@ class Applier(ApplyContext):
         state = self.state
         self.idempotency.write_sequences()
         self.keys.begin_command()
-        split = split_user if state.form >= LABELS_FORMAT else split_principal
+        split = split_user if state.format_version >= LABELS_FORMAT else split_principal
         principal_id, data = split(data) if self.entry_format >= _USERS_FORMAT else (b"", data)
         try:
             command = decode_command(data, self._upgrade if self.is_format_1 else None)
-            check_taken(command, state.sizes)
+            check_size_limits(command, state.sizes)
         except BadCommand as error:
             return Outcome(Status.INVALID, state.revision, error.reason)
         operation = command.operation
@@ -109,7 +109,7 @@ class Applier(ApplyContext):
         if self.is_sealed:
             return self._refuse_after_seal(command)
         if command.idempotency_key is not None:
-            idempotency = self.idempotency.answer(
+            retry_outcome = self.idempotency.check_retry(
                 command.idempotency_key,
                 command.data,
                 self.settings,
@@ -117,27 +117,27 @@ class Applier(ApplyContext):
                 is_format_1=self.is_format_1,
                 principal=principal,
             )
-            if idempotency is not None:
-                return idempotency
+            if retry_outcome is not None:
+                return retry_outcome
         self.buffer.begin_command()
         quotas = self.quotas
         saved = state.copy()
         self.at = at
         try:
-            if command.form > max(2, self.entry_format):
+            if command.format_version > max(2, self.entry_format):
                 raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self.entry_format} has no {op.name}")
-            if self.is_moving and disturbs_move(operation):
+            if self.is_moving and conflicts_with_move(operation):
                 raise CommandRefused(Status.MOVING, MOVING)
             if op in PAUSING:
                 return self._execute_in_steps(command)
             payload = HANDLERS[op](self, operation)
             self.leases.check_limit()
-            quotas.settle()
+            quotas.commit_usage()
         except CommandRefused as refusal:
             self.leases.forget()
             quotas.forget()
             self.buffer.roll_back()
-            state.become(saved)
+            state.copy_from(saved)
             return Outcome(refusal.status, self.state.revision, str(refusal))
         return self._succeed(command, payload)
 
@@ -146,12 +146,12 @@ class Applier(ApplyContext):
         try:
             payload = yield from HANDLERS[command.operation.op](self, command.operation)
             self.leases.check_limit()
-            self.quotas.settle()
+            self.quotas.commit_usage()
         except CommandRefused as refusal:
             self.leases.forget()
             self.quotas.forget()
             yield from self.wide.roll_back()
-            self.state.become(saved)
+            self.state.copy_from(saved)
             return Outcome(refusal.status, saved.revision, str(refusal))
         return self._succeed(command, payload)
 
@@ -165,14 +165,14 @@ class Applier(ApplyContext):
 
         Advances the store's revision and data format version if necessary, and records the result for retries.
         """
-        state, op, form = self.state, command.operation.op, command.form
+        state, op, format_version = self.state, command.operation.op, command.format_version
         if self.keys.changes:
             state.revision = self.keys.revision
-        self.others += not self.keys.changes
-        if form > state.form:
+        self.non_key_commands += not self.keys.changes
+        if format_version > state.format_version:
             name = self.keys.principal.name if self.keys.principal else ""
-            self.format_raises.append(FormatRaise(self.at, state.form, form, op, name))
-            state.form = form
+            self.format_raises.append(FormatRaise(self.at, state.format_version, format_version, op, name))
+            state.format_version = format_version
         if self.keys.changes or op in (Op.SETTINGS, Op.COMPACT):
             state.compacted = self.history_bound.compacted(state, self.settings)
         outcome = Outcome(Status.OK, state.revision, payload)
@@ -185,10 +185,10 @@ class Applier(ApplyContext):
 
         A retry of a command that was applied before still gets the original outcome.
         """
-        if (key := command.idempotency_key) is not None and self.idempotency.knows(key, command.sequence):
-            idempotency = self.idempotency.answer(key, command.data, self.settings, sequence=command.sequence)
-            assert idempotency is not None
-            return idempotency
+        if (key := command.idempotency_key) is not None and self.idempotency.was_applied(key, command.sequence):
+            retry_outcome = self.idempotency.check_retry(key, command.data, self.settings, sequence=command.sequence)
+            assert retry_outcome is not None
+            return retry_outcome
         return Outcome(Status.SEALED, self.state.revision, SEALED)
 
     def _upgrade(self, command: Sequence[Any]) -> Sequence[Any]:

@@ -15,7 +15,7 @@ from raftkv_server.fsm.keys.wide import Steps, WideExecutor
 from raftkv_server.fsm.keys.writer import KeyWriter
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
-from raftkv_server.fsm.sizes import check_held
+from raftkv_server.fsm.sizes import check_storage_limits
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
@@ -36,7 +36,7 @@ class MemberReport(NamedTuple):
     """What a member reports about itself through the log: supported data formats, low disk space and client URLs."""
 
     formats: tuple[int, ...]
-    """The formats that the member can read, followed by its storage's size limits: see `sizes.to_report`."""
+    """The formats that the member can read, followed by its storage's size limits: see `sizes.encode_for_report`."""
     low_space: bool
     urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
     """The member's client URLs, by transport."""
@@ -77,7 +77,7 @@ class ApplyContext:
         Raises StorageTooSmall if the cluster allows larger keys or values than this node's storage engine supports
         according to the bit mask `held_sizes`.
         """
-        check_held(meta.state.sizes, held_sizes)
+        check_storage_limits(meta.state.sizes, held_sizes)
         self.held_sizes = held_sizes
         self.buffer = buffer
         self.state: State = meta.state
@@ -89,10 +89,10 @@ class ApplyContext:
         self.members: dict[str, MemberReport] = {
             key.decode(): _decode_member(row) for key, row in buffer.scan("members", b"", None)
         }
-        self.others = 0
+        self.non_key_commands = 0
         """Number of executed commands that changed no key, and thus perhaps something else."""
         self.checks: list[Check] = []
-        """State hashes reported by members since `take_checks` was last called. They do not change the store."""
+        """State hashes reported by members since the last `take_digest_reports`. They do not change the store."""
         self.tick_allowed_ms: int | None = None
         """How far the newest tick could advance the clock; None if it had no effect."""
         self.users = Users(buffer, self.state)

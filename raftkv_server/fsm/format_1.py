@@ -25,9 +25,9 @@ def upgrade(command: Sequence[Any], state: State, settings: Mapping[str, int]) -
         case (int(Op.TICK), _key, _term):
             state.tick_max_ms = settings["tick_ms"]  # a tick of that release advanced the clock by this
             return *command, settings["tick_ms"]
-        case (int(Op.GENESIS), key, cluster_id, history_id, form, dict(values), revision, digest) if (
+        case (int(Op.GENESIS), key, cluster_id, history_id, version, dict(values), revision, digest) if (
             type(digest) is int
         ):
             base = state.base._replace(kv_digest=digest)  # that release named only this digest
-            return int(Op.GENESIS), key, cluster_id, history_id, form, {**SETTINGS_ADDED, **values}, revision, base
+            return int(Op.GENESIS), key, cluster_id, history_id, version, {**SETTINGS_ADDED, **values}, revision, base
     return command

@@ -91,7 +91,7 @@ class IdempotencyTable:
             return ""
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
 
-    def knows(self, key: bytes, sequence: int = 0) -> bool:
+    def was_applied(self, key: bytes, sequence: int = 0) -> bool:
         """Return whether the command with this key was applied, so that a retry would only replay its result.
 
         `sequence` is its sequence number, if it has one.
@@ -110,7 +110,7 @@ class IdempotencyTable:
         row = self._buffer.get("dedupe", client_id) if sequence else None
         return sequence if row is not None and _last_sequence(row) else 0
 
-    def answer(
+    def check_retry(
         self,
         key: bytes,
         data: bytes,

@@ -44,13 +44,13 @@ from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import USERS_KEY, State
 from raftkv_server.fsm.users import Principal, Users
 
-__all__ = ["ANYONE", "LEASE_RULES_FORM", "LeaseRow", "Leases", "decode_lease", "lease_key"]
+__all__ = ["ANYONE", "LEASE_RULES_FORMAT", "LeaseRow", "Leases", "decode_lease", "lease_key"]
 
 _ROW: Final = Struct(">BBQQB")
 _EMPTY_ROW: Final = bytes((FORMAT, 0))
 ID_BYTES: Final = 8
-LEASE_RULES_FORM: Final = format_of(Op.FORMAT_5)
-_TAKEOVER_FORM: Final = format_of(Op.FORMAT_10)
+LEASE_RULES_FORMAT: Final = format_of(Op.FORMAT_5)
+_TAKEOVER_FORMAT: Final = format_of(Op.FORMAT_10)
 _PAGE_KEYS: Final = 256
 ANYONE: Final = "*"
 """Owner of migrated leases, usable by any user who may write their keys. It is not a valid user name."""
@@ -68,10 +68,10 @@ class LeaseRow(NamedTuple):
         """Return when the lease expires. A restore, a recovery or a move from etcd restarts its full TTL."""
         if not state.lease_grace_ms:
             return self.expiry_ms
-        return max(self.expiry_ms, state.lease_grace_ms + given_ms(self.ttl_ms) + tick_ms)
+        return max(self.expiry_ms, state.lease_grace_ms + effective_ttl_ms(self.ttl_ms) + tick_ms)
 
 
-def given_ms(ttl_ms: int) -> int:
+def effective_ttl_ms(ttl_ms: int) -> int:
     """Return the effective TTL: 1 % longer, so that a clock that is 1 % fast does not expire a lease early."""
     return ttl_ms + -(-ttl_ms // 100)
 
@@ -143,7 +143,7 @@ class Leases:
         """Create a lease. Raises CommandRefused if the id is taken."""
         if self._row(lease) is not None:
             raise CommandRefused(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
-        expiry = expiry_ms(self._state, given_ms(ttl_ms), tick_ms)
+        expiry = expiry_ms(self._state, effective_ttl_ms(ttl_ms), tick_ms)
         principal_id = self.principal.encoded if self.principal else b""
         self._set(lease, LeaseRow(ttl_ms, expiry, own, principal_id))
         self._count(principal_id, 1)
@@ -152,7 +152,7 @@ class Leases:
     def adopt(self, lease: int, ttl_ms: int, tick_ms: int) -> None:
         """Create or replace a lease that is migrated from another store."""
         self.drop(lease)
-        self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, given_ms(ttl_ms), tick_ms), False, _ANYONE))
+        self._set(lease, LeaseRow(ttl_ms, expiry_ms(self._state, effective_ttl_ms(ttl_ms), tick_ms), False, _ANYONE))
         self._state.leases += 1
 
     def keep_alive(self, leases: Sequence[int], tick_ms: int) -> list[int]:
@@ -185,7 +185,7 @@ class Leases:
         user, owner = self.principal, row.principal_id
         if user is not None and owner != user.encoded and user_of(owner) == user.name and not is_label(owner):
             row = row._replace(principal_id=user.encoded)
-        self._set_expiry(lease, row, expiry_ms(self._state, given_ms(row.ttl_ms), tick_ms))
+        self._set_expiry(lease, row, expiry_ms(self._state, effective_ttl_ms(row.ttl_ms), tick_ms))
         return row.ttl_ms
 
     def check_revoke(self, lease: int) -> None:
@@ -195,7 +195,7 @@ class Leases:
         self._check_permissions(lease)
         if (
             self.principal
-            and self._state.form >= LEASE_RULES_FORM
+            and self._state.format_version >= LEASE_RULES_FORMAT
             and self._has_unwritable_key(lease, self.principal)
         ):
             raise CommandRefused(
@@ -230,7 +230,7 @@ class Leases:
         user = self.principal
         if user is None or user.is_admin or row is None or row.principal_id in (user.encoded, _ANYONE):
             return False
-        if self._state.form < _TAKEOVER_FORM or user_of(row.principal_id) in self._users.by_name:
+        if self._state.format_version < _TAKEOVER_FORMAT or user_of(row.principal_id) in self._users.by_name:
             return False
         return row.expiry_ms > 0 and any(self.keys(lease)) and not self._has_unwritable_key(lease, user)
 

@@ -9,7 +9,7 @@ from raftkv_core.commands.typed.keys import Delete, Put
 from raftkv_core.commands.typed.transactions import Txn
 from raftkv_core.errors import InvalidRequest
 
-__all__ = ["Command", "first_revision_command", "leaves_nothing"]
+__all__ = ["Command", "first_revision_command", "is_put_then_delete"]
 
 
 class Command:
@@ -42,7 +42,7 @@ def first_revision_command(key: bytes, idempotency_key: bytes) -> bytes:
     return commands.txn([], [commands.op_put(key, b""), commands.op_delete(key)], idempotency_key=idempotency_key)
 
 
-def leaves_nothing(operation: TypedOperation) -> bool:
+def is_put_then_delete(operation: TypedOperation) -> bool:
     """Return whether the operation only puts a key and deletes it again, as `first_revision_command` does."""
     match operation:
         case Txn(compares=[], then=[Put(key=key, value=b""), Delete(key=deleted, end=None)], otherwise=[]):

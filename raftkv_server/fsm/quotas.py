@@ -111,7 +111,7 @@ class Quotas:
         """Fast path: charge a single put without a lease to its quotas.
 
         `old` is the encoded record that the put replaces, if any. Returns False, and counts nothing, if the put would
-        exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `settle`.
+        exceed a quota. This runs for each plain put, so it inlines the logic of `note` and `commit_usage`.
         """
         if old is None:
             keys, size = 1, len(key) + value_bytes
@@ -153,7 +153,7 @@ class Quotas:
         slots, uncounted = self._slots[bisect_right(self._bounds, key)], self.uncounted
         return [slot for slot in slots if slot not in uncounted or key < uncounted[slot]] if uncounted else slots
 
-    def settle(self) -> None:
+    def commit_usage(self) -> None:
         """Commit the current command's usage changes. Raises CommandRefused if they exceed a quota."""
         if not self._changes:
             return
@@ -246,7 +246,7 @@ class Quotas:
 
     # ---------------------------------------------------------------- for the node
 
-    def being_counted(self) -> list[bytes]:
+    def uncounted_prefixes(self) -> list[bytes]:
         return [self.prefixes[first // 2] for first in self.uncounted]
 
     def nearly_full(self) -> list[bytes]:

@@ -25,16 +25,16 @@ __all__ = [
     "LARGE_VALUES",
     "LONG_KEYS",
     "StorageTooSmall",
-    "cannot_exist",
-    "check_held",
-    "check_taken",
+    "check_size_limits",
+    "check_storage_limits",
     "describe",
+    "encode_for_report",
     "held_by",
+    "is_key_too_long",
     "largest",
     "largest_value",
-    "needed_by",
     "reported",
-    "to_report",
+    "required_sizes",
 ]
 
 LONG_KEYS: Final = 1
@@ -70,7 +70,7 @@ def held_by(storage: Storage) -> int:
     return LONG_KEYS * has_keys | LARGE_VALUES * has_values
 
 
-def check_held(sizes: int, held: int) -> None:
+def check_storage_limits(sizes: int, held: int) -> None:
     """Raise StorageTooSmall if the cluster allows longer keys or larger values than the storage engine supports.
 
     Both arguments are bit masks of `LONG_KEYS` and `LARGE_VALUES`: `sizes` for the cluster, `held` for the engine.
@@ -98,7 +98,7 @@ def largest(sizes: int) -> dict[str, int]:
     }
 
 
-def to_report(sizes: int) -> tuple[int, ...]:
+def encode_for_report(sizes: int) -> tuple[int, ...]:
     """Encode the supported size limits as numbers to append to the format list in a member's report.
 
     Each member reports through the log which data format versions it reads. Older releases accept any numbers in that
@@ -108,25 +108,25 @@ def to_report(sizes: int) -> tuple[int, ...]:
 
 
 def reported(numbers: Sequence[int]) -> int:
-    """Decode a member's supported size limits from its report. The inverse of `to_report`."""
+    """Decode a member's supported size limits from its report. The inverse of `encode_for_report`."""
     return sum(size for size, limit in _LIMITS.items() if limit.raised_bytes in numbers)
 
 
-def cannot_exist(txn: ReadTransaction, key: bytes) -> bool:
+def is_key_too_long(txn: ReadTransaction, key: bytes) -> bool:
     """Return whether the key is too long for this store. Its storage may fail if it is asked for such a key."""
     return len(key) > KEY_BYTES_MAX and not read_state(txn).sizes & LONG_KEYS
 
 
-def check_taken(command: DecodedCommand, sizes: int) -> None:
+def check_size_limits(command: DecodedCommand, sizes: int) -> None:
     """Raise BadCommand if a key or value of the command is larger than the store currently allows.
 
     `sizes` is the bit mask of the size limits that have been raised.
     """
-    if sizes != ALL_SIZES and (lacking := needed_by(command) & ~sizes):
+    if sizes != ALL_SIZES and (lacking := required_sizes(command) & ~sizes):
         raise BadCommand(f"the store does not take {describe(lacking)}")
 
 
-def needed_by(command: DecodedCommand) -> int:
+def required_sizes(command: DecodedCommand) -> int:
     """Return the bit mask of raised size limits that a command needs; 0 if it fits the base limits."""
     if len(command.data) <= KEY_BYTES_MAX:
         return 0

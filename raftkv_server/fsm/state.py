@@ -159,7 +159,7 @@ class StateMachine(Applier):
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this idempotency key was applied, so a retry only replays it."""
         self.idempotency.write_sequences()
-        return self.idempotency.knows(idempotency_key, sequence)
+        return self.idempotency.was_applied(idempotency_key, sequence)
 
     @property
     def cluster_id(self) -> bytes:
@@ -260,7 +260,7 @@ class StateMachine(Applier):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
 
-    def take_checks(self) -> Sequence[Check]:
+    def take_digest_reports(self) -> Sequence[Check]:
         """Return and clear the state hashes that members have reported in applied entries."""
         checks = self.checks
         if checks:
@@ -312,10 +312,12 @@ class StateMachine(Applier):
             proposal = None
             outcomes: list[Outcome] = []
             if entry.kind == EntryKind.COMMAND:
-                form, history_id, proposal, commands = decoded = decode_entry(entry.data)
+                format_version, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
-                is_reported = form > self.state.form or (self.on_executed is not None and self.is_reported(commands))
+                is_reported = format_version > self.state.format_version or (
+                    self.on_executed is not None and self.is_reported(commands)
+                )
                 if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
                     self.steps = self._apply_in_steps(decoded, at, is_reported)
                     while (applied := self.resume()) is None:
@@ -325,7 +327,7 @@ class StateMachine(Applier):
                     done = at.index
                     continue
                 try:
-                    while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                    while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                         outcomes.append(_finish(steps))
                 except Exception as error:  # noqa: BLE001 - raised again
                     self._abort_entry(at, error)
@@ -353,15 +355,15 @@ class StateMachine(Applier):
         return None
 
     def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
-        form, _history_id, proposal, commands = entry
+        format_version, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
         self._completed_state = self.state.copy()
         outcomes: list[Outcome] = []
         try:
-            while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+            while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                 outcome = yield from steps
                 outcomes.append(outcome)
-            if self.state.form > self._completed_state.form:
+            if self.state.format_version > self._completed_state.format_version:
                 self._report_format_upgrades(at, proposal)
                 is_reported = True
             if is_reported and self.on_executed is not None:
@@ -514,13 +516,13 @@ class StateMachine(Applier):
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
         assert not self.buffer.committing
-        old, had_data = self.state.form, bool(self.history_id)
+        old, had_data = self.state.format_version, bool(self.history_id)
         self.buffer.reload()
         self._engine_pending.clear()
         self._load()
         self.durable = self.visible if self._storage_durable else Position(0, 0)
-        if had_data and self.state.form > old:
-            self.on_format_raised(FormatRaise(self.applied, old, self.state.form, None, ""), "")
+        if had_data and self.state.format_version > old:
+            self.on_format_raised(FormatRaise(self.applied, old, self.state.format_version, None, ""), "")
 
     def close(self) -> None:
         """Close the state machine's read transaction. The caller closes the storage."""

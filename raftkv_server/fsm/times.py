@@ -27,9 +27,9 @@ from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import TIMES_END, TIMES_START, State
 
-__all__ = ["TIMES_FORM", "Times", "read_times", "time_of"]
+__all__ = ["TIMES_FORMAT", "Times", "read_times", "time_of"]
 
-TIMES_FORM: Final = format_of(Op.TIME)
+TIMES_FORMAT: Final = format_of(Op.TIME)
 """The format from which changes get times, and deletes record their writer."""
 TRIM_ROWS_MAX: Final = 1_024
 """The most timestamp rows of compacted revisions that one command deletes."""
@@ -71,7 +71,7 @@ class Times:
         stay until compaction passes that revision, so that restored keys keep their times until then.
         """
         state = self._state
-        if state.form >= TIMES_FORM and state.compacted > base_revision:
+        if state.format_version >= TIMES_FORMAT and state.compacted > base_revision:
             rows = self._buffer.scan("meta", TIMES_START, _key(state.compacted))
             for key, _row in list(islice(rows, TRIM_ROWS_MAX)):
                 self._aux.put("meta", key, None)

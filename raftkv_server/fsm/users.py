@@ -100,7 +100,7 @@ class Users:
             candidates += [(name, token) for token in tokens if token.expires_s > after_s]
         return min(candidates, key=lambda each: each[1].expires_s, default=None)
 
-    def admins_end_s(self) -> int | None:
+    def admins_expiry_s(self) -> int | None:
         """Return when the last admin token expires.
 
         Returns None if an admin has a credential that never expires, or if no admin has a token.
@@ -243,7 +243,7 @@ class Users:
 
     def _has_space(self, row: bytes, users: Mapping[str, User], *, is_login: bool) -> bool:
         free_bytes = USERS_BYTES_MAX - len(row)
-        if is_login or self._state.form < _RESERVE_FORMAT:
+        if is_login or self._state.format_version < _RESERVE_FORMAT:
             return free_bytes >= 0
         return _has_space_for_logins(users, free_bytes)
 

@@ -115,7 +115,7 @@ class NodeClient:
         self._hello = Hello(protocol, node_id, os.getpid(), __version__)
         self._pending_max = pending_max
         self._timeout_s = timeout_s
-        self.on_other_store: Callable[[], None] = lambda: None
+        self.on_store_replaced: Callable[[], None] = lambda: None
         """Called for the first store and whenever the node replaces its store, before messages about that store are
         handled."""
         self._generation = 0
@@ -133,10 +133,12 @@ class NodeClient:
         self._requests: dict[int, tuple[asyncio.Future[Any], bool]] = {}
         """The pending requests by id: each one's future, and whether it may modify state."""
         self._streams: dict[int, IncomingSnapshot] = {}
-        self.seen = IndexReader()
+        self.index_reader = IndexReader()
         """The node's acknowledged index: a read that sees it is linearizable. With 0, ask for a `barrier`."""
-        self.news = RevisionNotifier(on_watched=self._watched, on_awaited=self._awaited, check=self._check_connected)
-        self.feed = Feed(self._watch, self.news.hurry, check=self._check_connected)
+        self.notifier = RevisionNotifier(
+            on_watched=self._watched, on_awaited=self._awaited, check=self._check_connected
+        )
+        self.feed = Feed(self._watch, self.notifier.hurry, check=self._check_connected)
         self.node_pid = 0
         self.standing = Standing()
         self.user_changes = 0
@@ -185,7 +187,7 @@ class NodeClient:
                 if not changes:
                     _fail(request, self.unavailable())
             self.leader_monitor.review_guards()
-            self._end_waits()
+            self._fail_waiters()
 
     def set_node_stuck(self, is_stuck: bool) -> None:
         """Set whether the node's storage hangs.
@@ -196,10 +198,10 @@ class NodeClient:
         self._is_node_stuck = is_stuck
         if is_stuck:
             self.leader_monitor.review_guards()
-            self._end_waits()
+            self._fail_waiters()
 
-    def _end_waits(self) -> None:
-        self.news.fail(self.unavailable())
+    def _fail_waiters(self) -> None:
+        self.notifier.fail(self.unavailable())
         self.feed.fail(self.unavailable(), also_patient=False)
 
     def unavailable(self) -> Unavailable:
@@ -221,7 +223,7 @@ class NodeClient:
             try:
                 path = self._socket_path()
                 _transport, protocol = await self._loop.create_unix_connection(lambda: _NodeProtocol(self), str(path))
-                await protocol.greet(self._hello)
+                await protocol.handshake(self._hello)
                 delay = RECONNECT_MIN_S
                 await protocol.ended
             except (OSError, RequestError) as error:
@@ -234,13 +236,13 @@ class NodeClient:
             await asyncio.sleep(CHECK_INTERVAL_S)
             self._pause_detector.check()
 
-    def welcomed(self, protocol: _NodeProtocol, welcome: Welcome) -> None:
+    def on_welcome(self, protocol: _NodeProtocol, welcome: Welcome) -> None:
         self._protocol = protocol
         self.node_pid = welcome.pid
         with suppress(OSError):  # the node is in another container, or of an older release: reads must ask it
-            self.seen.begin(welcome.place, welcome.token, protocol.descriptor)
+            self.index_reader.begin(welcome.place, welcome.token, protocol.descriptor)
         self._changed.set()
-        if self.news.watched:
+        if self.notifier.watched:
             self.send(Subscribe(True))
         self.feed.connected()
 
@@ -253,7 +255,7 @@ class NodeClient:
         self._disconnect_reason = reason
         self._is_node_stuck = False
         self._generation = 0  # after a repair, another store may have the same number
-        self.seen.end()
+        self.index_reader.end()
         self.leader_monitor.update(LeaderState.PRESENT)  # requests now fail with `node_away`
         gathered, self._gathered = self._gathered, []
         for *_request, future in gathered:
@@ -267,7 +269,7 @@ class NodeClient:
         streams, self._streams = self._streams, {}
         for stream in streams.values():
             stream.put(self.unavailable())
-        self._end_waits()
+        self._fail_waiters()
 
     # ---------------------------------------------------------------- sending
 
@@ -422,7 +424,7 @@ class NodeClient:
             self.leader_monitor.update(frame.leader_state)
         if frame.generation != self._generation:
             self._generation = frame.generation
-            self.on_other_store()
+            self.on_store_replaced()
         for message in frame.messages:
             if isinstance(message, Outcomes):
                 for request_id, outcome in enumerate(message.outcomes, message.first_id):
@@ -444,7 +446,7 @@ class NodeClient:
         elif isinstance(message, Failed):
             self._refused(message)
         elif isinstance(message, News):
-            self.news.announce(message.revision)
+            self.notifier.announce(message.revision)
         elif isinstance(message, Watching):
             if not self.feed.awaits_confirmation:
                 raise FrameError("it confirms a watch that was not asked for")
@@ -475,7 +477,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
         self._welcome: asyncio.Future[None] = self._loop.create_future()
         self.ended: asyncio.Future[None] = self._loop.create_future()
 
-    async def greet(self, hello: Hello) -> None:
+    async def handshake(self, hello: Hello) -> None:
         """Perform the `Hello`/`Welcome` handshake. Raises Unavailable if the node rejects it."""
         self.send(hello)
         try:
@@ -488,7 +490,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
         if not self._welcome.done():
             first = frame.messages[0] if frame.messages else None
             if isinstance(first, Welcome):
-                self._client.welcomed(self, first)
+                self._client.on_welcome(self, first)
                 self._welcome.set_result(None)
                 self.frame_received = self._client.received  # type: ignore[method-assign]  # for all later frames
             else:

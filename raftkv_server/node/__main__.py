@@ -26,7 +26,7 @@ from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.systemd import report_start
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
-from raftkv_server.process.heartbeat import keep_beating, start_heartbeat
+from raftkv_server.process.heartbeat import send_heartbeats, start_heartbeat
 from raftkv_server.process.observability import configure_logging, get_logger, keep_logging
 
 
@@ -65,7 +65,7 @@ async def _serve(runtime: NodeRuntime) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    _beating = loop.create_task(keep_beating())  # noqa: RUF006 - it ends with the loop
+    _beating = loop.create_task(send_heartbeats())  # noqa: RUF006 - it ends with the loop
     let_transports_start = cache(notify_ready)  # it may be done only once
     starting = loop.create_task(runtime.start(let_transports_start))
     stopping = loop.create_task(stop.wait())

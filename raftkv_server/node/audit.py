@@ -106,7 +106,7 @@ class AuditLog:
         if lines and self._append([{"event": "lines_lost", "lines": lines}]):
             self._lines_admitted = self.lines_lost
 
-    def note_unlabelled(self, command: bytes, person: str) -> None:
+    def record_unlabelled_sender(self, command: bytes, person: str) -> None:
         """Remember who sent `command`, for the audit log. Implements `Admission.on_unlabelled`.
 
         Called if the store's data format version is too old to record the sender in the command itself.
@@ -121,7 +121,7 @@ class AuditLog:
     def _label_of(self, command: bytes) -> Event:
         """Return and forget the audit fields that identify who sent `command`; {} if none were remembered.
 
-        `note_unlabelled` keeps them if the store's data format cannot record the sender in the command.
+        `record_unlabelled_sender` keeps them if the store's data format cannot record the sender in the command.
         """
         count, sender = self._unlabelled.pop(hash(command), (0, {}))
         if count > 1:
@@ -275,7 +275,7 @@ def _last_entry(path: str) -> _Logged:
     owner = other_owner(Path(path))  # `raftkv recover` may run as root
     with open(path, "a+b", opener=_private) as file:
         if owner is not None:
-            owner.give_back()
+            owner.restore_ownership()
         file.seek(max(0, file.tell() - TAIL_BYTES))
         tail = file.read(TAIL_BYTES)
         if tail and not tail.endswith(b"\n"):  # a crash tore the last line

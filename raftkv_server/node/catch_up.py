@@ -119,12 +119,14 @@ class CatchUpMonitor:
                 self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
         stuck = [each for each in stuck if each.reachable is not False]
         answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
-        self.copies = [copy for each, said in answers for copy in said.copies if copy["node_id"] == each.node_id]
+        self.copies = [
+            copy for each, peer_status in answers for copy in peer_status.copies if copy["node_id"] == each.node_id
+        ]
         self._failures = [
             finding
-            for each, said in answers
+            for each, peer_status in answers
             if each.role == "learner"
-            for finding in self._find_failures(each.node_id, said)
+            for finding in self._find_failures(each.node_id, peer_status)
         ]
         for copy in self.copies:
             self._note(copy["node_id"], "copy", copy["done_bytes"], self._logged_bytes())
@@ -141,17 +143,17 @@ class CatchUpMonitor:
         except (Unavailable, msgspec.MsgspecError):  # it is not essential, and the next poll asks again
             return _PeerStatus()
 
-    def _find_failures(self, node_id: str, said: _PeerStatus) -> Iterator[Finding]:
-        if too_old := self._explain_too_old(node_id, said):
+    def _find_failures(self, node_id: str, peer_status: _PeerStatus) -> Iterator[Finding]:
+        if too_old := self._explain_too_old(node_id, peer_status):
             yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
-        for each in said.findings:
+        for each in peer_status.findings:
             if each["check"] == "copy_failed":
                 yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
 
-    def _explain_too_old(self, node_id: str, said: _PeerStatus) -> str:
-        if not said.version or said.format_max >= (form := self._store_format()):
+    def _explain_too_old(self, node_id: str, peer_status: _PeerStatus) -> str:
+        if not peer_status.version or peer_status.format_max >= (format_version := self._store_format()):
             return ""
-        return f"{node_id} runs release {said.version}, which cannot read this store's format {form}"
+        return f"{node_id} runs release {peer_status.version}, which cannot read this store's format {format_version}"
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
         """Add `member` to the cluster through the consensus engine.

@@ -27,7 +27,7 @@ from raftkv_server.node.writes.proposer import Proposer
 if TYPE_CHECKING:
     from raftkv_server.node.assembly.environment import NodeEnvironment
 
-__all__ = ["ClosedTime"]
+__all__ = ["OfflineLeaseClock"]
 
 TICKS_MAX: Final = 250
 """Ticks in one entry, which leaves room for two changes of `tick_ms`."""
@@ -57,7 +57,7 @@ class _Reading(NamedTuple):
         return max(0.0, self.now_s - earlier.now_s)
 
 
-class ClosedTime:
+class OfflineLeaseClock:
     """Advances the lease clock by the time an embedded store was closed.
 
     Create it before the engine starts. Call `note` after the replay and before each response, and `catch_up` once.
@@ -87,7 +87,7 @@ class ClosedTime:
     def note(self) -> None:
         machine, path = self._machine, self._env.data.clock_file
         if not self._has_replayed:
-            self._has_replayed, self._closing = True, self._read_note()
+            self._has_replayed, self._closing = True, self._read_checkpoint()
         had_leases, self._has_leases = self._has_leases, bool(machine.state.leases)
         if self._has_failed or not (had_leases or self._has_leases):
             return
@@ -106,7 +106,7 @@ class ClosedTime:
             with suppress(OSError):  # a checkpoint that remains has an earlier term, and is ignored
                 os.truncate(path, 0)
 
-    def _read_note(self) -> _Reading | None:
+    def _read_checkpoint(self) -> _Reading | None:
         """Read the clock checkpoint; return None if it is missing or may be outdated.
 
         A checkpoint from another term predates a server's use of the directory. The file is not synced, so after a

@@ -104,7 +104,7 @@ class Joiner:
         asking = asyncio.ensure_future(self._request_until_joined())
         try:
             while not (asking.done() or self._is_member()):  # the member that added this node may be dead
-                if self._node.auto_join and self._data.beginning_file.exists():
+                if self._node.auto_join and self._data.bootstrap_request_file.exists():
                     self._logger.info("told to begin a cluster")
                     return False
                 await asyncio.wait((asking,), timeout=RETRY_INTERVAL_S)
@@ -178,7 +178,7 @@ async def find_member(node: NodeSettings) -> str:
     """
     for address in node.join_addresses:
         try:
-            answer = await _ask_for_members(node, address)
+            answer = await _request_members(node, address)
             members = json.loads(answer.text)["members"] if answer.status == DONE else ()
         except ssl.SSLCertVerificationError as error:
             raise ConfigError(f"cannot tell whether a cluster runs at {address}: {error}") from error
@@ -206,7 +206,7 @@ async def find_serving_members(node: NodeSettings) -> list[str]:
     return []
 
 
-async def _ask_for_members(node: NodeSettings, address: str) -> _Response:
+async def _request_members(node: NodeSettings, address: str) -> _Response:
     """Request the member list, retrying while the node hangs or restarts.
 
     A proxy without backends counts as absent.

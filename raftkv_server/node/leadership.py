@@ -18,15 +18,15 @@ from raftkv_core.values import Finding
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import SLOW_FSYNC_S, SLOW_POLLS, STALL_S, Facts, Impairment
-from raftkv_server.node.survey import ask_others
+from raftkv_server.node.survey import query_peer_statuses
 from raftkv_server.reads.status import NodeFacts
 
 __all__ = ["Leadership", "Move", "can_lead", "choose_move"]
 
 POLL_INTERVAL_S: Final = 5.0
-CALM_S: Final = 30.0
+STABLE_S: Final = 30.0
 """Required quiet period before a priority transfer: no election, and no member starting, stopping or lagging."""
-CALM_S_MAX: Final = 3_600.0
+STABLE_S_MAX: Final = 3_600.0
 """The quiet period doubles with each attempt, up to this limit. It resets once the member has led for this long."""
 HOLD_S: Final = 600.0
 """How long an operator's transfer remains in force, and how long a member that is not healthy may be part of a
@@ -156,7 +156,7 @@ class Leadership:
         if transfer_file.exists():
             age_s = max(0, now_s - transfer_file.stat().st_mtime)
             self._held_until = clock.monotonic() + HOLD_S - age_s
-        self._calm_s = CALM_S
+        self._stable_s = STABLE_S
         self._seen: object = None
         self._seen_at = 0.0
         self._settled_term = -1
@@ -239,7 +239,7 @@ class Leadership:
             self._logger.warning("leadership may not have moved", reason=str(error))
             return
         if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
-            self._calm_s = max(self._calm_s, HOLD_S)
+            self._stable_s = max(self._stable_s, HOLD_S)
             finding = impairment.finding("it recently stepped down, for this reason:")
             note(finding._replace(check="stepped_down", severity="warning"))
 
@@ -248,16 +248,16 @@ class Leadership:
     async def request_by_priority(self, own: Callable[[], NodeFacts]) -> None:
         while self._priority and self._is_enabled:
             await self._clock.sleep(POLL_INTERVAL_S)
-            standing = self._engine.status()
-            if standing.role == "leader" and self._calm_for_s(standing.term) >= CALM_S_MAX:
-                self._calm_s = CALM_S
-            if standing.role == "follower" and standing.term != self._settled_term:
+            status = self._engine.status()
+            if status.role == "leader" and self._stable_for_s(status.term) >= STABLE_S_MAX:
+                self._stable_s = STABLE_S
+            if status.role == "follower" and status.term != self._settled_term:
                 await self._check_priority(own())
 
     async def _check_priority(self, own: NodeFacts) -> None:
         me, members = own["node_id"], [member.node_id for member in self._engine.members()]
         statuses: dict[str, Mapping[str, Any]] = {
-            **await ask_others(self._engine, [each for each in members if each != me]),
+            **await query_peer_statuses(self._engine, [each for each in members if each != me]),
             me: own,
         }
         now = self._clock.monotonic()
@@ -270,26 +270,28 @@ class Leadership:
         if priorities.get(own["leader"] or "", 0) >= self._priority:
             self._settled_term = own["term"]
             return
-        calm_s = min([self._calm_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())])
+        stable_s = min(
+            [self._stable_for_s((own["term"], priorities)), *(each["uptime_s"] for each in healthy.values())]
+        )
         if (
-            calm_s >= max(self._calm_s, 0 if len(healthy) == len(members) else HOLD_S)
+            stable_s >= max(self._stable_s, 0 if len(healthy) == len(members) else HOLD_S)
             and now >= self._others_hold_until
             and max(priorities, key=priorities.__getitem__, default=None) == me
         ):
             await self._take_over(me)
 
-    def _calm_for_s(self, seen: object) -> float:
+    def _stable_for_s(self, seen: object) -> float:
         if seen != self._seen:
             self._seen, self._seen_at = seen, self._clock.monotonic()
         return self._clock.monotonic() - self._seen_at
 
     async def _take_over(self, me: str) -> None:
-        self._seen, self._calm_s = None, min(2 * self._calm_s, CALM_S_MAX)
+        self._seen, self._stable_s = None, min(2 * self._stable_s, STABLE_S_MAX)
         self._logger.info("this member asks to lead, as it has the highest leader_priority")
         try:
             await self._engine.transfer_leadership(me, TRANSFER_TIMEOUT_S)
         except RequestError as error:
-            self._logger.warning("the leader did not hand over", reason=str(error), retry_s=self._calm_s)
+            self._logger.warning("the leader did not hand over", reason=str(error), retry_s=self._stable_s)
 
 
 def can_lead(status: Mapping[str, Any]) -> bool:

@@ -30,7 +30,7 @@ from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
 from raftkv_server.node.faults import Blame, Fatal
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.incoming_copy import SnapshotReceiver
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["BeginSnapshot", "NodeMachine"]
@@ -54,7 +54,7 @@ class NodeMachine:
         watched: WatchRegistry,
         *,
         begin_snapshot: BeginSnapshot,
-        incoming: IncomingCopy,
+        incoming: SnapshotReceiver,
         thread: Callable[[str], Executor],
         on_epoch: Callable[[bytes, bytes], None],
         on_role: Callable[[Role, int, str | None], None],
@@ -98,7 +98,7 @@ class NodeMachine:
         self.on_applied: list[Callable[[], None]] = []
         """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
         logged."""
-        self._others = self._digest_index = 0
+        self._non_key_commands = self._digest_index = 0
         self.role: tuple[Role, int, str | None] = ("starting", 0, None)
         self.leader_changes = 0
         self._listed_changes: list[tuple[int, bytes]] = []
@@ -169,7 +169,7 @@ class NodeMachine:
                 done = [entry for entry in entries if entry.index <= machine.applied.index]
                 self._redo.append(partial(machine.apply, prev_index, done))
             if machine.history_id != self._history_id:
-                self._note_epoch()
+                self._record_epoch()
         except Exception as error:  # noqa: BLE001 - reported or raised again
             self._fail(error)
             return
@@ -184,7 +184,7 @@ class NodeMachine:
             watched.changed(revision, machine.changed_since, machine.change)
         committer.applied(sum([len(entry.data) for entry in entries]))
         if (
-            machine.others != self._others
+            machine.non_key_commands != self._non_key_commands
             or machine.digest_index != self._digest_index
             or committer.logged_bytes >= committer.check_at_bytes
         ):
@@ -272,11 +272,11 @@ class NodeMachine:
     # ---------------------------------------------------------------- after entries
 
     def _notify(self) -> None:
-        self._others, self._digest_index = self._machine.others, self._machine.digest_index
+        self._non_key_commands, self._digest_index = self._machine.non_key_commands, self._machine.digest_index
         for listener in self.on_applied:
             listener()
 
-    def _note_epoch(self) -> None:
+    def _record_epoch(self) -> None:
         self._on_epoch(self._machine.cluster_id, self._machine.history_id)
         self._history_id = self._machine.history_id
         self._proposer.set_history(self._history_id)
@@ -434,7 +434,7 @@ class NodeMachine:
         if role != "leader":
             self.on_alone(False)
         if before[1] != term:
-            self._proposer.term_changed()
+            self._proposer.on_term_changed()
         self._on_role(role, term, leader)
 
     def on_alone(self, alone: bool) -> None:

@@ -39,7 +39,7 @@ class QuotaMonitor:
         """
         quotas = self._machine.quotas
         if self.leads and quotas.uncounted and not self._commands.in_flight and self._machine.accepts_commands:
-            prefixes = quotas.being_counted()
+            prefixes = quotas.uncounted_prefixes()
             step = commands.quota_count(prefixes[next(self._round_robin) % len(prefixes)])
             self._commands.send(step, lambda _outcome: self.poll())
 

@@ -14,7 +14,7 @@ from raftkv_core.config import NodeSettings
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_core.values import Finding
 from raftkv_server.node.join import find_serving_members
-from raftkv_server.node.survey import ask_others, member_ids
+from raftkv_server.node.survey import member_ids, query_peer_statuses
 
 __all__ = ["RemovalCheck"]
 
@@ -49,7 +49,7 @@ class RemovalCheck:
             self._newer_members, self._serving_members = [], []
             return
         others = [each for each in member_ids(self._engine) if each != self._node.id]
-        statuses = [each for each in (await ask_others(self._engine, others)).values() if each]
+        statuses = [each for each in (await query_peer_statuses(self._engine, others)).values() if each]
         newest = max(statuses, key=lambda status: status["applied_index"], default=None)
         # A peer that is behind may not know yet that this node was added.
         if newest is not None and newest["applied_index"] >= self._engine.status().last_index:

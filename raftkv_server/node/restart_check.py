@@ -34,12 +34,12 @@ from raftkv_server.process.preflight import Origin, Verdict, fingerprint
 
 __all__ = ["RestartCheck"]
 
-REMEMBERED_S: Final = 10.0
+CACHE_S: Final = 10.0
 """How long a result is cached, unless a file changes."""
-FAILURE_REMEMBERED_S: Final = 1.0
+FAILURE_CACHE_S: Final = 1.0
 """The cache time after a connection failed immediately, as that member may only have been restarting."""
 INTERVAL_S: Final = 60.0
-"""Interval of the background checks, on which the alert relies. After a failure it is `REMEMBERED_S`."""
+"""Interval of the background checks, on which the alert relies. After a failure it is `CACHE_S`."""
 WAITING_INTERVAL_S: Final = 2.0
 FILES_TRUSTED_S: Final = 3_600.0
 """How long unchanged files that were usable are not checked again. Libraries and programs may change unseen."""
@@ -106,7 +106,7 @@ class RestartCheck:
         ):
             self._is_due.set()
 
-    def note_data(self) -> None:
+    def record_data_directories(self) -> None:
         """Record which data directories contain files, once the engines have started.
 
         Engines keep running on open files that were deleted, so a deletion would otherwise go unnoticed.
@@ -123,7 +123,7 @@ class RestartCheck:
         self._runs = True
         while True:
             has_failed = self._refusal or self._unreached
-            pause_s = WAITING_INTERVAL_S if self._is_waiting() else REMEMBERED_S if has_failed else INTERVAL_S
+            pause_s = WAITING_INTERVAL_S if self._is_waiting() else CACHE_S if has_failed else INTERVAL_S
             timer = asyncio.get_running_loop().call_later(pause_s, self._is_due.set)
             await self._is_due.wait()
             timer.cancel()
@@ -135,8 +135,8 @@ class RestartCheck:
                 summary = f"it could not check whether it would start again: {error!r}"
                 self._gap = Finding("not_checked", "warning", summary, "Its log says more")
             now = time.monotonic()
-            is_quick_failure = self._unreached and now - began < FAILURE_REMEMBERED_S
-            self._valid_until = now + (FAILURE_REMEMBERED_S if is_quick_failure else REMEMBERED_S)
+            is_quick_failure = self._unreached and now - began < FAILURE_CACHE_S
+            self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
             self._is_due.clear()
             if self.waiting_for():
                 on_waiting()

@@ -146,7 +146,7 @@ class NodeRuntime:
 
         Raises ConfigError, PluginError, DataDirectoryError, StorageError or NodeFailed, with nothing left open.
         """
-        if not self._env.is_guest:
+        if not self._env.is_embedded:
             switch_threads_often()
         self._on_waiting = on_waiting
         while True:
@@ -211,12 +211,12 @@ class NodeRuntime:
                 await self._start_read_only(self._failure)
 
     async def _start(self, make_engine: EngineFactory | None) -> None:
-        socket = None if self._env.is_guest else self._env.data.prepare_socket()
+        socket = None if self._env.is_embedded else self._env.data.prepare_socket()
         parts = self._parts = Assembly(
             self._env, fatal=self._fatal, spawn=self._spawn, make_engine=make_engine, triage=self._triage
         )
         parts.status.tls.poll(self._logger)  # now, as a bootstrap waits for members that may refuse the certificate
-        parts.writes.admission.on_unlabelled = parts.state.audit.note_unlabelled
+        parts.writes.admission.on_unlabelled = parts.state.audit.record_unlabelled_sender
         parts.status.findings.watch(parts.state.audit.findings, parts.writes.quota_monitor.findings, hang_findings)
         self._spawn(parts.reads.hang_monitor.run(), "check for a hung storage")
         if socket is not None:
@@ -226,7 +226,7 @@ class NodeRuntime:
             await self._start_for_repair(parts)
             return
         # A `raftkv begin` from here on is left to the joiner, and a start without space leaves it to the next start.
-        if is_to_begin := make_engine is None and self._env.data.beginning_file.exists():
+        if is_to_begin := make_engine is None and self._env.data.bootstrap_request_file.exists():
             self._on_waiting()
             await self._env.clock.sleep(ANNOUNCE_S)
         with parts.consensus.blame.refusing("start"):
@@ -236,13 +236,13 @@ class NodeRuntime:
                 parts.status.findings.tell("engine", [HIDDEN_LOG])
             await parts.engine.start(parts.node_machine)
             if is_to_begin:
-                self._env.data.end_beginning()
+                self._env.data.clear_bootstrap_request()
             parts.reads.digest_check.begin()
         await self._wait_for_replay_commit(parts)
         if make_engine is None:
             self._join_if_configured(parts)
         parts.writes.space.measure()
-        parts.status.restart_check.note_data()
+        parts.status.restart_check.record_data_directories()
         parts.consensus.started = True
         if make_engine is None and not self._failed.is_set():
             parts.consensus.trim_after_start(parts.writes.space.used_bytes)
@@ -440,7 +440,7 @@ class NodeRuntime:
     async def _close(self, *, durable: bool) -> None:
         parts = self.parts
         await self._cancel_tasks()
-        await parts.damage.member_service.drop_copy()
+        await parts.damage.member_service.drop_snapshot()
         await parts.node_machine.restored()
         await parts.state.committer.close(durable=durable and self._failure is None)
         parts.close_storage()
@@ -502,13 +502,13 @@ class NodeRuntime:
             if self.parts.writes.timekeeper.leads:
                 await self._env.clock.sleep(POLL_INTERVAL_S)
             else:
-                await self.parts.writes.timekeeper.wait_for_lead()
+                await self.parts.writes.timekeeper.wait_for_role_change()
 
     async def _housekeeping(self) -> None:
         maintained = self._env.clock.monotonic()
         while True:
             parts = self.parts
-            parts.note_space()
+            parts.poll_disk_space()
             parts.writes.genesis.poll()
             parts.writes.advertiser.poll()
             parts.reads.users.poll()

@@ -131,7 +131,7 @@ class NodeServer:
         self.standing = Standing()
         self.leader_state = LeaderState.PRESENT
         self.impairment = ""
-        self.shown = (0, 0, 0)
+        self.visible = (0, 0, 0)
         """Index and term visible in storage, and its generation. Every frame carries them."""
 
     async def start(self, path: Path, prepare: Callable[[], Path] | None = None) -> None:
@@ -209,17 +209,17 @@ class NodeServer:
         if self._acknowledged is not None:
             self._acknowledged.mark(after, changes)
 
-    def show(self, index: int, term: int, generation: int) -> bool:
+    def publish_visible(self, index: int, term: int, generation: int) -> bool:
         """Publish the log position visible in storage, and return whether the store was replaced.
 
         If the store was replaced (`generation` has changed), all workers are notified at once, because they must
         reopen the store.
         """
-        before, self.shown = self.shown, (index, term, generation)
+        before, self.visible = self.visible, (index, term, generation)
         if generation == before[2]:
             return False
         for connection in self.connections:
-            connection.push_news()
+            connection.push_revision()
         return True
 
     def publish_standing(self, standing: Standing) -> None:
@@ -232,19 +232,19 @@ class NodeServer:
             self.standing = standing
             if standing[:2] != before[:2]:
                 for connection in self.connections:
-                    connection.push_news()
+                    connection.push_revision()
 
     def publish_leader_state(self, state: LeaderState) -> None:
         """Notify all workers at once if the leader state has changed."""
         if state is not self.leader_state:
             self.leader_state = state
             for connection in self.connections:
-                connection.push_news()
+                connection.push_revision()
 
     def publish_impairment(self, reason: str) -> None:
         self.impairment = reason
         for connection in self.connections:
-            connection.push_news()
+            connection.push_revision()
 
     def _accept(self) -> _Connection:
         assert self._acknowledged is not None
@@ -296,7 +296,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
         new_standing = None if server.standing is self._standing else server.standing
         self._standing = server.standing
         return NodeFrame(
-            *server.shown,
+            *server.visible,
             messages,
             new_standing,
             server.leader_state,
@@ -347,7 +347,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def writable_changed(self) -> None:
         self.pause_reading(not self.writable)
         if self.writable and self._news_due:
-            self.push_news()
+            self.push_revision()
         if self.writable:
             self._send_held_changes()
 
@@ -420,13 +420,13 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._unsubscribe()
             self._unsubscribe = None
         if message.on:
-            self._unsubscribe = self._services.notifier.subscribe(lambda _revision: self.push_news())
-            self.push_news()
+            self._unsubscribe = self._services.notifier.subscribe(lambda _revision: self.push_revision())
+            self.push_revision()
 
     def _awaited(self, message: Awaited) -> None:
         notifier = self._services.notifier
         if message.revision <= notifier.revision:
-            self.push_news()
+            self.push_revision()
         else:
             self._awaited_revision = max(self._awaited_revision, message.revision)
             notifier.on_awaited(message.revision)
@@ -434,11 +434,11 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
     def _announce_awaited(self, revision: int) -> None:
         """Report a commit to a worker whose reads wait, unless its subscription does that."""
         if self._awaited_revision and self._unsubscribe is None:
-            self.push_news()
+            self.push_revision()
         if revision >= self._awaited_revision:
             self._awaited_revision = 0
 
-    def push_news(self) -> None:
+    def push_revision(self) -> None:
         """Notify the worker of the newest revision committed to storage.
 
         If the socket is full, the worker later gets a single notification of the newest revision.

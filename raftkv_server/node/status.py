@@ -25,7 +25,7 @@ from raftkv_core.values import Finding
 from raftkv_server.fsm.apply import MOVING, SEALED
 from raftkv_server.fsm.sizes import largest, reported
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.times import TIMES_FORMAT
 from raftkv_server.node.catch_up import CatchUpMonitor
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
@@ -38,7 +38,7 @@ from raftkv_server.node.removal import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
-from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.incoming_copy import SnapshotReceiver
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.node.survey import member_ids
@@ -116,7 +116,7 @@ class NodeStatus:
     health: HealthMonitor
     hang_monitor: HangMonitor
     removal_check: RemovalCheck
-    incoming: IncomingCopy
+    incoming: SnapshotReceiver
     catch_up: CatchUpMonitor
     history: HistoryReach
     ledger: Ledger
@@ -200,11 +200,13 @@ class NodeStatus:
                 return f"{finding.summary}. {finding.remedy}"
         return status.reason
 
-    def _older_members(self, form: int = TIMES_FORM) -> list[str]:
-        """Return the members that have reported that they cannot read data format version `form`."""
+    def _older_members(self, format_version: int = TIMES_FORMAT) -> list[str]:
+        """Return the members that have reported that they cannot read `format_version`."""
         reports = self.machine.members
         return [
-            member for member in member_ids(self.engine) if member in reports and form not in reports[member].formats
+            member
+            for member in member_ids(self.engine)
+            if member in reports and format_version not in reports[member].formats
         ]
 
     def _sealed(self) -> dict[str, Any] | None:
@@ -240,7 +242,7 @@ class NodeStatus:
             yield finding._replace(check="open_listener", severity="critical") if is_open else finding
 
     def _admin_findings(self) -> Iterator[Finding]:
-        end_s = self.machine.users.admins_end_s()
+        end_s = self.machine.users.admins_expiry_s()
         if end_s is not None and end_s - self.now_s() < ADMIN_NOTICE_S and self.needs_named_admin():
             yield Finding(
                 "admin_token",
@@ -251,7 +253,7 @@ class NodeStatus:
                 listed_in="warnings",
             )
 
-    def examined(self) -> dict[str, Any]:
+    def for_cluster_query(self) -> dict[str, Any]:
         """Return this node's status with the extra fields of a cluster-wide query.
 
         Also schedules a check of whether the node could restart, if one is due.
@@ -313,7 +315,7 @@ class NodeStatus:
             "revision": machine.revision,
             "compacted_revision": machine.compacted,
             "history": self.history.status(),
-            "format": machine.state.form,
+            "format": machine.state.format_version,
             "format_max": max(FORMATS_REPORTED),
             "sizes": {**largest(machine.state.sizes), "held": self._held_sizes()},
             "digest": f"{machine.digest:016x}",

@@ -24,7 +24,7 @@ from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
-from raftkv_server.node.survey import AskHealth, ask_members, ask_others, member_ids
+from raftkv_server.node.survey import AskHealth, ask_members, member_ids, query_peer_statuses
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.advertising import Advertiser
@@ -80,7 +80,7 @@ class LocalStore(ReadingStore):
         admission: Admission,
         engine: Consensus,
         status: NodeStatus,
-        ask_health: AskHealth,
+        query_health: AskHealth,
         standing: Callable[[], Standing],
         advertiser: Advertiser,
         backup: Callable[[], Awaitable[Snapshot]],
@@ -112,7 +112,7 @@ class LocalStore(ReadingStore):
         self._admission = admission
         self._engine = engine
         self._status = status
-        self._ask_health = ask_health
+        self._ask_health = query_health
         self.standing = standing
         self._advertiser = advertiser
         self._backup = backup
@@ -134,12 +134,12 @@ class LocalStore(ReadingStore):
         """Set the index at which linearizable reads need no barrier, in a node without workers."""
         self._acknowledged = index
 
-    def _shows_data(self) -> bool:
+    def _has_cluster_data(self) -> bool:
         """Return whether storage holds the cluster's data.
 
         False during replay, as non-durable storage starts empty.
         """
-        return not self._status.replaying() and super()._shows_data()
+        return not self._status.replaying() and super()._has_cluster_data()
 
     async def get_rows(
         self, keys: Sequence[bytes], *, level: Level, timeout_s: float
@@ -187,7 +187,7 @@ class LocalStore(ReadingStore):
     async def scrub(self) -> None:
         members = [each for each in member_ids(self._engine) if each != self._node_id]
         try:
-            others = await ask_others(self._engine, members)
+            others = await query_peer_statuses(self._engine, members)
             await asyncio.gather(*(request_scrub(self._engine, name) for name in others if "scrub" in others[name]))
         finally:  # this member comes last, because it restarts if it finds corruption
             self._status.repair.scrubber.request()
@@ -224,7 +224,7 @@ class LocalStore(ReadingStore):
             return found
         # An empty list would let another node begin a cluster, and an engine may know no members while it starts.
         layout, address = Layout(node.data_dir), node.raft_advertise or node.raft_bind
-        if layout.beginning_file.exists():
+        if layout.bootstrap_request_file.exists():
             return [MemberStatus(node.id, address, "learner", reachable=True, match_index=None, lag=None)]
         if layout.has_joined():
             return [MemberStatus(node.id, address, None, reachable=True, match_index=None, lag=None)]

@@ -14,7 +14,7 @@ from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.values import Finding
 from raftkv_server.node.health.report import HealthReport
 
-__all__ = ["AskHealth", "Status", "ask_members", "ask_others", "describe", "member_ids", "report_health"]
+__all__ = ["AskHealth", "Status", "ask_members", "describe", "member_ids", "query_peer_statuses", "report_health"]
 
 TIMEOUT_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.05
@@ -50,7 +50,7 @@ def report_health(report: Callable[[], HealthReport], logger: Any) -> HealthRepo
 
 
 async def ask_members(
-    engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]], ask_health: AskHealth
+    engine: Consensus, node_id: str, own: Callable[[], Awaitable[Status]], query_health: AskHealth
 ) -> dict[str, Status]:
     """Collect the statuses of all members, for `Store.statuses`.
 
@@ -84,11 +84,11 @@ async def ask_members(
 
     async def ask(member: str) -> Status | None:
         began = now()
-        report = await ask_health(member, "")  # first, as a status may block a link that drops large packets
+        report = await query_health(member, "")  # first, as a status may block a link that drops large packets
         is_prompt = report is not None and report.is_known and now() - began < PROMPT_S
         if report is None:
             relays = [each for each in members if each not in (node_id, member)]
-            status, report = await asyncio.gather(ask_status(member), _ask_relays(ask_health, member, relays))
+            status, report = await asyncio.gather(ask_status(member), _query_relays(query_health, member, relays))
         elif report.impairment and report.impairment.reason == "no_entries":
             status = None  # it would probably block this connection, and with it the next report
         else:
@@ -106,9 +106,9 @@ async def ask_members(
     return statuses
 
 
-async def _ask_relays(ask_health: AskHealth, member: str, relays: Sequence[str]) -> HealthReport | None:
+async def _query_relays(query_health: AskHealth, member: str, relays: Sequence[str]) -> HealthReport | None:
     """Request a health report through other members, as a large entry may block the leader's own connection."""
-    reports = await asyncio.gather(*(ask_health(member, via) for via in relays))
+    reports = await asyncio.gather(*(query_health(member, via) for via in relays))
     return next((report for report in reports if report is not None and report.is_known), None)
 
 
@@ -117,7 +117,7 @@ def _large_packets(member: str) -> Finding:
     return Finding("large_packets", "warning", summary, "If this lasts, check the MTU of the network between the two")
 
 
-async def ask_others(engine: Consensus, members: Sequence[str]) -> dict[str, Status]:
+async def query_peer_statuses(engine: Consensus, members: Sequence[str]) -> dict[str, Status]:
     """Query each member's status once, and return the statuses of those that respond."""
     found: dict[str, Status] = {}
 

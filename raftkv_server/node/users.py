@@ -94,7 +94,7 @@ class UserPublisher:
         """Return how many changes of users this node has applied."""
         return self._machine.users.number
 
-    def answer_now(self) -> None:
+    def complete_long_polls(self) -> None:
         """Complete all pending long polls of workers."""
         while self._long_polls:
             self._long_polls.pop().set_result(None)
@@ -135,7 +135,7 @@ class UserPublisher:
             return
         if number != self._number:
             self._number = number
-            self.answer_now()
+            self.complete_long_polls()
         seen = machine.users_seen.get(self._node_id, 0)
         if self._reports.in_flight or seen >= number or not machine.accepts_commands:
             return

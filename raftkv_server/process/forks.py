@@ -1,6 +1,6 @@
 """Starts a node's processes as forks of the supervisor, so that they share the memory of its imports.
 
-    if preload(config) and not holds_more():
+    if preload(config) and not is_fork_unsafe():
         child = Fork([sys.executable, "-m", "raftkv_server.node", path], environ, pass_fds=(), output=None)
 
 A fork looks like a process that was started with that command: it has its own session, environment and command line,
@@ -36,7 +36,7 @@ from raftkv_server._util.resolved import keep_registry
 from raftkv_server.process.nonblocking_stderr import WRITER
 from raftkv_server.process.observability import get_logger
 
-__all__ = ["Fork", "holds_more", "preload"]
+__all__ = ["Fork", "is_fork_unsafe", "preload"]
 
 NEWEST_KNOWN_PYTHON: Final = (3, 15)
 """The newest Python on which children are forked, because they exit through private CPython calls.
@@ -54,10 +54,10 @@ def preload(config: Config, own_fds: Collection[int] = ()) -> bool:
     """Import what the node's processes need, and return whether they may be started by fork without exec.
 
     The result is False with an engine or transport of another distribution, which expects a new interpreter, on an
-    unknown Python, or if the kernel does not let a fork change its command line. Check `holds_more` too, once the
+    unknown Python, or if the kernel does not let a fork change its command line. Check `is_fork_unsafe` too, once the
     plugins' checks have run.
     """
-    if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or holds_more(own_fds):
+    if sys.implementation.name != "cpython" or sys.version_info[:2] > NEWEST_KNOWN_PYTHON or is_fork_unsafe(own_fds):
         return False
     registry = keep_registry(config)
     selected = [("storage", config.storage), ("consensus", config.consensus)]
@@ -105,7 +105,7 @@ def _main_code(package: str) -> CodeType:
     return code
 
 
-def holds_more(own_fds: Collection[int] = ()) -> bool:
+def is_fork_unsafe(own_fds: Collection[int] = ()) -> bool:
     """Return whether a plugin has started a thread or opened a descriptor, which a fork would lose.
 
     The descriptors in `own_fds`, which the caller opened itself, are ignored. So are inheritable descriptors, which

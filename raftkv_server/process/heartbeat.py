@@ -22,7 +22,7 @@ from typing import Final
 from raftkv_core.values import Finding
 from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind
 
-__all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "set_stuck", "start_heartbeat"]
+__all__ = ["beat", "hang_findings", "liveness_failure", "send_heartbeats", "set_stuck", "start_heartbeat"]
 
 NODE_SILENCE_S: Final = 4.5
 """Seconds without a heartbeat from the node process, after which workers make their clients fail over."""
@@ -54,7 +54,7 @@ def set_stuck(is_stuck: bool) -> None:
         table.is_stuck = is_stuck
 
 
-async def keep_beating(
+async def send_heartbeats(
     note_node: Callable[[bool], None] = lambda _is_silent: None,
     note_stuck: Callable[[bool], None] = lambda _is_stuck: None,
 ) -> None:

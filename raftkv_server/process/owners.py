@@ -23,7 +23,7 @@ class Owner(NamedTuple):
     gid: int
     top: Path
 
-    def give_back(self) -> None:
+    def restore_ownership(self) -> None:
         """Recursively chown root's files and directories under `top` to this user. Raises OSError.
 
         The user may change the directory meanwhile, so this follows no link, and changes only what it has opened.

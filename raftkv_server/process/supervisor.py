@@ -173,7 +173,7 @@ class NodeSupervisor:
         self._start_node()
         self._transports = [_Transport(name, command) for name, command in self.launch.transports]
         self._transports += [_Transport(name, command, kind="service") for name, command in self.launch.services]
-        self._let_transports_import()
+        self._prestart_transports()
         self._check_at = None if self.launch.heartbeats is None else self.clock() + INTERVAL_S
 
     def step(self) -> None:
@@ -287,7 +287,7 @@ class NodeSupervisor:
     def _transport_children(self) -> list[Child]:
         return [transport.child for transport in self._transports if transport.child is not None]
 
-    def _let_transports_import(self) -> None:
+    def _prestart_transports(self) -> None:
         """Start transport processes early, so that they import their modules while the node starts.
 
         Any that fail are started again when the node is ready.

@@ -31,7 +31,7 @@ SKIPPED_PER_READ: Final = 10
 """Skipped rows that cost one read: revisions that a watch passes over, or quotas. The caller did not choose them."""
 YIELD_S: Final = 0.25
 """Extra wait of a rate-limited stream, so that its user's other requests get some credit."""
-LOOK_AGAIN_S: Final = 1.0
+LIMIT_POLL_INTERVAL_S: Final = 1.0
 """How often a waiting stream checks whether its limit has changed."""
 HELD_BYTES_MAX: Final = 16 << 10
 """Largest command whose rejection is delayed here. A delay would keep a larger command in memory."""
@@ -83,7 +83,7 @@ class MeteredStore:
         """Wait until the caller is within its read or write rate limit. `refresh` reloads the caller's limits."""
         kinds = _WRITING if what == "writes" else _READING
         while self.allowance is not None and (refusal := await self.allowance.check(*kinds)):
-            await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LOOK_AGAIN_S))
+            await asyncio.sleep(min(refusal.retry_after_s + YIELD_S, LIMIT_POLL_INTERVAL_S))
             refresh()
         _admitted.set({what, *_READING})
 

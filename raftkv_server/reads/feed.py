@@ -428,7 +428,7 @@ class Feed:
             if any(watch.needs(span.last) for watch in self._watches_of(span.wanted)):
                 needed.append(span)
             else:
-                self._note_change(span.wanted, span.last)
+                self._record_change(span.wanted, span.last)
             if pacer.is_due(3):
                 await asyncio.sleep(0)
         if not needed:
@@ -475,7 +475,7 @@ class Feed:
         self._delivered_bytes += size
         for wanted, some in found.items():
             page, last = ChangesPage(some, revision), some[-1].revision
-            self._note_change(wanted, last)
+            self._record_change(wanted, last)
             for watch in (watches := self._watches_of(wanted)):
                 if watch.needs(last):
                     self._queue(watch, page)
@@ -496,14 +496,14 @@ class Feed:
         for wanted, before, last in spans:
             low, high = max(before, after), min(last, revision)
             if low < high:
-                self._note_change(wanted, high)
+                self._record_change(wanted, high)
                 for watch in self._watches_of(wanted):
                     if watch.needs(high):
                         self._miss(watch, low)
                     if pacer.is_due(WAKE_COST):
                         await asyncio.sleep(0)
 
-    def _note_change(self, wanted: KeyRange, revision: int) -> None:
+    def _record_change(self, wanted: KeyRange, revision: int) -> None:
         subscription = self._subscriptions.get(wanted)
         if subscription is not None and subscription.last is not None:
             subscription.last = max(subscription.last, revision)

@@ -291,7 +291,7 @@ class ReadingStore:
 
         Until then, "no such key" would be wrong, not just stale.
         """
-        if self._shows_data():
+        if self._has_cluster_data():
             return
         whole = cast("Store", self)
         if not (whole.standing().history_id and (status := await whole.status())["ready"]):
@@ -302,7 +302,7 @@ class ReadingStore:
             )
         await whole.raise_floor(status["revision"])  # storage may not show it yet
 
-    def _shows_data(self) -> bool:
+    def _has_cluster_data(self) -> bool:
         """Return whether this node has caught up enough with the cluster's data to serve stale reads.
 
         That is so if storage holds a restored backup, or this node's member record. The record is logged after all

@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-__all__ = ["authority_end", "has_name", "is_for_both_ends", "is_for_members", "read_certificates"]
+__all__ = ["allows_client_and_server_auth", "ca_expiry", "has_name", "is_for_members", "read_certificates"]
 
 _MALFORMED: Final = (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 """The exceptions besides ValueError that the parser raises for a malformed certificate."""
@@ -27,7 +27,7 @@ def read_certificates(file: str) -> list[x509.Certificate]:
     return found
 
 
-def authority_end(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> float | None:
+def ca_expiry(certificate: x509.Certificate, authorities: Sequence[x509.Certificate]) -> float | None:
     """Return when the CA chain of `certificate` expires (Unix time); None if none of the CAs signed it.
 
     With several chains, as during a CA rotation, the longest-lived one counts.
@@ -37,7 +37,7 @@ def authority_end(certificate: x509.Certificate, authorities: Sequence[x509.Cert
         if _has_signed(issuer, certificate):
             end = issuer.not_valid_after_utc.timestamp()
             others = [each for each in authorities if each.subject != issuer.subject]
-            ends.append(min(end, authority_end(issuer, others) or end))
+            ends.append(min(end, ca_expiry(issuer, others) or end))
     return max(ends, default=None)
 
 
@@ -63,7 +63,7 @@ def has_name(certificate: x509.Certificate, host: str) -> bool:
         return any(name.lower() in accepted for name in names.get_values_for_type(x509.DNSName))
 
 
-def is_for_both_ends(certificate: x509.Certificate) -> bool:
+def allows_client_and_server_auth(certificate: x509.Certificate) -> bool:
     """Return whether the certificate allows both server and client authentication."""
     try:
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
@@ -75,6 +75,6 @@ def is_for_both_ends(certificate: x509.Certificate) -> bool:
 def is_for_members(der: bytes) -> bool:
     """Return whether a peer's certificate allows both server and client authentication; False if malformed."""
     try:
-        return is_for_both_ends(x509.load_der_x509_certificate(der))
+        return allows_client_and_server_auth(x509.load_der_x509_certificate(der))
     except (ValueError, *_MALFORMED):
         return False

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 
-from raftkv_server.tls.certificates import authority_end, has_name, is_for_both_ends, read_certificates
+from raftkv_server.tls.certificates import allows_client_and_server_auth, ca_expiry, has_name, read_certificates
 from raftkv_server.tls.files import MEMBER_KEYS, TlsFiles, load_into
 
 __all__ = ["Inspection", "inspect_files"]
@@ -27,8 +27,7 @@ class Inspection(NamedTuple):
     def trusts_peers_of(self, other: Inspection) -> bool:
         """Return whether these CAs include, or have signed, one of the CAs of `other`."""
         return any(
-            each in self.authorities or authority_end(each, self.authorities) is not None
-            for each in other.authorities
+            each in self.authorities or ca_expiry(each, self.authorities) is not None for each in other.authorities
         )
 
 
@@ -44,7 +43,7 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
     except (OSError, ValueError) as error:  # OpenSSL is more lenient
         return Inspection(0.0, {}, [f"{keys.certificate} or its CA is malformed, so its end is not watched: {error}"])
     end = own.not_valid_after_utc.timestamp()
-    ends = {keys.certificate: min(end, authority_end(own, chain) or end)}
+    ends = {keys.certificate: min(end, ca_expiry(own, chain) or end)}
     faults = []
     if hosts and not any(has_name(own, host) for host in hosts):
         faults.append(
@@ -52,12 +51,12 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
             "refuses it; issue a certificate with the name in subjectAltName"
         )
     if keys == MEMBER_KEYS:
-        signed = [until for each in (own, *chain) if (until := authority_end(each, authorities)) is not None]
+        signed = [until for each in (own, *chain) if (until := ca_expiry(each, authorities)) is not None]
         if signed:
             ends[keys.authority] = max(signed)
         elif own not in authorities:
             faults.append(f"{keys.certificate} is not signed by a CA in {keys.authority}; members will refuse it")
-        if not is_for_both_ends(own):
+        if not allows_client_and_server_auth(own):
             faults.append(f"{keys.certificate} must allow both serverAuth and clientAuth; members will refuse it")
     elif authorities:  # any of them may have signed the clients' certificates
         ends[keys.authority] = max(each.not_valid_after_utc.timestamp() for each in authorities)

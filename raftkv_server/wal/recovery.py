@@ -144,12 +144,12 @@ class _Reader:
     def _take(self, segment: Segment, frame: _Frame) -> None:
         header, content, offset = frame
         if not self._base_index < header.first_index <= self.last_index + 1:
-            raise _misfit(segment, offset, f"begins at entry {header.first_index}")
+            raise _frame_order_error(segment, offset, f"begins at entry {header.first_index}")
         self.index.cut(header.first_index)
         self.terms.cut(header.first_index)
         if content.base is not None:
             if content.base != (header.first_index - 1, self.terms.last):
-                raise _misfit(segment, offset, f"continues after entry {content.base.index}")
+                raise _frame_order_error(segment, offset, f"continues after entry {content.base.index}")
             self.index.open_segment(segment, content.base)
             self.segments.append(segment)
         self.index.add(header.first_index, header.last_index, offset, header.size)
@@ -163,7 +163,7 @@ class _Reader:
         self._sequence += 1
 
 
-def _misfit(segment: Segment, offset: int, what: str) -> LogDamaged:
+def _frame_order_error(segment: Segment, offset: int, what: str) -> LogDamaged:
     return LogDamaged(
         f"{segment.path} at offset {offset}: the frame {what}, which does not fit the frames before it; {REPLACE}"
     )

@@ -85,13 +85,14 @@ class StandInNode:
                 logger=structlog.wrap_logger(None, processors=[_drop]),
             )
         )
-        self._server.show(store.index, 1, 1)
-        store.on_moved.append(lambda: self._server.show(store.index, 1, 1))
+        self._server.publish_visible(store.index, 1, 1)
+        store.on_moved.append(lambda: self._server.publish_visible(store.index, 1, 1))
         self._server.publish_standing(store.standing())
         store.on_moved.append(lambda: self._server.publish_standing(store.standing()))
         store.on_moved.append(lambda: self._server.publish_leader_state(store.leader_monitor().state))
         store.on_moved.append(lambda: notifier.announce(store.revision))
-        store.on_moved.append(lambda: watched.shown(store.revision, is_other_store=True))  # changed keys are unknown
+        # The changed keys are unknown.
+        store.on_moved.append(lambda: watched.notify_visible(store.revision, is_store_replaced=True))
         self._before_death = 0
         self.start = self._server.start
         self.close = self._server.close

@@ -69,7 +69,7 @@ def test_a_quota_moves_with_its_store(tmp_path: Path, monkeypatch: pytest.Monkey
 
     async def back_up() -> None:
         async with running(first) as node:
-            await until(lambda: node.parts.machine.state.form == 10, lambda: "no format 10")
+            await until(lambda: node.parts.machine.state.format_version == 10, lambda: "no format 10")
             node.parts.writes.quota_monitor.leads = False
             await node.store.propose(commands.txn([], [commands.op_put(b"r/%d" % each, b"v") for each in range(9)]))
             await node.store.propose(commands.quota_set(b"r/", keys_max=9))

@@ -154,7 +154,7 @@ def test_released_commands_have_the_parts_that_they_had() -> None:
 def test_released_operations_have_the_guards_that_they_had() -> None:
     """The tests of the guards believe each description, so this one states who may send an operation, whether a full
     disk refuses it, and whether the audit log names it."""
-    released = [kind for kind in TYPES.values() if kind.form <= NEWEST]
+    released = [kind for kind in TYPES.values() if kind.format_version <= NEWEST]
     assert {sender: {kind.op for kind in released if kind.sender is sender} for sender in Sender} == {
         Sender.RIGHTS_ON_KEYS: {1, 2, 3, 16, 17, 18, 20, 31},
         Sender.WRITER: {11, 12, 13},

@@ -20,7 +20,7 @@ import pytest
 
 from raftkv_core.interfaces.consensus import Identity, MemberStatus
 from raftkv_core.values import Finding
-from raftkv_server.node.damage.copies import ask_health, pull_copy, request_scrub
+from raftkv_server.node.damage.copies import pull_snapshot, query_health, request_scrub
 
 HERE = Path(__file__).parent
 
@@ -41,7 +41,7 @@ def test_a_scrub_and_a_copy_are_asked_for_as_then() -> None:
     async def repair() -> list[bytes]:
         engine = SimpleNamespace(ask_member=ask_member)
         await request_scrub(engine, "n2")
-        return [chunk async for chunk in pull_copy(engine, "n2")]
+        return [chunk async for chunk in pull_snapshot(engine, "n2")]
 
     assert asyncio.run(repair()) == [b"chunk"]
     copy_id = asked[1][1]
@@ -66,7 +66,7 @@ def test_health_requests_and_reports_keep_their_encoding() -> None:
         return msgspec.msgpack.encode([msgspec.msgpack.encode(report), ""])
 
     for via in ("", "n3"):
-        received = asyncio.run(ask_health(SimpleNamespace(ask_member=ask_member), "n2", 1.0, via))
+        received = asyncio.run(query_health(SimpleNamespace(ask_member=ask_member), "n2", 1.0, via))
         assert report.items() <= msgspec.to_builtins(received).items()
     assert requests == [("n2", ["health", ""]), ("n3", ["health", "n2"])]
 

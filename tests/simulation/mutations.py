@@ -402,7 +402,7 @@ def _() -> Patches:
 
 @bug("no-dedupe", "a command that comes again is carried out again", seeds=20)
 def _() -> Patches:
-    return [(IdempotencyTable, "answer", lambda _remembered, _key, _data, _settings, **_options: None)]
+    return [(IdempotencyTable, "check_retry", lambda _remembered, _key, _data, _settings, **_options: None)]
 
 
 @bug(
@@ -436,7 +436,7 @@ LOST_WRITES: Mapping[str, Any] = MappingProxyType(
 
 @bug("early-verdict", "an entry is taken for lost as soon as another term began", seeds=5, **LOST_WRITES)
 def _() -> Patches:
-    changed = Proposer.term_changed
+    changed = Proposer.on_term_changed
 
     def judging(proposer: Any) -> None:
         changed(proposer)
@@ -444,7 +444,7 @@ def _() -> Patches:
             if flight.position is not None:
                 proposer._retry_or_fail(flight, NotApplied("another leads now"))
 
-    return [(Proposer, "term_changed", judging)]
+    return [(Proposer, "on_term_changed", judging)]
 
 
 @bug(
@@ -495,7 +495,7 @@ def _() -> Patches:
 @bug("second-holder", "a claim holds while one older than it stands", seeds=5, **HOLDERS)
 def _() -> Patches:
     place = claims._queue_position
-    return [(claims, "_queue_position", lambda standing, mine: max(0, place(standing, mine) - 1))]
+    return [(claims, "_queue_position", lambda queue, mine: max(0, place(queue, mine) - 1))]
 
 
 @bug("any-token", "a holder's token is the number of its lease, not the revision of its claim", seeds=5, **HOLDERS)
@@ -522,12 +522,12 @@ def _() -> Patches:
 
 @bug("counted-again", "an addition that comes again is counted again", seeds=20, **HOLDERS)
 def _() -> Patches:
-    answer = IdempotencyTable.answer
+    answer = IdempotencyTable.check_retry
 
     def forgetting(remembered: Any, key: bytes, data: bytes, settings: Any, **options: Any) -> Any:
         return None if data[1] == Op.ADD else answer(remembered, key, data, settings, **options)
 
-    return [(IdempotencyTable, "answer", forgetting)]
+    return [(IdempotencyTable, "check_retry", forgetting)]
 
 
 # -------------------------------------------------------------------- writes that were given up
@@ -615,4 +615,4 @@ def _() -> Patches:
 
 @bug("always-quiet", "a range counts as unchanged while its pages wait to be taken", seeds=5, **STORE_WATCHERS)
 def _() -> Patches:
-    return [(Feed, "_note_change", lambda *_change: None)]
+    return [(Feed, "_record_change", lambda *_change: None)]

@@ -71,7 +71,7 @@ class SoloConsensus(Consensus):
         self._log.set_state(self._log.term + 1, self._node_id)
         await self._log.wait_flushed()  # otherwise a crash now could reuse this term
         await self._replay(machine)
-        self._log.on_synced = self._synced
+        self._log.on_synced = self._on_synced
         self._role = "leader"
         machine.on_role(self._role, self._log.term, self._node_id)
         machine.on_alone(True)
@@ -156,20 +156,20 @@ class SoloConsensus(Consensus):
             index = entries[-1].index
             await self._context.clock.sleep(0)
 
-    def _synced(self, index: int) -> None:
+    def _on_synced(self, index: int) -> None:
         """Apply a batch of committed entries. The log calls this once everything up to `index` is fsynced."""
         if self._applying:
             return
         assert self._machine is not None
         unapplied = self._unapplied
-        run: list[Entry] = []
+        batch: list[Entry] = []
         if self._machine.room:
             size = 0
             while unapplied and unapplied[0].index <= index and size < APPLY_BATCH_BYTES:
-                run.append(unapplied.popleft())
-                size += len(run[-1].data)
-        if run:
-            self._machine.apply(run[0].index - 1, run)
+                batch.append(unapplied.popleft())
+                size += len(batch[-1].data)
+        if batch:
+            self._machine.apply(batch[0].index - 1, batch)
         if unapplied and unapplied[0].index <= index:
             self._applying = True
             self._context.spawn(self._apply_rest(), "apply")
@@ -180,4 +180,4 @@ class SoloConsensus(Consensus):
         if not self._machine.room:
             await self._machine.wait_for_room()
         self._applying = False
-        self._synced(self._log.synced_index)
+        self._on_synced(self._log.synced_index)

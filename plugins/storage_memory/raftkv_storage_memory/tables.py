@@ -247,9 +247,9 @@ class MemoryTables:
         if self._closed or self._lifetime.ended:
             raise StorageError("memory: the storage was closed: open it again")
 
-    def check_no_writer(self, wish: str) -> None:
+    def check_no_writer(self, action: str) -> None:
         if self._writing:
-            raise StorageError(f"memory: a write transaction is open: commit or close it, then {wish}")
+            raise StorageError(f"memory: a write transaction is open: commit or close it, then {action}")
 
     def close(self) -> None:
         self._closed = True

@@ -73,9 +73,9 @@ def test_the_pages_of_a_range_are_of_one_revision(server, etcd, monkeypatch):
     """A write between two pages does not change the result."""
     monkeypatch.setattr(paging, "QUICK_ROWS", 1)
     server.put(b"a", b"b", b"c")
-    go_past = paging.Pages._go_past
+    go_past = paging.Pages._advance_past
     monkeypatch.setattr(
-        paging.Pages, "_go_past", lambda *both: server.store.apply(commands.delete(b"c")) and go_past(*both)
+        paging.Pages, "_advance_past", lambda *both: server.store.apply(commands.delete(b"c")) and go_past(*both)
     )
     found = etcd("KV/Range", **ALL)
     assert (keys(found.kvs), found.header.revision, server.store.revision) == ([b"a", b"b", b"c"], 3, 4)

@@ -8,7 +8,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.commands.decode import decode_command
 from raftkv_server.auth import Administration
-from raftkv_server.fsm.sizes import needed_by
+from raftkv_server.fsm.sizes import required_sizes
 
 STEM, LAST = b"k" * 480, b"\xff" * 480
 SHORT = [b"a", STEM, b"l", LAST]
@@ -23,7 +23,7 @@ def needs(server, monkeypatch):
     found, apply = [], server.store.apply
 
     def noting(command, *arguments, **options):
-        found.append(needed_by(decode_command(command)))
+        found.append(required_sizes(decode_command(command)))
         return apply(command, *arguments, **options)
 
     monkeypatch.setattr(server.store, "apply", noting)

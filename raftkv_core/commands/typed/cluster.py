@@ -296,8 +296,8 @@ class Report(NodeOperation, frozen=True):
         check_node_id(self.node_id)
         if type(self.formats) not in (list, tuple) or not 1 <= len(self.formats) <= 64:
             raise InvalidRequest("readable formats are 1 to 64 numbers", code="bad_formats")
-        for form in self.formats:
-            check_number("a format", form, "bad_formats")
+        for format_version in self.formats:
+            check_number("a format", format_version, "bad_formats")
         check_flag("low_space", self.low_space)
         check_flag("gone", self.gone)
 

@@ -67,7 +67,7 @@ def bulk_put(  # noqa: PLR0917 - a single call for many keys
     if quotas.prefixes:
         for key, old, value in zip(keys, map(replaced.get, tkeys), values, strict=True):
             quotas.note(key, old, value)
-        quotas.settle()  # now, because the rows below cannot be undone
+        quotas.commit_usage()  # now, because the rows below cannot be undone
     layer = buffer.layer_for(tkeys)
     revision, sub_revisions = state.revision + 1, _SUB_REVISIONS[:count]
     at = CHANGE_KEY.pack(revision, 0)[:-4]

@@ -112,7 +112,7 @@ def _plain_puts(  # noqa: PLR0917 - a single call for a run
             sender = data[PRINCIPAL_OFFSET:inner]
             if principal := principals.get(sender) or principals.get(split_principal(data[:inner])[0]):
                 scope, tag = principal.scope, principal.tag
-            elif not (state.form >= LABELS_FORMAT and is_label(sender)):
+            elif not (state.format_version >= LABELS_FORMAT and is_label(sender)):
                 return
             data = data[inner:]
         if data[:INNER_OFFSET] == SEQUENCED_HEAD and idempotency is not None:

@@ -35,7 +35,7 @@ from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.sizes import largest
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
-from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.times import TIMES_FORMAT
 from raftkv_server.fsm.users import Principal, Users
 
 __all__ = ["KeyWriter"]
@@ -135,7 +135,7 @@ class KeyWriter:
         state.live_bytes -= len(tkey) + len(old)
         buffer.put("kv", tkey, None)
         buffer.put("tombstones", tkey, encode_pointer(self.revision, self.changes))
-        writer = self.principal.name if self.principal is not None and state.form >= TIMES_FORM else ""
+        writer = self.principal.name if self.principal is not None and state.format_version >= TIMES_FORMAT else ""
         self._record_change(CHANGE_DELETE, key, (mod, old_sub), old, writer)
 
     def _record_change(

@@ -9,7 +9,7 @@ from raftkv_core.limits import FORMAT
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext, Check, MemberReport
 from raftkv_server.fsm.operations.handlers import applies
-from raftkv_server.fsm.sizes import check_held
+from raftkv_server.fsm.sizes import check_storage_limits
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.meta import SETTINGS_KEY, encode_settings
 
@@ -38,7 +38,7 @@ def _raise_limits(context: ApplyContext, limits: cluster.RaiseLimits) -> None:
 
     A newly added member whose storage cannot hold such sizes stops here, with StorageTooSmall.
     """
-    check_held(limits.sizes, context.held_sizes)
+    check_storage_limits(limits.sizes, context.held_sizes)
     context.state.sizes |= limits.sizes
 
 
@@ -58,7 +58,7 @@ def _count_quota(context: ApplyContext, quota: cluster.QuotaCount) -> None:
 
 
 @applies(cluster.Time)
-def _note_time(context: ApplyContext, time: cluster.Time) -> None:
+def _record_time(context: ApplyContext, time: cluster.Time) -> None:
     context.times.add(time.after, time.revision, time.time_ms)
     context.times.trim(context.identity.base_revision)
 
@@ -99,7 +99,7 @@ def _set_member(context: ApplyContext, node_id: str, report: MemberReport) -> No
 
 
 @applies(cluster.DigestReport)
-def _note_check(context: ApplyContext, report: cluster.DigestReport) -> None:
+def _record_digests(context: ApplyContext, report: cluster.DigestReport) -> None:
     digest, local_digest = report.digests
     context.checks.append(Check(report.node_id, report.index, (digest, local_digest)))
 

@@ -15,7 +15,7 @@ from raftkv_server.fsm.operations.handlers import applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import SEAL_KEY, EpochIdentity, encode_seal
-from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.times import TIMES_FORMAT
 
 
 @applies(cluster.Genesis)
@@ -24,7 +24,8 @@ def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
     if context.history_id:
         raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
     _check_base(context, Base(*genesis.base))
-    is_new = state.base == NO_BASE and state.form < TIMES_FORM  # a backup keeps its format, even an empty one
+    # A backup keeps its format, even an empty one.
+    is_new = state.base == NO_BASE and state.format_version < TIMES_FORMAT
     context.new_cluster_format = NEWEST_FORMAT if is_new and not context.is_format_1 else 0
     succeeds = context.identity.succeeds
     context.set_identity(EpochIdentity(genesis.cluster_id, genesis.history_id, genesis.base_revision, None, succeeds))

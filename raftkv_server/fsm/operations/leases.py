@@ -9,7 +9,7 @@ from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, WID
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps
-from raftkv_server.fsm.leases import LEASE_RULES_FORM
+from raftkv_server.fsm.leases import LEASE_RULES_FORMAT
 from raftkv_server.fsm.operations.handlers import applies
 from raftkv_server.fsm.sizes import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import CommandRefused
@@ -54,7 +54,7 @@ def _remove_lease(context: ApplyContext, lease: int, part_keys: int | None = Non
     Returns the number of keys deleted.
     """
     keys_max, bytes_left = COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
-    if context.state.form >= LEASE_RULES_FORM:
+    if context.state.format_version >= LEASE_RULES_FORMAT:
         keys_max, bytes_left = WIDE_KEYS_MAX, WIDE_BYTES_MAX
     for removed, (tkey, row) in enumerate(context.leases.records(lease)):
         bytes_left -= len(row) + (len(tkey) if context.state.sizes & LONG_KEYS else 0)

@@ -16,7 +16,7 @@ from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState
 
-__all__ = ["current_move", "disturbs_move"]
+__all__ = ["conflicts_with_move", "current_move"]
 
 UNKNOWN_TTL_MS: Final = 60_000
 """Provisional TTL of a migrated lease whose real TTL has not been sent yet."""
@@ -46,7 +46,7 @@ def _copy(context: ApplyContext, copy: moves.MoveCopy) -> None:
         raise CommandRefused(Status.INVALID, f"a copy of the later revision {move.revision} is under way")
     for each in copy.moved_keys():
         _copy_key(context, each)
-    context.quotas.settle()
+    context.quotas.commit_usage()
     state.revision = state.compacted = max(state.revision, copy.newest_change)
     context.history_bound = HistoryBound(context.buffer.get, state)
     move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
@@ -118,7 +118,7 @@ def _end_move(context: ApplyContext, end: moves.MoveEnd) -> None:
     context.set_identity(replace(context.identity, move=ended))
 
 
-def disturbs_move(operation: TypedOperation) -> bool:
+def conflicts_with_move(operation: TypedOperation) -> bool:
     """Return whether an operation conflicts with a running migration by changing keys, leases or the revision."""
     return not isinstance(operation, moves.Move) and (
         isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions)

@@ -31,7 +31,7 @@ def _limit_user(context: ApplyContext, change: users.NameLimit) -> int:
 
 
 @applies(users.NamesSeen)
-def _note_users_seen(context: ApplyContext, seen: users.NamesSeen) -> None:
+def _record_users_seen(context: ApplyContext, seen: users.NamesSeen) -> None:
     context.users_seen[seen.node_id] = seen.number
 
 

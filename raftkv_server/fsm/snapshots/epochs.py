@@ -91,7 +91,7 @@ def begin_new_epoch(
     if not state.revision:  # members may then begin with a new store instead of this one
         state.sizes = 0
     txn.put("meta", STATE_KEY, state.encode())
-    former = meta.identity.history_id if succeeds and state.form >= _SUCCESSION_FORMAT else b""
+    former = meta.identity.history_id if succeeds and state.format_version >= _SUCCESSION_FORMAT else b""
     if short or former:
         txn.put("meta", IDENTITY_KEY, EpochIdentity(base_revision=SHORT_BASE_MAX * short, succeeds=former).encode())
     else:

@@ -105,7 +105,7 @@ def contents_of(meta: Meta) -> list[int]:
     Fingerprints are comparable only within one Raft log (epoch).
     """
     state = meta.state
-    return [meta.digest, state.local_digest, state.form, state.sizes, state.sealed_index]
+    return [meta.digest, state.local_digest, state.format_version, state.sizes, state.sealed_index]
 
 
 def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:

@@ -88,11 +88,13 @@ def encode_frame(frame: Begin | Rows | End) -> bytes:
 def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
     """Yield the frames of an incremental backup, from chunks of any length. Raises StreamInvalid."""
     source = _Source(chunks)
-    magic, form = _HEAD.unpack(source.take(_HEAD.size))
+    magic, format_version = _HEAD.unpack(source.take(_HEAD.size))
     if magic != _MAGIC:
         raise StreamInvalid("this is no RaftKV increment: its first bytes are wrong")
-    if form != INCREMENT_FORMAT:
-        raise StreamInvalid(f"it has format {form}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv")
+    if format_version != INCREMENT_FORMAT:
+        raise StreamInvalid(
+            f"it has format {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
+        )
     frame = None
     while not isinstance(frame, End):
         is_first, frame = frame is None, _read_frame(source)

@@ -42,7 +42,7 @@ from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransa
 from raftkv_core.limits import FORMAT, IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Position
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.sizes import ALL_SIZES, check_held, largest
+from raftkv_server.fsm.sizes import ALL_SIZES, check_storage_limits, largest
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount
@@ -170,10 +170,11 @@ def read_header(data: bytes) -> SnapshotHeader:
     """Read the header from a snapshot's first bytes. Raises StreamInvalid."""
     if len(data) < HEAD.size or not data.startswith(_MAGIC):
         raise StreamInvalid("this is no RaftKV stream: its first bytes are wrong")
-    _magic, form, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
-    if form != SNAPSHOT_FORMAT or flags:
+    _magic, format_version, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
+    if format_version != SNAPSHOT_FORMAT or flags:
         raise StreamInvalid(
-            f"this stream has format {form}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade raftkv"
+            f"this stream has format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: "
+            "upgrade raftkv"
         )
     return SnapshotHeader(
         b"" if cluster == _NO_ID else cluster,
@@ -418,8 +419,8 @@ class _RowWriter:
         has_tombstones = self._has_tombstones
         for key, row in rows:
             try:
-                form, flags, op, key_length, prev_revision, prev_sub, _total = CHANGE_HEAD.unpack_from(row)
-                if flags or form != FORMAT or len(row) < CHANGE_HEAD.size + key_length:
+                format_version, flags, op, key_length, prev_revision, prev_sub, _total = CHANGE_HEAD.unpack_from(row)
+                if flags or format_version != FORMAT or len(row) < CHANGE_HEAD.size + key_length:
                     key_length = len(decode_change(row).key)  # checks the rest
                 revision, sub = CHANGE_KEY.unpack(key)
             except (StorageError, StructError) as error:
@@ -444,7 +445,7 @@ class _RowWriter:
             meta = read_meta(self._txn)
         except (StorageError, StructError, ValueError, TypeError, LookupError) as error:
             raise _unreadable("meta") from error
-        check_held(meta.state.sizes, self._held_sizes)
+        check_storage_limits(meta.state.sizes, self._held_sizes)
         return meta
 
     def close(self) -> None:

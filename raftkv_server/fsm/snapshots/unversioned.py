@@ -85,7 +85,7 @@ def position_of(meta: Meta, ids_sum: int | None, complete_s: float = 0.0) -> Bac
         state.revision,
         state.keys,
         f"{state.kv_digest:016x}",
-        "" if ids_sum is None else f"{(ids_sum + (state.form << 8) + state.sizes) & DIGEST_MASK:016x}",
+        "" if ids_sum is None else f"{(ids_sum + (state.format_version << 8) + state.sizes) & DIGEST_MASK:016x}",
         complete_s,
     )
 

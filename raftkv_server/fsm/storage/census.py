@@ -31,7 +31,7 @@ class Census:
     """An incremental scan of a corrupt store that finds the unreadable keys and the tables with lost rows."""
 
     def __init__(self) -> None:
-        self.hiding: set[str] = set()
+        self.unreadable_tables: set[str] = set()
         """The tables in which corruption hides rows, or that cannot be read to their end."""
         self.bad_keys: list[bytes] = []
         """The table keys of the first bad records and tombstones."""
@@ -48,14 +48,14 @@ class Census:
         try:
             if not (rows := read_step(txn, table, self._cursor)):
                 state = read_state(CheckedRead(txn))
-                self._end_table(is_hiding=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
+                self._end_table(is_unreadable=self._count < {"kv": state.keys, "lease": state.leases}.get(table, 0))
         except StorageDamaged:
-            self._end_table(is_hiding=True)
+            self._end_table(is_unreadable=True)
             return
         for key, stored in rows:
             self._cursor, self._count = key + b"\0", self._count + 1
             if not _matches(table, key, stored):
-                self._note_bad_row(table, key, stored)
+                self._record_bad_row(table, key, stored)
                 return  # that may have taken a step's time
 
     def follow_commit(self, txn: ReadTransaction, written: Rows) -> None:
@@ -67,9 +67,9 @@ class Census:
         try:
             self._count += sum(passed.values()) - len(txn.get_many(table, [*passed]))
         except StorageDamaged:
-            self._end_table(is_hiding=True)
+            self._end_table(is_unreadable=True)
 
-    def _note_bad_row(self, table: str, key: bytes, stored: bytes) -> None:
+    def _record_bad_row(self, table: str, key: bytes, stored: bytes) -> None:
         """Record a row with a bad checksum, and test whether the cause is a flipped bit in its key.
 
         Such a key may still sort in order. The checksum then matches the key that the row should have.
@@ -78,15 +78,15 @@ class Census:
         if 8 * size * (size + len(stored)) <= HASHED_BYTES_MAX:
             similar = ((number ^ 1 << bit).to_bytes(size, "big") for bit in range(8 * size))
             if true_key := next((each for each in similar if _matches(table, each, stored)), b""):
-                self.hiding.add(table)
+                self.unreadable_tables.add(table)
                 key = true_key
         if table in ("kv", "tombstones") and len(self.bad_keys) < BAD_KEYS_MAX:
             self.bad_keys.append(key)
 
-    def _end_table(self, *, is_hiding: bool) -> None:
+    def _end_table(self, *, is_unreadable: bool) -> None:
         table, self._cursor, self._count = self._tables.pop(0), b"", 0
-        if is_hiding:
-            self.hiding.add(table)
+        if is_unreadable:
+            self.unreadable_tables.add(table)
 
 
 def _matches(table: str, key: bytes, stored: bytes) -> bool:

@@ -147,9 +147,9 @@ class _PartialRead(ReadTransaction):
     In those tables, a missing key or any range scan raises StorageDamaged instead of returning an incomplete result.
     """
 
-    def __init__(self, txn: ReadTransaction, hiding: Collection[str]) -> None:
+    def __init__(self, txn: ReadTransaction, unreadable_tables: Collection[str]) -> None:
         self._txn = txn
-        self._hiding = hiding
+        self._unreadable_tables = unreadable_tables
 
     def get(self, table: str, key: bytes) -> bytes | None:
         if (stored := self._txn.get(table, key)) is None and key != _PROBE:
@@ -161,7 +161,7 @@ class _PartialRead(ReadTransaction):
         return self._txn.scan(table, start, end, **options)
 
     def _require_complete(self, table: str) -> None:
-        if table in self._hiding:
+        if table in self._unreadable_tables:
             raise StorageDamaged(f"damage hides rows of table {table}")
 
     def close(self) -> None:
@@ -212,18 +212,20 @@ def _wants_checksums(state: bytes | None) -> bool:
 class CheckedReader(StorageReader):
     """Wraps a storage reader so that its read transactions verify row checksums."""
 
-    def __init__(self, engine: StorageReader, on_damage: OnDamage = _ignore, hiding: Collection[str] = ()) -> None:
+    def __init__(
+        self, engine: StorageReader, on_damage: OnDamage = _ignore, unreadable_tables: Collection[str] = ()
+    ) -> None:
         self.engine = engine
         self.on_damage = on_damage
-        self.hiding = hiding
+        self.unreadable_tables = unreadable_tables
         """The tables in which corruption hides rows (`census.py`).
 
         Reads raise instead of reporting such rows missing.
         """
 
     def read(self) -> ReadTransaction:
-        if self.hiding:
-            return CheckedRead(_PartialRead(self.engine.read(), self.hiding), self.on_damage)
+        if self.unreadable_tables:
+            return CheckedRead(_PartialRead(self.engine.read(), self.unreadable_tables), self.on_damage)
         return CheckedRead(self.engine.read(), self.on_damage)
 
     def close(self) -> None:

@@ -78,10 +78,10 @@ class Columns(Sequence[_Row]):
 def _decode_heads(heads: bytearray, count: int) -> list[array[int]]:
     if len(heads) != count * _HEAD_BYTES:
         raise StorageDamaged("the store is damaged: a record is too short")
-    forms, flags = heads[::_HEAD_BYTES], heads[1::_HEAD_BYTES]
-    if forms.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
-        for form, flag in zip(forms, flags, strict=True):
-            check_head("record", bytes((form, flag & ~HAS_ATTRIBUTES)))
+    format_versions, flags = heads[::_HEAD_BYTES], heads[1::_HEAD_BYTES]
+    if format_versions.count(FORMAT) != count or flags.count(0) + flags.count(HAS_ATTRIBUTES) != count:
+        for format_version, flag in zip(format_versions, flags, strict=True):
+            check_head("record", bytes((format_version, flag & ~HAS_ATTRIBUTES)))
     del heads[::_HEAD_BYTES], heads[:: _HEAD_BYTES - 1]
     numbers = array("Q", heads)
     if sys.byteorder == "little":

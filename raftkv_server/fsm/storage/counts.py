@@ -22,8 +22,8 @@ from raftkv_server.fsm.storage.meta import State, read_state
 
 __all__ = ["RangeCounter", "keys_added"]
 
-REMEMBERED_KEYS_MIN: Final = 1_000
-REMEMBERED_RANGES_MAX: Final = 256
+CACHED_KEYS_MIN: Final = 1_000
+CACHED_RANGES_MAX: Final = 256
 CHANGE_COST_KEYS: Final = 8
 """Examining a change takes about as long as counting this many keys."""
 CHANGE_COST_BYTES: Final = 8 << 10
@@ -52,10 +52,10 @@ class RangeCounter:
         keys = self._derive(txn, state, start, end)
         if keys is None:
             keys = _scan_count(txn, start, end)
-        if keys < REMEMBERED_KEYS_MIN:
+        if keys < CACHED_KEYS_MIN:
             self._by_end.pop(end, None)  # or each count of this small range would try the large one first
         else:
-            if len(self._by_end) >= REMEMBERED_RANGES_MAX:
+            if len(self._by_end) >= CACHED_RANGES_MAX:
                 self._by_end.clear()
             self._by_end[end] = _Count(start, state.revision, keys)
         return keys

@@ -19,11 +19,11 @@ from raftkv_core.errors import Compacted, Refused, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
 from raftkv_server._util.point_in_time import find_point_in_time
-from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.sizes import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
-from raftkv_server.fsm.times import TIMES_FORM, read_times, time_of
+from raftkv_server.fsm.times import TIMES_FORMAT, read_times, time_of
 
 __all__ = ["history_room", "read_history", "revision_at"]
 
@@ -39,7 +39,7 @@ _SEARCHED_MAX: Final = 256
 def read_history(txn: ReadTransaction, key: bytes, before: int | None, limit: int) -> History:
     """Return up to `limit` versions of a key below revision `before`, newest first. See `Store.history`."""
     compacted = read_state(txn).compacted
-    if cannot_exist(txn, key):
+    if is_key_too_long(txn, key):
         return History([], False, compacted)
     versions: list[Version] = []
     size = 0
@@ -111,7 +111,7 @@ def history_room(txn: ReadTransaction, revision: int) -> tuple[int, int]:
 def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool = False) -> int:
     """Return the revision that the store had at `time_ms`. See `Store.revision_at`."""
     state = read_state(txn)
-    if state.form < TIMES_FORM:
+    if state.format_version < TIMES_FORMAT:
         raise Refused(
             "this cluster does not record times yet; use a revision. Once every member runs this release, an admin "
             "can turn them on with `raftkv finish-upgrade`",

@@ -45,7 +45,7 @@ QUOTAS_END: Final = b"usage0"
 """The rows of quotas: see `fsm/quotas.py`."""
 
 DIGEST_MASK: Final = (1 << 64) - 1
-_SIZES_FORM: Final = format_of(Op.RAISE_LIMITS)
+_SIZES_FORMAT: Final = format_of(Op.RAISE_LIMITS)
 _SIZES_MAX: Final = 3
 
 
@@ -85,7 +85,7 @@ class State:
     sealed_term: int = 0
     lease_grace_ms: int = 0
     """Clock time of the last restore, recovery or move from etcd, which restarts the TTL of every lease."""
-    form: int = 2
+    format_version: int = 2
     """The highest format of any executed command, at least 2. A release that does not know this format refuses to
     open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
     operations."""
@@ -112,14 +112,14 @@ class State:
     def copy(self) -> State:
         return State(*_values(self))
 
-    def become(self, other: State) -> None:
+    def copy_from(self, other: State) -> None:
         """Copy the counters from `other` in place, so that existing references see the new values."""
         for name, value in zip(_NAMES, _values(other), strict=True):
             setattr(self, name, value)
 
     def encode(self) -> bytes:
-        row, names = _ROWS[self.form]
-        return row.pack(self.form, self.sizes, *(getattr(self, name) for name in names))
+        row, names = _ROWS[self.format_version]
+        return row.pack(self.format_version, self.sizes, *(getattr(self, name) for name in names))
 
 
 _NAMES: Final = [field.name for field in fields(State)]
@@ -131,10 +131,13 @@ def _row(missing: set[str]) -> tuple[Struct, list[str]]:
     return Struct(">BB" + "Q" * len(names)), names
 
 
-_ROWS: Final = {2: _row({"form", "lease_grace_ms"}), **dict.fromkeys((3, 4, 5, 6, 7, 8, 9, 10), _row({"form"}))}
+_ROWS: Final = {
+    2: _row({"format_version", "lease_grace_ms"}),
+    **dict.fromkeys((3, 4, 5, 6, 7, 8, 9, 10), _row({"format_version"})),
+}
 """The layout of the state row in each format."""
 
-_FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"form", "lease_grace_ms", "tick_max_ms", "dedupe_bytes"})
+_FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"format_version", "lease_grace_ms", "tick_max_ms", "dedupe_bytes"})
 """The first release's layout, with format 1."""
 
 
@@ -245,21 +248,22 @@ def read_state(txn: ReadTransaction) -> State:
     row = txn.get("meta", STATE_KEY)
     if row is None:
         return State()
-    form = row[0]
-    if form == FORMAT and len(row) == _FORMAT_1_STATE.size:
+    format_version = row[0]
+    if format_version == FORMAT and len(row) == _FORMAT_1_STATE.size:
         return _read_format_1_state(row, txn)
-    if form not in _ROWS or row[1] > (_SIZES_MAX if form >= _SIZES_FORM else 0):
+    if format_version not in _ROWS or row[1] > (_SIZES_MAX if format_version >= _SIZES_FORMAT else 0):
         raise StorageError(
-            f"the store's state has format {form}, flags {row[1]:#x}, unknown to this release: upgrade raftkv"
+            f"the store's state has format {format_version}, flags {row[1]:#x}, unknown to this release: "
+            "upgrade raftkv"
         )
-    packed = _ROWS[form][0]
+    packed = _ROWS[format_version][0]
     if len(row) != packed.size:
         raise StorageError(
             f"the store's state has {len(row)} bytes where this release has {packed.size}: an unreleased build "
             "wrote it; begin with an empty data directory"
         )
     state = State(*packed.unpack(row)[2:])
-    state.form, state.sizes = form, row[1]
+    state.format_version, state.sizes = format_version, row[1]
     return state
 
 

@@ -36,7 +36,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
-from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.sizes import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.fsm.storage.compaction import Get
@@ -68,7 +68,7 @@ _MOD_REVISION: Final = slice(10, 18)
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
     """Return the record of `key`, the newest or that at `revision`. Raises Compacted, or InvalidRequest for a future
     revision."""
-    if len(key) > KEY_BYTES_MAX and cannot_exist(txn, key):
+    if len(key) > KEY_BYTES_MAX and is_key_too_long(txn, key):
         if revision is not None:
             _check_revision(txn, revision)
         return None
@@ -105,7 +105,7 @@ def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> 
     rows: list[bytes | None] = []
     size = 0
     for key in keys:
-        row = None if cannot_exist(txn, key) else txn.get("kv", table_key(key))
+        row = None if is_key_too_long(txn, key) else txn.get("kv", table_key(key))
         rows.append(row)
         size += len(row or b"")
         if size >= bytes_max:
@@ -162,8 +162,8 @@ def _decode_page(
     page = []
     unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
     for tkey, row in rows:
-        form, flags, create, mod, version, lease, _sub = unpack(row)
-        if form == FORMAT and not flags:
+        format_version, flags, create, mod, version, lease, _sub = unpack(row)
+        if format_version == FORMAT and not flags:
             value = b"" if keys_only else row[head_bytes:]
             record = new(Record, (create, mod, version, lease, value, None))
         else:

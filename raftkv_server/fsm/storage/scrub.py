@@ -98,7 +98,7 @@ class Scrub:
     def step(self, txn: ReadTransaction) -> None:
         """Verify the next few rows, and advance the scan."""
         table = _ORDER[self._table_index]
-        with self._noting_damage(table):
+        with self._recording_damage(table):
             state = read_state(txn)
             if rows := self._read(txn, table, state):
                 if table in COUNTED_TABLES:
@@ -120,7 +120,7 @@ class Scrub:
                 for key, row in written[table].items()
                 if table_index < self._table_index or key < self._cursor
             }
-            with self._noting_damage(table):
+            with self._recording_damage(table):
                 self._recount.add(table, [*txn.get_many(table, [*passed]).items()], sign=-1)
                 self._recount.add(table, [(key, row) for key, row in passed.items() if row is not None])
 
@@ -140,7 +140,7 @@ class Scrub:
         self.is_done = True
 
     @contextmanager
-    def _noting_damage(self, table: str) -> Iterator[None]:
+    def _recording_damage(self, table: str) -> Iterator[None]:
         try:
             yield
         except StorageDamaged as error:

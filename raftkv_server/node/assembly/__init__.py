@@ -31,7 +31,7 @@ from raftkv_server.node.assembly.repair import RepairParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.status import make_status
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.closed_time import ClosedTime
+from raftkv_server.node.closed_time import OfflineLeaseClock
 from raftkv_server.node.damage.triage import Triage
 from raftkv_server.node.faults import Fatal
 from raftkv_server.node.machine import NodeMachine
@@ -90,7 +90,7 @@ class Assembly:
             self.reads = reads = ReadParts(state, consensus, proposer, node_machine, self._leader_timer.is_leaderless)
             self.writes = writes = WriteParts(state, consensus, proposer, reads)
             self.damage = damage = RepairParts(
-                state, consensus, node_machine, reads, writes, spawn=spawn, on_hiding=self._on_visible
+                state, consensus, node_machine, reads, writes, spawn=spawn, on_unreadable_tables=self._on_visible
             )
             self.status = make_status(
                 state,
@@ -107,20 +107,20 @@ class Assembly:
 
             reads.health.on_change = self._on_impairment
             damage.member_service.health = lambda: report_health(self.status.health_report, env.logger)
-            damage.member_service.health_of = consensus.ask_health
+            damage.member_service.health_of = consensus.query_health
             state.on_watches = self._on_watches
             state.committer.on_visible, state.committer.on_durable = self._on_visible, consensus.on_durable
             node_machine.on_applied += (
                 *writes.on_applied,
                 reads.digest_check.poll,
-                damage.scrubber.note_store,
+                damage.scrubber.check_store_replaced,
                 reads.users.poll,
             )
-            node_machine.on_acknowledged = self._on_acknowledged if env.is_guest else self.server.acknowledged
-            self.server.show(*self.machine.visible, state.storage.generation)
+            node_machine.on_acknowledged = self._on_acknowledged if env.is_embedded else self.server.acknowledged
+            self.server.publish_visible(*self.machine.visible, state.storage.generation)
             self._publish_standing()
             on_failure.pop_all()
-        self.closed_time = ClosedTime(env, self.machine, proposer, opened) if env.is_guest else None
+        self.closed_time = OfflineLeaseClock(env, self.machine, proposer, opened) if env.is_embedded else None
         if triage is not None:
             damage.guard_writes()
 
@@ -177,7 +177,7 @@ class Assembly:
             spawn=spawn,
             fail=self._fail,
             propose=lambda command, timeout_s: self.store.propose(command, timeout_s=timeout_s),
-            describe=lambda: describe(self.status.examined, self.env.logger),
+            describe=lambda: describe(self.status.for_cluster_query, self.env.logger),
             answer_member=lambda request: self.damage.member_service.answer(request),  # noqa: PLW0108 - built later
         )
 
@@ -193,7 +193,7 @@ class Assembly:
             admission=admission,
             engine=self.engine,
             status=self.status,
-            ask_health=self.consensus.ask_health,
+            query_health=self.consensus.query_health,
             standing=lambda: self.server.standing,
             advertiser=self.writes.advertiser,
             backup=self._begin_backup,
@@ -219,13 +219,13 @@ class Assembly:
                 watched=self.state.watched,
                 calls=Calls(self.store, self.writes.sealing),
                 begin_snapshot=self._begin_backup,
-                worker_gone=self.state.note_worker_gone,
+                worker_gone=self.state.on_worker_exit,
                 user_changes=self.store.applied_user_changes,
                 logger=self.env.logger,
             )
         )
 
-    # ---------------------------------------------------------------- news between the groups
+    # ---------------------------------------------------------------- events between the groups
 
     def _fail(self, reason: str) -> None:
         self.node_machine.fatal(reason)
@@ -239,12 +239,12 @@ class Assembly:
         assert self.closed_time is not None
         self.closed_time.note()
         self.store.acknowledged(index)
-        self.consensus.keep_log_short(index)
+        self.consensus.sync_for_log_trim(index)
 
     def _on_visible(self) -> None:
         self._publish_standing()
         generation = self.state.storage.generation + self.damage.reopenings
-        self.state.announce_visible(is_other_store=self.server.show(*self.machine.visible, generation))
+        self.state.announce_visible(is_store_replaced=self.server.publish_visible(*self.machine.visible, generation))
 
     def _on_watches(self, is_watched: bool) -> None:
         self.engine.set_watched(is_watched)
@@ -293,7 +293,7 @@ class Assembly:
     async def leave_leadership_when_impaired(self) -> None:
         await self.status.leadership.leave_when_impaired(
             self.reads.health,
-            self.consensus.ask_voters_health,
+            self.consensus.query_voters_health,
             self.state.is_sending_snapshot,
             self.status.findings.note,
         )
@@ -303,10 +303,10 @@ class Assembly:
         """Whether storage or the log failed because the disk is full."""
         return self.state.committer.full or self.consensus.is_log_full
 
-    def note_space(self) -> None:
+    def poll_disk_space(self) -> None:
         """Measure free disk space, and adjust the emergency reserves and how much log is kept for lagging members."""
         space = self.writes.space
-        self.consensus.size_log()
+        self.consensus.resize_log()
         space.poll()
         self.state.reserves.follow(low=space.low)
         self.consensus.set_log_budget(space.used_bytes)

@@ -23,7 +23,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.values import Outcome
 from raftkv_server.node.assembly.state import StateParts
-from raftkv_server.node.damage.copies import ask_health
+from raftkv_server.node.damage.copies import query_health
 from raftkv_server.node.faults import Blame
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.join import find_member
@@ -42,7 +42,7 @@ from raftkv_server.wal import DurableLog
 
 __all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
 
-QUESTIONS_FORMAT: Final = 8
+PEER_REQUESTS_FORMAT: Final = 8
 """Members that support this format also support peer requests about rows and digests, whatever the store's format."""
 HEALTH_TIMEOUT_S: Final = 1.0
 
@@ -151,30 +151,30 @@ class ConsensusParts:
     def voter_ids(self) -> list[str]:
         return [member.node_id for member in self.engine.members()]
 
-    def askable_ids(self) -> list[str]:
+    def queryable_ids(self) -> list[str]:
         """Return the other voters whose release supports peer requests for corruption checks and repair.
 
         `damage/copies.py` defines these requests.
         """
-        return [] if self.stopping else [each for each in self.voter_ids() if self._is_askable(each)]
+        return [] if self.stopping else [each for each in self.voter_ids() if self._is_queryable(each)]
 
-    def _is_askable(self, member: str) -> bool:
+    def _is_queryable(self, member: str) -> bool:
         report = self._machine.members.get(member)
-        return member != self._env.config.node.id and report is not None and QUESTIONS_FORMAT in report.formats
+        return member != self._env.config.node.id and report is not None and PEER_REQUESTS_FORMAT in report.formats
 
-    async def ask_health(self, member: str, via: str = "") -> HealthReport | None:
+    async def query_health(self, member: str, via: str = "") -> HealthReport | None:
         """Return another member's health report, directly or through the member `via`; None without a response."""
         engine_can_ask = type(self.engine).ask_member is not Consensus.ask_member
-        if self.stopping or not engine_can_ask or not self._is_askable(via or member):
+        if self.stopping or not engine_can_ask or not self._is_queryable(via or member):
             return HealthReport()
         try:
-            return await ask_health(self.engine, member, HEALTH_TIMEOUT_S, via)
+            return await query_health(self.engine, member, HEALTH_TIMEOUT_S, via)
         except Unavailable:
             return None
 
-    async def ask_voters_health(self) -> dict[str, HealthReport | None]:
+    async def query_voters_health(self) -> dict[str, HealthReport | None]:
         others = [member for member in self.voter_ids() if member != self._env.config.node.id]
-        return dict(zip(others, await asyncio.gather(*map(self.ask_health, others)), strict=True))
+        return dict(zip(others, await asyncio.gather(*map(self.query_health, others)), strict=True))
 
     @property
     def is_new(self) -> bool:
@@ -190,16 +190,16 @@ class ConsensusParts:
         Does nothing unless the store is empty or newly restored (`is_new`), and the consensus engine agrees.
         """
         node = self._env.config.node
-        if self.is_new and (node.bootstrap or (node.auto_join and await self._may_begin())):
+        if self.is_new and (node.bootstrap or (node.auto_join and await self._may_bootstrap())):
             await self._bootstrap()
 
-    async def _may_begin(self) -> bool:
+    async def _may_bootstrap(self) -> bool:
         """Return whether `raftkv begin` requested a bootstrap, and no other cluster is found.
 
         If another node has bootstrapped meanwhile, or is about to, an empty node joins it instead.
         """
         data = self._env.data
-        if not data.beginning_file.exists():
+        if not data.bootstrap_request_file.exists():
             return False
         address = await find_member(self._env.config.node)
         if address and data.has_joined():
@@ -232,7 +232,7 @@ class ConsensusParts:
         config, data = self._env.config, self._env.data
         if not self._begins_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
-        self.size_log()
+        self.resize_log()
         self._log = self._state.reserves.log = log = DurableLog(
             data.log,
             executor=self._env.log_executor(),
@@ -279,14 +279,14 @@ class ConsensusParts:
     def is_log_full(self) -> bool:
         return self._log is not None and self._log.full
 
-    def size_log(self) -> None:
-        if (env := self._env).is_guest:
+    def resize_log(self) -> None:
+        if (env := self._env).is_embedded:
             self._trimmer.fit(env.used_bytes(env.data.path))
             self._log_reserve_bytes = min(env.log_reserve_bytes, self._trimmer.segment_bytes // 2)
             if self._log is not None:
                 self._log.resize(self._trimmer.segment_bytes, self._log_reserve_bytes)
 
-    def keep_log_short(self, index: int) -> None:
+    def sync_for_log_trim(self, index: int) -> None:
         """Sync storage when needed so that the log can be trimmed.
 
         Call it for each entry an embedded node acknowledges.

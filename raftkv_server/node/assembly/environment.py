@@ -60,7 +60,7 @@ class NodeEnvironment:
         default_factory=lambda: lambda: ThreadExecutor(asyncio.get_running_loop())
     )
     log_reserve_bytes: int = LOG_RESERVE_BYTES
-    is_guest: bool = False
+    is_embedded: bool = False
     """Whether the node is embedded in another program.
 
     It then changes nothing in its process, starts no other, and has no node socket; its log starts small, and grows

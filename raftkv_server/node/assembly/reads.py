@@ -11,7 +11,7 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.state import StateParts
-from raftkv_server.node.damage.copies import ask_digests
+from raftkv_server.node.damage.copies import query_digests
 from raftkv_server.node.health.facts import Sample
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.machine import NodeMachine
@@ -136,5 +136,5 @@ class ReadParts:
     async def compare_digests(self) -> None:
         if self._consensus.is_replicated:
             await self.digest_check.compare_newest(
-                self._consensus.askable_ids, partial(ask_digests, self._consensus.engine), self._state.env.clock
+                self._consensus.queryable_ids, partial(query_digests, self._consensus.engine), self._state.env.clock
             )

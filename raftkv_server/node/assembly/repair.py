@@ -13,7 +13,7 @@ from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.writes import WriteParts
 from raftkv_server.node.damage.bad_rows import NamedRows, can_read
-from raftkv_server.node.damage.copies import MemberService, ask_rows
+from raftkv_server.node.damage.copies import MemberService, query_rows
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import Scrubber
 from raftkv_server.node.damage.write_gate import WriteGate
@@ -32,18 +32,18 @@ class RepairParts:
         writes: WriteParts,
         *,
         spawn: Spawn,
-        on_hiding: Callable[[], None],
+        on_unreadable_tables: Callable[[], None],
     ) -> None:
         """Build the components that detect and repair corruption of this node's store.
 
-        `on_hiding` is called when the set of tables in which corruption may hide rows changes.
+        `on_unreadable_tables` is called when the set of tables in which corruption may hide rows changes.
         """
         env, triage = state.env, state.triage
         self._state, self._consensus, self._node_machine, self._writes = state, consensus, node_machine, writes
         self._digest_check = reads.digest_check
         self._spawn = spawn
-        self._on_hiding = on_hiding
-        self._was_damaged = env.data.hiding_file.exists()
+        self._on_unreadable_tables = on_unreadable_tables
+        self._was_damaged = env.data.unreadable_tables_file.exists()
         """Whether the last corruption scan, possibly by an earlier process, found the store corrupt."""
         self.reopenings = 0
         """Added to the storage generation sent to workers, to make them reopen the store."""
@@ -94,17 +94,18 @@ class RepairParts:
         """Publish to all readers in which tables corruption may hide rows, and persist a marker for the next
         start.
         """
-        hiding, is_damaged, data = self.scrubber.census.hiding, bool(self.scrubber.damage), self._state.env.data
-        is_new = hiding != {*self._state.reader.hiding}
+        unreadable_tables = self.scrubber.census.unreadable_tables
+        is_damaged, data = bool(self.scrubber.damage), self._state.env.data
+        is_new = unreadable_tables != {*self._state.reader.unreadable_tables}
         if is_damaged and (is_new or not self._was_damaged):
-            data.write_running(data.hiding_file, " ".join(hiding).encode())
+            data.write_running(data.unreadable_tables_file, " ".join(unreadable_tables).encode())
         elif self._was_damaged and not is_damaged:
-            data.hiding_file.unlink(missing_ok=True)
-        self._state.reader.hiding, self._was_damaged = hiding, is_damaged
+            data.unreadable_tables_file.unlink(missing_ok=True)
+        self._state.reader.unreadable_tables, self._was_damaged = unreadable_tables, is_damaged
         self.guard_writes()
         if is_new:
             self.reopenings += 1
-            self._on_hiding()
+            self._on_unreadable_tables()
 
     def guard_writes(self) -> None:
         """While the store is corrupt, make writes pass a check that they touch no corrupt row; otherwise remove it.
@@ -116,8 +117,8 @@ class RepairParts:
             self._write_gate = WriteGate(
                 self._state.machine,
                 self._can_read,
-                others=lambda: self._consensus.askable_ids() if self._writes.admission.write_gate else [],
-                ask=partial(ask_rows, self._consensus.engine),
+                others=lambda: self._consensus.queryable_ids() if self._writes.admission.write_gate else [],
+                ask=partial(query_rows, self._consensus.engine),
                 clock=self._state.env.clock,
             )
             self._spawn(self._write_gate.pass_commands(), "writes to a damaged store")

@@ -24,7 +24,7 @@ from raftkv_server.node.storage.checks import (
     check_limits,
 )
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.incoming_copy import SnapshotReceiver
 from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits
 from raftkv_server.node.storage.space import Reserves, commit_bytes_max, low_bytes_of
@@ -71,13 +71,13 @@ class StateParts:
         self.on_watches: Callable[[bool], None] = lambda _is_watched: None
         """Called with whether any watch exists, whenever that may have changed."""
         self.notifier = RevisionNotifier(
-            machine.revision, on_watched=self._on_watched, on_awaited=self.committer.show
+            machine.revision, on_watched=self._on_watched, on_awaited=self.committer.make_visible
         )
         self.watched = WatchRegistry(machine.revision, lambda: machine.revision, self.committer.commit_soon)
         self.watched.on_ranges = self._report_watch_state
         self.reserves = Reserves(self.storage, self.snapshot_file, env.free_bytes)
         copies_go_to = data.storage if self.is_durable else data.streams
-        self.incoming = IncomingCopy(
+        self.incoming = SnapshotReceiver(
             config.node.id,
             low_bytes=config.limits.space_low_bytes,
             free=partial(env.free_bytes, copies_go_to),
@@ -93,9 +93,9 @@ class StateParts:
     def _open_storage(self, opened: ExitStack) -> tuple[CheckedStorage, SnapshotFile | None]:
         config, data = self.env.config, self.env.data
         if self.triage.is_repairing:
-            data.hiding_file.unlink(missing_ok=True)
-        if data.hiding_file.exists():
-            os.truncate(data.hiding_file, 0)  # the store may be another one by now
+            data.unreadable_tables_file.unlink(missing_ok=True)
+        if data.unreadable_tables_file.exists():
+            os.truncate(data.unreadable_tables_file, 0)  # the store may be another one by now
         storage, snapshot_file = make_storage(config, self.env.registry, data, self.env.logger)
         opened.callback(storage.close)
         storage.on_damage = self.triage.note
@@ -151,13 +151,15 @@ class StateParts:
     def _report_watch_state(self) -> None:
         self.on_watches(self.notifier.watched or bool(self.watched.ranges))
 
-    def announce_visible(self, *, is_other_store: bool) -> None:
+    def announce_visible(self, *, is_store_replaced: bool) -> None:
         """Notify watches and waiting reads of the revision now visible in storage."""
         machine = self.machine
         self.notifier.announce(machine.visible_revision)
-        self.watched.shown(machine.visible_revision, machine.visible_compacted, is_other_store=is_other_store)
+        self.watched.notify_visible(
+            machine.visible_revision, machine.visible_compacted, is_store_replaced=is_store_replaced
+        )
 
-    def note_worker_gone(self) -> None:
+    def on_worker_exit(self) -> None:
         self.maintenance_due = True
 
     async def maintain(self) -> None:

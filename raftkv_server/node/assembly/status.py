@@ -80,7 +80,7 @@ def make_status(
             consensus.engine,
             env.clock,
             logged_bytes=lambda: state.committer.logged_bytes,
-            store_format=lambda: machine.state.form,
+            store_format=lambda: machine.state.format_version,
         ),
         history=HistoryReach(
             machine,

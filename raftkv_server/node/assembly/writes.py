@@ -7,7 +7,7 @@ from functools import partial
 
 from raftkv_core.commands.decode import decode_command
 from raftkv_core.values import Outcome
-from raftkv_server.fsm.leases import LEASE_RULES_FORM
+from raftkv_server.fsm.leases import LEASE_RULES_FORMAT
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
@@ -150,4 +150,4 @@ class WriteParts:
         return sink.future
 
     def _can_raise_format(self) -> bool:
-        return can_raise_format(self._machine, self._member_ids, LEASE_RULES_FORM)
+        return can_raise_format(self._machine, self._member_ids, LEASE_RULES_FORMAT)

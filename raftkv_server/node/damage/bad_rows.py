@@ -62,7 +62,7 @@ def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan
 
     Without `may_scan`, key ranges count as unreadable.
     """
-    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.hiding):
+    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.unreadable_tables):
         return False
     left_bytes = READ_BYTES_MAX
     try:

@@ -24,10 +24,10 @@ __all__ = [
     "TIMEOUT_S",
     "MemberService",
     "Readability",
-    "ask_digests",
-    "ask_health",
-    "ask_rows",
-    "pull_copy",
+    "pull_snapshot",
+    "query_digests",
+    "query_health",
+    "query_rows",
     "request_scrub",
 ]
 
@@ -86,7 +86,7 @@ async def request_scrub(engine: Consensus, node_id: str) -> None:
     await _ask(engine, node_id, _Scrub(), TIMEOUT_S)
 
 
-async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, None]:
+async def pull_snapshot(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, None]:
     """Yield a snapshot of a member's store. Raises Unavailable, also if the member finds corruption in it."""
     request = _Pull(os.urandom(16), is_first=True)
     while chunk := await _ask(engine, node_id, request, CHUNK_TIMEOUT_S):
@@ -94,12 +94,12 @@ async def pull_copy(engine: Consensus, node_id: str) -> AsyncGenerator[bytes, No
         yield chunk
 
 
-async def ask_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
+async def query_rows(engine: Consensus, node_id: str, commands: list[NamedRows]) -> Readability:
     """Query whether a member can read the rows of each command. Raises Unavailable."""
     return msgspec.msgpack.decode(await _ask(engine, node_id, _Rows(commands), TIMEOUT_S), type=Readability)
 
 
-async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, position: Position) -> Digests | None:
+async def query_digests(engine: Consensus, node_id: str, history_id: bytes, position: Position) -> Digests | None:
     """Fetch a member's state hashes at `position` of the Raft log `history_id`, to compare them with this node's.
 
     Returns None unless the member is exactly at that position. Raises Unavailable.
@@ -109,7 +109,7 @@ async def ask_digests(engine: Consensus, node_id: str, history_id: bytes, positi
     return digests
 
 
-async def ask_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
+async def query_health(engine: Consensus, node_id: str, timeout_s: float, via: str = "") -> HealthReport:
     """Return a member's health report.
 
     With `via`, the request is relayed through that member. The report is empty if the release of `node_id` sends no
@@ -184,9 +184,9 @@ class MemberService:
 
     async def drop_if_abandoned(self) -> None:
         if not self._lock.locked() and self._now() > self._pulled_at + CHUNK_TIMEOUT_S:
-            await self.drop_copy()
+            await self.drop_snapshot()
 
-    async def drop_copy(self) -> None:
+    async def drop_snapshot(self) -> None:
         copy, self._copy = self._copy, None
         if copy is not None:
             await copy[1].close()
@@ -200,12 +200,12 @@ class MemberService:
 
     async def _next_chunk(self, asked: _Pull) -> bytes:
         if asked.is_first:
-            await self.drop_copy()
+            await self.drop_snapshot()
             snapshot = await self._snapshot()
             self._copy = asked.copy_id, snapshot, snapshot.chunks()
         if self._copy is None or self._copy[0] != asked.copy_id:
             raise Unavailable("it has dropped this copy")
         self._pulled_at = self._now()
         if not (chunk := await anext(self._copy[2], b"")):
-            await self.drop_copy()
+            await self.drop_snapshot()
         return chunk

@@ -16,11 +16,11 @@ from raftkv_core.interfaces.consensus import Clock, Consensus, Machine, Position
 from raftkv_core.values import Finding
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.node.audit import AuditLog
-from raftkv_server.node.damage.copies import pull_copy
+from raftkv_server.node.damage.copies import pull_snapshot
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
-from raftkv_server.node.damage.stand_in import StandInMachine
+from raftkv_server.node.damage.stand_in import PlaceholderMachine
 from raftkv_server.node.damage.triage import REPLACE, Triage, last_resort
-from raftkv_server.node.survey import Status, ask_others, member_ids
+from raftkv_server.node.survey import Status, member_ids, query_peer_statuses
 from raftkv_server.reads.status import ScrubStatus
 
 __all__ = ["Repair"]
@@ -29,7 +29,7 @@ POLL_INTERVAL_S: Final = 0.5
 RETRY_INTERVAL_S_MAX: Final = 30.0
 PATIENCE_S: Final = 10.0
 """Maximum wait for a snapshot source before the corrupt store is put back, and for the log to reach a snapshot."""
-HAND_OVER_S: Final = 2.0
+TRANSFER_TIMEOUT_S: Final = 2.0
 
 _CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
 
@@ -61,7 +61,7 @@ class Repair:
         self._found = asyncio.Event()
         self.scrubber.on_damage = self._found.set
         self._installing = asyncio.Lock()
-        self._stand_in: StandInMachine
+        self._stand_in: PlaceholderMachine
         if self.damage:
             self._announce("waiting", "it looks for a member that is whole", is_faulty=True)
 
@@ -91,7 +91,7 @@ class Repair:
         """Return the placeholder state machine used during a repair. Raises StorageDamaged without a log."""
         if log is None or log.base is None or not log.begun:
             raise self.triage.refusal(self.damage)
-        self._stand_in = StandInMachine(self.machine, log, self._install)
+        self._stand_in = PlaceholderMachine(self.machine, log, self._install)
         return self._stand_in
 
     async def run(self) -> Callable[[], None]:
@@ -138,19 +138,19 @@ class Repair:
             plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
             plan = f"it repairs itself once its disk has {lacking:,} more bytes for a copy"
-        elif not (plan := self._why_not_again()):
+        elif not (plan := self._repeat_repair_refusal()):
             return True
         serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
         self._announce("blocked", plan, is_faulty=bool(serving))
         if serving and self.engine.status().role == "leader":
             with suppress(RequestError):  # the next round tries again
-                await self.engine.transfer_leadership(serving[0], HAND_OVER_S)
+                await self.engine.transfer_leadership(serving[0], TRANSFER_TIMEOUT_S)
         return False
 
     def _repaired_today(self) -> bool:
         return self._repaired_s is not None and abs(self.now_s() - self._repaired_s) < DAY_S
 
-    def _why_not_again(self) -> str:
+    def _repeat_repair_refusal(self) -> str:
         if not self._repaired_today():
             return ""
         return (
@@ -162,7 +162,7 @@ class Repair:
     async def _refill(self) -> Callable[[], None]:
         pause_s, give_up_at = POLL_INTERVAL_S, self.clock.monotonic() + PATIENCE_S
         while self._files.is_set_aside:
-            if why := self._why_not_again():
+            if why := self._repeat_repair_refusal():
                 self._announce("blocked", why, is_faulty=True)
             elif not (sources := _sources(others := await self._survey())):
                 self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
@@ -191,7 +191,7 @@ class Repair:
 
     async def _copy_from(self, source: str) -> bool:
         try:
-            async with aclosing(pull_copy(self.engine, source)) as chunks:
+            async with aclosing(pull_snapshot(self.engine, source)) as chunks:
                 first = await anext(chunks, b"")
                 await self._wait_for_log(read_header(first).position)
                 await self._install(_prepend(first, chunks))
@@ -207,7 +207,7 @@ class Repair:
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
-        if why := self._why_not_again():
+        if why := self._repeat_repair_refusal():
             raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
         async with self._installing:
             position = await self.machine.restore(chunks)
@@ -233,7 +233,7 @@ class Repair:
         members = member_ids(self.engine)
         leader = filter(None, [self.engine.status().leader])
         known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
-        return await ask_others(self.engine, sorted({*known} - {self.config.node.id}))
+        return await query_peer_statuses(self.engine, sorted({*known} - {self.config.node.id}))
 
     def _describe_damage(self) -> str:
         return f"its store in {self._files.store} is damaged ({self.damage})"

@@ -102,7 +102,7 @@ class Scrubber:
         if is_bug:
             self._set_census(Census())
 
-    def note_store(self) -> None:
+    def check_store_replaced(self) -> None:
         """Clear the corruption state if a snapshot has replaced the store."""
         if self.damage and self._generation != self._storage.generation:
             self.damage = self.miscount = ""

@@ -9,12 +9,12 @@ from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.consensus import Entry, Machine, Position, Role, SurvivingLog
 from raftkv_core.limits import ENTRY_BYTES_MAX
 
-__all__ = ["StandInMachine"]
+__all__ = ["PlaceholderMachine"]
 
 _NO_STORE: Final = "this node has no store until it is repaired"
 
 
-class StandInMachine:
+class PlaceholderMachine:
     """A `Machine` that applies nothing, used while the store is being repaired.
 
     It starts at the log's base, and `applied` only tracks the commit index. `durable` stays behind, so that no entry

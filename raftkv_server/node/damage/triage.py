@@ -89,7 +89,7 @@ class Triage:
             self._data.crashes_file.write_bytes(b"")
             self.scans_crash = True
             if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
-                self._give_up_store(CRASHED)
+                self._quarantine_store(CRASHED)
 
     def after_failure(self, error: BaseException | None) -> bool:
         """Return whether to restart, because corruption caused the failure.
@@ -101,7 +101,7 @@ class Triage:
                 self.files.put_back()
             return False
         if self.repairs_loss(error):
-            self._give_up_store(LOST)
+            self._quarantine_store(LOST)
             return True
         if not (damage := self._find_cause(error)):
             return False
@@ -109,7 +109,7 @@ class Triage:
         if self._failures < FAILURES_MAX:
             self._logger.warning("the store seems damaged, so the node tries once more", damage=damage)
         else:
-            self._give_up_store(damage)
+            self._quarantine_store(damage)
         return True
 
     def repairs_loss(self, error: BaseException | None) -> bool:
@@ -134,7 +134,7 @@ class Triage:
         can_ask = getattr(engine, "ask_member", Consensus.ask_member) is not Consensus.ask_member
         return can_ask and self._config.node.self_repair
 
-    def _give_up_store(self, damage: str) -> None:
+    def _quarantine_store(self, damage: str) -> None:
         if not self._can_repair():
             raise self.refusal(damage)
         self.files.set_aside(damage)

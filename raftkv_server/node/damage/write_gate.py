@@ -105,7 +105,7 @@ class WriteGate:
             objectors = (
                 member
                 for member, answer in zip(members, answers, strict=True)
-                if (self._names_bad_key(member, rows) if answer is None else not answer[place])
+                if (self._touches_bad_key(member, rows) if answer is None else not answer[place])
             )
             if not self.can_read(rows):
                 batch.fail(damaged_store())
@@ -116,7 +116,7 @@ class WriteGate:
                 forward()
             await asyncio.sleep(0)
 
-    def _names_bad_key(self, member: str, rows: NamedRows) -> bool:
+    def _touches_bad_key(self, member: str, rows: NamedRows) -> bool:
         return member in self._bad_keys and rows.include(self._bad_keys[member], self.machine.leases)
 
     async def _ask(self, member: str, rows: list[NamedRows]) -> list[bool] | None:

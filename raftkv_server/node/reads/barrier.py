@@ -130,9 +130,9 @@ class ReadBarrier:
         if isinstance(shown, asyncio.Future) and shown.done() and shown.exception() is None:
             _finish(begun, index)
         else:  # the next round need not wait for this storage commit
-            self._spawn(self._wait_shown(begun, index, shown))
+            self._spawn(self._wait_visible(begun, index, shown))
 
-    async def _wait_shown(self, begun: _Round, index: int, shown: Awaitable[None]) -> None:
+    async def _wait_visible(self, begun: _Round, index: int, shown: Awaitable[None]) -> None:
         try:
             await asyncio.wait_for(shown, max(0.001, begun.deadline - self._loop.time()))
         except asyncio.TimeoutError:

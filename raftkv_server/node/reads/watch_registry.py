@@ -258,13 +258,13 @@ class WatchRegistry:
 
     # ---------------------------------------------------------------- after a commit
 
-    def shown(self, revision: int, compacted: int = 0, *, is_other_store: bool = False) -> None:
+    def notify_visible(self, revision: int, compacted: int = 0, *, is_store_replaced: bool = False) -> None:
         """Notify watchers that `revision` is visible in storage.
 
         If the store was replaced, any key may have changed.
         """
         before, self._visible_revision = self._visible_revision, revision
-        if is_other_store:
+        if is_store_replaced:
             self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):
             if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):

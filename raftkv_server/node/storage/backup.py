@@ -195,7 +195,7 @@ def _fill(
         storage.close()
     if config.node.auto_join:
         data.clear_engine()  # a leader may have begun to admit it
-        data.ask_to_begin()
+        data.request_bootstrap()
         data.end_joining()
     data.unrestored_file.unlink(missing_ok=True)
     return meta

@@ -142,8 +142,8 @@ class DigestCheck:
 
     def poll(self) -> None:
         """Compare the data hashes that members have newly reported through the log, and report this node's newest."""
-        for check in self._machine.take_checks():
-            self._note_check(check)
+        for check in self._machine.take_digest_reports():
+            self._record_digests(check)
         index = self._machine.digest_index
         if index > self._proposed_index and not self._is_proposing:
             self._proposed_index = index
@@ -166,7 +166,7 @@ class DigestCheck:
         machine, position = self._machine, Position(0, 0)
         reported: dict[str, Digests] = {}
 
-        async def hear(member: str) -> None:
+        async def collect_digests(member: str) -> None:
             with suppress(Unavailable):
                 if (digests := await ask(member, machine.history_id, position)) is not None:
                     reported[member] = digests
@@ -177,7 +177,7 @@ class DigestCheck:
                 continue
             agreeing = [each for each in reported if reported[each] == own and position == machine.applied]
             position, reported = machine.applied, dict.fromkeys([self._node_id, *agreeing], own)
-            await asyncio.gather(*(hear(each) for each in asked if each not in reported))
+            await asyncio.gather(*(collect_digests(each) for each in asked if each not in reported))
             members = self._members()
             heard = {each: reported[each] for each in members if each in reported}
             # If two digests differ, wait for a third, so that the alarm can name the member that diverged.
@@ -196,7 +196,7 @@ class DigestCheck:
 
         self._propose(commands.check(self._node_id, index, digests), TIMEOUT_S).add_done_callback(ended)
 
-    def _note_check(self, check: Check) -> None:
+    def _record_digests(self, check: Check) -> None:
         is_own = check.node_id == self._node_id
         if is_own and self.was_repaired and self._machine.digests().get(check.index) != check.digests:
             return
@@ -226,7 +226,7 @@ class DigestCheck:
         counted = Counter(reported.values())
         if len(counted) <= 1:
             if len(reported) > members // 2 and index >= self._found.index:
-                self._note_agreement(index, reported, members)
+                self._record_agreement(index, reported, members)
             return
         [(commonest, count)] = counted.most_common(1)
         majority = count > members // 2
@@ -248,7 +248,7 @@ class DigestCheck:
         if majority and self._node_id in differing and not self._differs:
             self._become_faulty(index)
 
-    def _note_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
+    def _record_agreement(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
         """Clear the alarm for members whose digests match a majority, even while another member is down."""
         if len(reported) == members:
             self.agreed_index = max(self.agreed_index, index)

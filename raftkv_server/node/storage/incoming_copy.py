@@ -15,7 +15,7 @@ from raftkv_core.errors import StorageFull
 from raftkv_core.values import Finding
 from raftkv_server.fsm.snapshots.snapshot import BATCH_BYTES, HEAD, read_header
 
-__all__ = ["CopyStatus", "IncomingCopy"]
+__all__ = ["CopyStatus", "SnapshotReceiver"]
 
 STORED_FACTOR: Final = 1.125
 """Typical ratio of store size to snapshot size. A higher ratio is detected during the transfer."""
@@ -41,7 +41,7 @@ class CopyStatus(TypedDict):
     """If not 0, the member rejected the snapshot because it needs this much more disk space."""
 
 
-class IncomingCopy:
+class SnapshotReceiver:
     """Tracks the progress and disk space of incoming snapshots, one at a time. Use it on the event loop."""
 
     def __init__(

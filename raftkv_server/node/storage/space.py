@@ -27,7 +27,7 @@ from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
 from raftkv_core.values import Finding
-from raftkv_server.fsm.sizes import held_by, to_report
+from raftkv_server.fsm.sizes import encode_for_report, held_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.removal_space import budget_of, encode_budget, reported_budget, without_budget
@@ -37,7 +37,7 @@ from raftkv_server.wal import DurableLog
 
 __all__ = ["Reserves", "SpaceMonitor", "commit_bytes_max", "low_bytes_of", "queue_bytes_max"]
 
-AWAY_POLLS: Final = 60
+UNREACHABLE_POLLS: Final = 60
 """The number of consecutive polls after which an unreachable member's low space stops blocking writes.
 
 This is longer than a restart, which frees no space. It counts polls instead of seconds, so that time during which the
@@ -403,7 +403,7 @@ class SpaceMonitor:
         if not self._machine.accepts_commands:
             return
         reported = self._machine.members.get(self._node_id)
-        formats = FORMATS_REPORTED + to_report(held_by(self._storage))
+        formats = FORMATS_REPORTED + encode_for_report(held_by(self._storage))
         # an observer's full disk must not block the cluster's writes
         is_low = self.low and self._node_id in self._members()
         if self._own_budget is not None and self._node_id in self._members():
@@ -419,7 +419,7 @@ class SpaceMonitor:
         """
         self._missed = {each: self._missed.get(each, 0) + 1 for each in self._low_members() if each in away}
         for node_id, polls in self._missed.items():
-            if polls % AWAY_POLLS == 0:  # repeated in case it fails
+            if polls % UNREACHABLE_POLLS == 0:  # repeated in case it fails
                 self._logger.warning(
                     "a member that was low on space is unreachable; the store may grow", member=node_id
                 )

@@ -32,14 +32,14 @@ from raftkv_core.commands.typed.cluster import FinishUpgrade
 from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
 from raftkv_core.errors import InvalidRequest, NoSpace, NotApplied, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
-from raftkv_server.fsm.parts import leaves_nothing
-from raftkv_server.fsm.sizes import LONG_KEYS, largest_value, needed_by
+from raftkv_server.fsm.parts import is_put_then_delete
+from raftkv_server.fsm.sizes import LONG_KEYS, largest_value, required_sizes
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.costly import Pricing, cost_of_bytes
+from raftkv_server.node.writes.costly import CostEstimator, cost_of_bytes
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.recall import recall
 from raftkv_server.node.writes.removal_gate import RemovalGate
@@ -95,7 +95,7 @@ class Admission:
         """Set while the store is corrupt."""
         self._proposer = proposer
         self._machine = machine
-        self._pricing = Pricing(machine, logger)
+        self._cost_estimator = CostEstimator(machine, logger)
         self._logger = logger
         self._space = space
         self._digest_check = digest_check
@@ -119,13 +119,13 @@ class Admission:
             return
         try:
             operations = [command[1] for command in commands]
-            if _AS_USER in operations and self._machine.state.form < PERSONS_FORMAT:
+            if _AS_USER in operations and self._machine.state.format_version < PERSONS_FORMAT:
                 commands = [*map(self._without_label, commands)]
                 operations = [command[1] for command in commands]
-            if _AS_USER in operations and self._machine.state.form >= _USERS_FORMAT:
+            if _AS_USER in operations and self._machine.state.format_version >= _USERS_FORMAT:
                 operations = [*map(operation_of, commands)]
             elif _SEQUENCED in operations:
-                if self._machine.state.form < _SEQUENCES_FORMAT and not self._supports_sequences():
+                if self._machine.state.format_version < _SEQUENCES_FORMAT and not self._supports_sequences():
                     commands = [
                         command[INNER_OFFSET:] if command[1] == _SEQUENCED else command for command in commands
                     ]
@@ -141,7 +141,7 @@ class Admission:
         ):
             self._proposer.add(Batch(sink, token, commands, deadline))
         else:
-            self._one_by_one(sink, token, commands, deadline)
+            self._admit_individually(sink, token, commands, deadline)
 
     def refuse_if_sealed(self) -> None:
         """Raise Refused if the store is sealed, that is, read-only for a change of consensus engine."""
@@ -155,7 +155,7 @@ class Admission:
         """
         if person := person_of(data):
             self.on_unlabelled(data := without_person(data), person)
-        if self._machine.state.form >= LABELS_FORMAT:
+        if self._machine.state.format_version >= LABELS_FORMAT:
             return data
         principal_id, command = split_principal(data)
         if not is_label(principal_id):
@@ -183,7 +183,7 @@ class Admission:
             return False
         return True
 
-    def _one_by_one(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
+    def _admit_individually(self, sink: Sink, token: int, commands: Sequence[bytes], deadline: float) -> None:
         """Slow path: validate each command separately, and report invalid commands to `sink` as failed.
 
         Consecutive valid commands are queued as one batch.
@@ -203,17 +203,17 @@ class Admission:
         for number, command in enumerate(commands, token):
             if self._checked_parts >= STEP_PARTS:
                 end_run(number)
-                self._defer(partial(self._one_by_one, sink, number, commands[number - token :], deadline))
+                self._defer(partial(self._admit_individually, sink, number, commands[number - token :], deadline))
                 return
             try:
                 principal_id, operation, lacking = self._check(command)
-                weight, cost = operation.weight(), self._pricing.cost_of(operation)
-                growth = self._pricing.growth_from_now(operation, cost) if cost else None
+                weight, cost = operation.weight(), self._cost_estimator.cost_of(operation)
+                growth = self._cost_estimator.make_growth_estimator(operation, cost) if cost else None
             except Exception as error:  # noqa: BLE001 - even a bug fails only this command
                 end_run(number)
                 sink.failed(Batch(sink, number, [command], deadline), self._refusal_for(error))
                 continue
-            self._checked_parts += self._pricing.take_looked_rows()
+            self._checked_parts += self._cost_estimator.take_scanned_rows()
             is_revoke = isinstance(operation, LeaseRevoke)
             needs_space = self._removals.concerns(operation)
             if not (cost or is_revoke or needs_space or lacking or self.write_gate):
@@ -268,10 +268,10 @@ class Admission:
     def _defer(self, check: Callable[[], None]) -> None:
         """Yield to the event loop before validating more commands. Deferred batches are served round-robin."""
         if not self._unchecked:
-            asyncio.get_running_loop().call_soon(self._check_more)
+            asyncio.get_running_loop().call_soon(self._resume_checks)
         self._unchecked.append(check)
 
-    def _check_more(self) -> None:
+    def _resume_checks(self) -> None:
         self._checked_parts = 0
         try:
             while self._unchecked and self._checked_parts < STEP_PARTS:
@@ -281,7 +281,7 @@ class Admission:
                     self._unchecked.popleft()  # only now, so that `_defer` schedules no second call
         finally:  # a check that raises must not block the other batches
             if self._unchecked:
-                asyncio.get_running_loop().call_soon(self._check_more)
+                asyncio.get_running_loop().call_soon(self._resume_checks)
 
     def _check(self, data: bytes) -> tuple[bytes, TypedOperation, int]:
         """Validate a command, and return its principal, its operation, and the size limits that must be raised first.
@@ -305,8 +305,8 @@ class Admission:
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
                 code="internal_command",
             )
-        form = max(_USERS_FORMAT, decoded.form) if principal_id else decoded.form
-        self._check_format(form, is_finishing=isinstance(operation, FinishUpgrade))
+        format_version = max(_USERS_FORMAT, decoded.format_version) if principal_id else decoded.format_version
+        self._check_format(format_version, is_finishing=isinstance(operation, FinishUpgrade))
         if key is None:  # a command with an idempotency key may have been applied before the seal
             self.refuse_if_sealed()
         if len(command) > self._value_bytes and (largest := largest_value(operation)) > self._value_bytes:
@@ -319,10 +319,10 @@ class Admission:
             and (reason := self._space.growth_refused())
             and (key is None or not self._was_applied(data))
             and not (growth is Growth.CLAIM and self._space.accepts_claims())
-            and (self._machine.state.revision or not leaves_nothing(operation))
+            and (self._machine.state.revision or not is_put_then_delete(operation))
         ):
             raise NoSpace(f"{reason}, then retry")
-        if lacking := needed_by(decoded) & ~self._machine.state.sizes:
+        if lacking := required_sizes(decoded) & ~self._machine.state.sizes:
             self.refuse_if_sealed()
             self._size_gate.check(lacking)
         return principal_id, operation, lacking

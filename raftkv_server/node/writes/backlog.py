@@ -37,12 +37,12 @@ class Backlog:
             return count
         return batch.fitting(free_commands, free_bytes, count)
 
-    def count_in(self, batch: Batch) -> None:
+    def add_pending(self, batch: Batch) -> None:
         """Count a batch's commands and bytes against the limits on pending writes, without queuing the batch."""
         self.commands += len(batch.commands)
         self.bytes += batch.bytes
 
-    def count_out(self, commands: int, size_bytes: int) -> None:
+    def remove_pending(self, commands: int, size_bytes: int) -> None:
         """Stop counting commands against the limits on pending writes, because they have succeeded or failed."""
         self.commands -= commands
         self.bytes -= size_bytes
@@ -51,7 +51,7 @@ class Backlog:
 
     def append(self, batch: Batch) -> None:
         """Add a batch to the end of its queue, regardless of the limits."""
-        self.count_in(batch)
+        self.add_pending(batch)
         if batch.cost:
             self.costly.add(batch)
         else:
@@ -63,7 +63,7 @@ class Backlog:
         They go to the head of the queue in their original order, except expensive ones, which have their own queue.
         """
         for batch in batches:
-            self.count_in(batch)
+            self.add_pending(batch)
             if batch.cost:
                 self.costly.add(batch)
         self.queue.extendleft(reversed([batch for batch in batches if not batch.cost]))

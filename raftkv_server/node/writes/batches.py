@@ -128,7 +128,7 @@ class Proposal(Struct, eq=False):
     commands: Sequence[builtins.bytes]
     bytes: int
     sequence: int = 0
-    began: float = 0.0
+    sent_at: float = 0.0
     """Loop time at which the entry was submitted to the consensus engine."""
     totals: WaitTotals | None = None
     """The node's cumulative fsync and storage wait times when the entry was submitted."""
@@ -138,7 +138,7 @@ class Proposal(Struct, eq=False):
     """Index of the last installed snapshot when the engine got the proposal."""
     in_doubt: bool = False
     """Whether the entry may never be applied, and so does not count towards the limit on entries in flight."""
-    again: bool = True
+    is_retryable: bool = True
     """Whether the entry's commands may be proposed again if they were not applied."""
 
     def resolve(self, outcomes: list[Outcome]) -> None:
@@ -154,12 +154,12 @@ class Proposal(Struct, eq=False):
         """Fail all batches whose deadline is not after `until`. Returns how many commands were affected."""
         return sum([batch.fail(error) for batch in self.batches if batch.deadline <= until])
 
-    def take_back(self, until: float) -> list[Batch]:
+    def take_retryable(self, until: float) -> list[Batch]:
         """Remove and return the batches whose deadline is after `until`, to queue them again. Call it only for a
         proposal that will never be applied."""
-        again = [batch for batch in self.batches if batch.deadline > until and not batch.ended]
-        self.batches = [batch for batch in self.batches if batch not in again]
-        return again
+        retryable = [batch for batch in self.batches if batch.deadline > until and not batch.ended]
+        self.batches = [batch for batch in self.batches if batch not in retryable]
+        return retryable
 
 
 def take_entry(queue: deque[Batch], now: float, header_bytes: int, bytes_max: int | None = None) -> Proposal:

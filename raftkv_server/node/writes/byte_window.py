@@ -46,7 +46,7 @@ class ByteWindow:
         self._latencies_s = deque([0.0], maxlen=RECENT_ENTRIES)
         self._ended_at = 0.0
 
-    def take_hopeless(self, queue: deque[Batch], now: float) -> list[Batch]:
+    def take_expiring(self, queue: deque[Batch], now: float) -> list[Batch]:
         """Remove and return the large batches at the head of the queue that would expire in flight.
 
         Under sustained overload, every batch reaches the head shortly before its deadline, so the link would carry
@@ -76,7 +76,7 @@ class ByteWindow:
         self.in_flight[proposal] = self._used_bytes
         return proposal
 
-    def take_passing(self, queue: deque[Batch], now: float) -> Proposal | None:
+    def take_priority_entry(self, queue: deque[Batch], now: float) -> Proposal | None:
         """Build an entry that overtakes large batches, from lease renewals first and then other small commands."""
         if len(self.passing) >= PASSING_ENTRIES:
             return None

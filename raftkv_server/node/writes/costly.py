@@ -25,16 +25,16 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
 
-__all__ = ["CostlyQueue", "Pricing", "cost_of", "cost_of_bytes"]
+__all__ = ["CostEstimator", "CostlyQueue", "cost_of", "cost_of_bytes"]
 
 COST_MAX: Final = WIDE_EXAMINED_ROWS_MAX
 """The cost of the largest transaction, and of all that a node has in flight. Costs are in rows."""
 COST_MIN: Final = COST_MAX // 40
 """Cheaper commands are not held back. A range costs at least this, as the store may grow before it is examined."""
 _KEY_COST: Final = VALUE_BYTES_MAX // ROW_BYTES
-LOOKS_MAX: Final = 4
+SCANNED_RANGES_MAX: Final = 4
 """Maximum number of distinct ranges that are scanned to estimate a transaction's cost."""
-LOOKED_ROWS_MAX: Final = 512
+SCANNED_ROWS_MAX: Final = 512
 """An estimating scan cannot yield, so it gives up after this many rows.
 
 Long keys and large values count as several.
@@ -68,7 +68,7 @@ def cost_of(
         return COST_MAX
     ranges = _ranges_of(operation)
     costs = dict.fromkeys(ranges, whole := _cost_of_store(state))
-    for bounds in costs if whole > COST_MIN and len(costs) <= LOOKS_MAX else ():
+    for bounds in costs if whole > COST_MIN and len(costs) <= SCANNED_RANGES_MAX else ():
         if (keys := count_few(bounds)) is not None:
             costs[bounds] = min(whole, max(COST_MIN, keys * _KEY_COST))
     cost = sum(map(costs.__getitem__, ranges)) + _cost_of_single_keys(operation, len(ranges))
@@ -88,7 +88,7 @@ def _cost_of_single_keys(operation: TypedOperation, ranges: int) -> int:
     return (operation.count_parts() - 1 - ranges) * _KEY_COST
 
 
-class Pricing:
+class CostEstimator:
     """Estimates how many rows an operation will examine, from the store's current contents."""
 
     def __init__(self, machine: StateMachine, logger: Any) -> None:
@@ -98,14 +98,14 @@ class Pricing:
         self._logged_faults: set[type[Exception]] = set()
 
     def cost_of(self, operation: TypedOperation) -> int:
-        return cost_of(operation, self._machine.state, self._count_few)
+        return cost_of(operation, self._machine.state, self._count_small_range)
 
-    def take_looked_rows(self) -> int:
+    def take_scanned_rows(self) -> int:
         """Return how many rows were scanned to estimate transactions' costs since the last call."""
         rows, self._scanned_rows = self._scanned_rows, 0
         return rows
 
-    def growth_from_now(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
+    def make_growth_estimator(self, operation: TypedOperation, cost: int) -> Callable[[], int]:
         """Return a function that estimates how many more rows than `cost` a queued operation may now examine.
 
         Its ranges may grow while it waits. Uncommitted writes count as growth, because the scans behind `cost` did
@@ -125,9 +125,9 @@ class Pricing:
 
         return measure_growth
 
-    def _count_few(self, bounds: Bounds) -> int | None:
+    def _count_small_range(self, bounds: Bounds) -> int | None:
         self._scanned_rows += _SCAN_ROWS_MIN
-        keys, rows_max = 0, self._scanned_rows + LOOKED_ROWS_MAX
+        keys, rows_max = 0, self._scanned_rows + SCANNED_ROWS_MAX
         try:
             for key, _head, size in self._machine.scan_sizes(*bounds):
                 keys += 1
@@ -157,15 +157,15 @@ class CostlyQueue:
     """
 
     def __init__(self) -> None:
-        self.lines: dict[tuple[str, int], deque[Batch]] = {}
+        self.queues: dict[tuple[str, int], deque[Batch]] = {}
         """The non-empty queues, in round-robin order."""
 
     def __iter__(self) -> Iterator[Batch]:
-        return (batch for line in self.lines.values() for batch in line)
+        return (batch for queue in self.queues.values() for batch in queue)
 
     def add(self, batch: Batch) -> None:
         name = user_of(split_principal(batch.commands[0])[0])
-        self.lines.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
+        self.queues.setdefault((name, batch.cost.bit_length()), deque()).append(batch)
         batch.cost = min(batch.cost, COST_MAX)
 
     def take(self, in_flight_cost: int) -> deque[Batch]:
@@ -176,27 +176,29 @@ class CostlyQueue:
         """
         taken: deque[Batch] = deque()
         room = COST_MAX - in_flight_cost
-        while self.lines:
-            key, line = next(iter(self.lines.items()))
-            if _present_cost(line[0]) > room:
+        while self.queues:
+            key, queue = next(iter(self.queues.items()))
+            if _current_cost(queue[0]) > room:
                 break
-            while line and (cost := _present_cost(line[0])) <= room:
+            while queue and (cost := _current_cost(queue[0])) <= room:
                 room -= cost
-                taken.append(batch := line.popleft())
+                taken.append(batch := queue.popleft())
                 batch.cost = cost
-            del self.lines[key]
-            if line:
-                self.lines[key] = line
+            del self.queues[key]
+            if queue:
+                self.queues[key] = queue
         return taken
 
     def take_expired(self, now: float) -> list[Batch]:
         """Remove and return the batches whose deadline is not after `now`."""
         expired = [batch for batch in self if batch.deadline <= now]
         if expired:
-            lines = {key: deque(batch for batch in line if batch.deadline > now) for key, line in self.lines.items()}
-            self.lines = {key: line for key, line in lines.items() if line}
+            queues = {
+                key: deque(batch for batch in queue if batch.deadline > now) for key, queue in self.queues.items()
+            }
+            self.queues = {key: queue for key, queue in queues.items() if queue}
         return expired
 
 
-def _present_cost(batch: Batch) -> int:
+def _current_cost(batch: Batch) -> int:
     return batch.cost if batch.growth is None else min(COST_MAX, batch.cost + batch.growth())

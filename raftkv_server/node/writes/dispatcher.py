@@ -104,7 +104,7 @@ class Dispatcher:
         backlog = self._backlog
         if self.byte_window.in_flight or self.byte_window.passing:
             self.byte_window.end(proposal, latency_s, self._deadlines.now())
-        if backlog.queue or backlog.costly.lines:
+        if backlog.queue or backlog.costly.queues:
             self.schedule()
         if latency_s is None:
             return
@@ -162,19 +162,19 @@ class Dispatcher:
                 self._send(self.history_id, take_entry(backlog.queue, now, self._header_bytes))
         elif backlog.queue and self._group_timer is None and backlog.commands < GROUP_COMMANDS:
             self._start_group_timer()
-        if backlog.costly.lines and self._cooldown_timer is None:
+        if backlog.costly.queues and self._cooldown_timer is None:
             self._dispatch_costly(now)
 
     def _dispatch_by_bytes(self, now: float) -> None:
         window, backlog, in_flight = self.byte_window, self._backlog, self._in_flight
-        if hopeless := window.take_hopeless(backlog.queue, now):
+        if hopeless := window.take_expiring(backlog.queue, now):
             report("overload", "writes were refused, as they could not be replicated before their deadline")
             self._refuse(hopeless, Overloaded("this write cannot be replicated in time; retry later"))
         while len(in_flight.proposals) - in_flight.entries_in_doubt < self._window + len(window.passing) and (
             proposal := window.take_next(backlog.queue, now)
         ):
             self._send(self.history_id, proposal)
-        while proposal := window.take_passing(backlog.queue, now):
+        while proposal := window.take_priority_entry(backlog.queue, now):
             self._send(self.history_id, proposal)
 
     def _dispatch_costly(self, now: float) -> None:

@@ -6,7 +6,7 @@ format is proposed only once all members read it. The first one applied raises t
 can no longer open the store after that.
 
 Format 5 also corrects the results of some released operations. Their commands stay the same bytes, so they are never
-refused and retries are recognised. Instead, apply selects their rules by the store's format (`state.form`), which is
+refused and retries are recognised. Instead, apply selects their rules by the store's `state.format_version`, which is
 the same on all members. A node raises the store's format just before the first command whose result would differ.
 
 No request raises the store beyond format 5 as a side effect. A new cluster gets the newest format at once
@@ -30,25 +30,26 @@ _FINISHED_FORMAT: Final = format_of(Op.FORMAT_6)
 
 
 def check_format(
-    machine: StateMachine, members: Callable[[], Sequence[str]], form: int, *, is_finishing: bool = False
+    machine: StateMachine, members: Callable[[], Sequence[str]], format_version: int, *, is_finishing: bool = False
 ) -> None:
-    """Raise Refused or Unavailable unless all `members` can read log entries of data format version `form`.
+    """Raise Refused or Unavailable unless all `members` can read log entries of `format_version`.
 
     The error names the members concerned. Unreachable members count too. From version 6 on, an upgraded cluster must
     also have run `raftkv finish-upgrade`; `is_finishing` exempts that command itself.
     """
-    if machine.state.form < form:
-        check_reports(machine, members, form)
-        if form >= _FINISHED_FORMAT and machine.new_cluster_format < form and not is_finishing:
+    if machine.state.format_version < format_version:
+        check_reports(machine, members, format_version)
+        if format_version >= _FINISHED_FORMAT and machine.new_cluster_format < format_version and not is_finishing:
             raise Refused(
-                f"this request needs format {form}, and the store has format {machine.state.form}: once you are sure "
-                "that you will not go back to an older release, run `raftkv finish-upgrade`",
+                f"this request needs format {format_version}, and the store has format "
+                f"{machine.state.format_version}: once you are sure that you will not go back to an older release, "
+                "run `raftkv finish-upgrade`",
                 code="upgrade_first",
             )
 
 
-def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> None:
-    """Raise Refused or Unavailable unless all `members` have reported that they read data format version `form`.
+def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], format_version: int) -> None:
+    """Raise Refused or Unavailable unless all `members` have reported that they read `format_version`.
 
     Unlike `check_format`, this checks even if the store already has that version.
     """
@@ -56,7 +57,7 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
     if not known:  # the engine has not started; commands queued now will go to all members later
         raise Unavailable("the node does not know the cluster's members yet; retry", code="release_unknown")
     silent = [member for member in known if member not in reports]
-    older = [member for member in known if member in reports and form not in reports[member].formats]
+    older = [member for member in known if member in reports and format_version not in reports[member].formats]
     if older:
         raise Refused(
             f"{_named(older)} running an older release, which does not know this request: upgrade every node first",
@@ -70,11 +71,11 @@ def check_reports(machine: StateMachine, members: Callable[[], Sequence[str]], f
         )
 
 
-def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], form: int) -> bool:
-    """Return whether the store's data format version is below `form`, although all members support `form`."""
+def can_raise_format(machine: StateMachine, members: Callable[[], Sequence[str]], format_version: int) -> bool:
+    """Return whether the store's data format version is below `format_version`, which all members support."""
     with suppress(RequestError):
-        if machine.state.form < form:
-            check_reports(machine, members, form)
+        if machine.state.format_version < format_version:
+            check_reports(machine, members, format_version)
             return True
     return False
 

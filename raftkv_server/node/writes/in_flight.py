@@ -62,7 +62,7 @@ class InFlight:
         self.commands_in_doubt += len(proposal.commands)
         return True
 
-    def list_passed(self) -> list[Proposal]:
+    def list_superseded(self) -> list[Proposal]:
         """Return the proposals whose index or term the state machine has passed without applying them as entries."""
         applied = self.applied
         passed = []
@@ -75,7 +75,7 @@ class InFlight:
     def may_be_in_snapshot(self, proposal: Proposal) -> bool:
         """Return whether a snapshot installed since the proposal was sent may contain it.
 
-        Call this for the proposals that `list_passed` returns. If the result is False, such a proposal is lost.
+        Call this for the proposals that `list_superseded` returns. If the result is False, such a proposal is lost.
         """
         assert proposal.position is not None
         return proposal.position.index <= self.restored_index and proposal.restored_index < self.restored_index

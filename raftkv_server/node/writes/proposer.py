@@ -127,7 +127,7 @@ class Proposer:
             return
         now = self._now()
         if batch.deadline <= now:
-            self._refuse(batch, _too_late())
+            self._refuse(batch, _deadline_error())
             return
         if not always:
             batch.queued_at = now
@@ -155,10 +155,10 @@ class Proposer:
         """Propose the `genesis` command ahead of the queue, which is blocked until that command is applied."""
         sink = FutureSink(self._loop)
         batch = Batch(sink, 0, [command], self._now() + timeout_s)
-        self._backlog.count_in(batch)
+        self._backlog.add_pending(batch)
         self._deadlines.arm(batch.deadline)
         proposal = Proposal([batch], batch.commands, batch.bytes)
-        proposal.again = False
+        proposal.is_retryable = False
         self._send(history_id, proposal)
         return sink.future
 
@@ -168,7 +168,7 @@ class Proposer:
         Until the cluster is bootstrapped, `history_id` is b"" and batches stay queued.
         """
         self._dispatcher.history_id = history_id
-        if self._backlog.queue or self._backlog.costly.lines:
+        if self._backlog.queue or self._backlog.costly.queues:
             self._dispatcher.schedule()
 
     def applied(self, results: Iterable[AppliedEntry], position: Position) -> None:
@@ -183,7 +183,7 @@ class Proposer:
                 continue
             proposal = in_flight.proposals.get(origin.sequence)
             if proposal is not None:
-                latency_s = self._loop.time() - proposal.began
+                latency_s = self._loop.time() - proposal.sent_at
                 self._remove(proposal, latency_s)
                 self._stats.count_applied(proposal, latency_s)
                 proposal.resolve(result.outcomes)
@@ -197,7 +197,7 @@ class Proposer:
         self._in_flight.applied = position
         self._detect_lost()
 
-    def term_changed(self) -> None:
+    def on_term_changed(self) -> None:
         """After a change of Raft term, stop counting earlier proposals against the limit on entries in flight.
 
         They may never be applied. Their callers keep waiting.
@@ -228,9 +228,9 @@ class Proposer:
 
     def _send(self, history_id: bytes, proposal: Proposal) -> None:
         self._in_flight.add(proposal)
-        proposal.began = self._loop.time()
+        proposal.sent_at = self._loop.time()
         if (slow_writes := self._stats.slow_writes) is not None:
-            proposal.totals = slow_writes.sample(proposal.began)
+            proposal.totals = slow_writes.sample(proposal.sent_at)
         origin = new(ProposalId, (self._node_id, self._incarnation, proposal.sequence))
         data = encode_entry(history_id, origin, proposal.commands)
         try:
@@ -271,7 +271,7 @@ class Proposer:
 
     def _remove(self, proposal: Proposal, latency_s: float | None = None) -> None:
         self._in_flight.remove(proposal)
-        self._backlog.count_out(len(proposal.commands), proposal.bytes)
+        self._backlog.remove_pending(len(proposal.commands), proposal.bytes)
         self._dispatcher.on_removed(proposal, latency_s)
 
     # ---------------------------------------------------------------- failures
@@ -282,7 +282,7 @@ class Proposer:
         They are retried if certainly lost, and fail with OutcomeUnknown if an installed snapshot may contain them.
         `in_flight.py` explains the rule.
         """
-        for proposal in reversed(self._in_flight.list_passed()):  # each goes to the head of the queue
+        for proposal in reversed(self._in_flight.list_superseded()):  # each goes to the head of the queue
             if self._in_flight.may_be_in_snapshot(proposal):
                 why = f"the node installed a snapshot that may or may not contain this command; {UNKNOWN_REMEDY}"
                 self._fail(proposal, OutcomeUnknown(why))
@@ -297,9 +297,9 @@ class Proposer:
             return
         batches: list[Batch] = []
         is_transient = error.retryable and error.code not in (Overloaded.code, NoSpace.code)
-        if proposal.again and is_transient and not self._stopping:
+        if proposal.is_retryable and is_transient and not self._stopping:
             self._dispatcher.back_off(backoff_s)
-            batches = proposal.take_back(self._now() + backoff_s + RETRY_BUDGET_MIN_S)
+            batches = proposal.take_retryable(self._now() + backoff_s + RETRY_BUDGET_MIN_S)
         self._fail(proposal, error)
         if batches:
             self._backlog.requeue(batches)
@@ -325,16 +325,16 @@ class Proposer:
     def _refuse_queued(self, batches: list[Batch], error: RequestError) -> None:
         self._stats.log_if_slow(batches, error.outcome)
         for batch in batches:
-            self._backlog.count_out(len(batch.commands), batch.bytes)
+            self._backlog.remove_pending(len(batch.commands), batch.bytes)
             self._refuse(batch, error)
 
     def _expire(self) -> None:
         """Fail all commands whose deadline has passed, and set the timer for the next deadline."""
         backlog, now = self._backlog, self._now()
         if expired := backlog.take_expired(now):
-            self._refuse_queued(expired, _too_late())
+            self._refuse_queued(expired, _deadline_error())
         if expired := backlog.costly.take_expired(now):
-            self._refuse_queued(expired, _too_late())
+            self._refuse_queued(expired, _deadline_error())
             self._dispatcher.schedule()  # another costly batch may be next now
         deadlines = [batch.deadline for batch in (*backlog.queue, *backlog.costly)]
         for proposal in list(self._in_flight.proposals.values()):
@@ -355,5 +355,5 @@ class Proposer:
         return deadlines
 
 
-def _too_late() -> Unavailable:
+def _deadline_error() -> Unavailable:
     return Unavailable("the deadline passed before the command could be proposed; retry later")

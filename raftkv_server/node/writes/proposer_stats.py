@@ -54,6 +54,6 @@ class ProposerStats:
                 if proposal is None:
                     slow_writes.report(outcome, commands, duration_s)
                 else:
-                    engine_s = self._loop.time() - proposal.began
+                    engine_s = self._loop.time() - proposal.sent_at
                     slow_writes.report(outcome, commands, duration_s, engine_s, proposal.totals)
                 return

@@ -25,4 +25,4 @@ def recall(machine: StateMachine, command: bytes) -> Outcome | None:
     sequence = decoded.sequence or machine.idempotency.sequence_of(key)
     if not machine.remembers(key, sequence):
         return None
-    return machine.idempotency.answer(key, decoded.data, machine.settings, sequence=sequence)
+    return machine.idempotency.check_retry(key, decoded.data, machine.settings, sequence=sequence)

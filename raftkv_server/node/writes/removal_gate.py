@@ -172,7 +172,7 @@ class RemovalGate:
         self, batch: Batch, operation: TypedOperation, forward: Forward, was_applied: Callable[[], bool]
     ) -> None:
         if not isinstance(operation, Expire) and not await catch_up(self._barrier, batch.deadline, self._now):
-            raise _too_late()
+            raise _deadline_error()
         keys_max = max(SMALL_KEYS_MAX, self._budget // _BUDGET_BYTES_PER_SMALL_KEY)
         fit = await self._measure(operation, ONE_KEY_BYTES_MAX, keys_max)
         if fit.is_whole:
@@ -197,7 +197,7 @@ class RemovalGate:
         try:
             await asyncio.wait_for(waiting, deadline - self._now())
         except asyncio.TimeoutError:
-            raise _too_late() from None
+            raise _deadline_error() from None
 
     async def _join_group(self, group: _Group, batch: Batch, size_bytes: int) -> None:
         """Count the `size_bytes` of disk space that a small delete needs against the budget shared by `group`.
@@ -219,7 +219,7 @@ class RemovalGate:
         """
         await self._wait_for_space(batch.deadline)
         budget = self._budget
-        can_split = isinstance(operation, Expire) and self._machine.state.form >= ExpirePart.form
+        can_split = isinstance(operation, Expire) and self._machine.state.format_version >= ExpirePart.format_version
         bytes_max = budget // _EXHAUSTED_SHARE if can_split and self._space.is_exhausted() else budget
         fit = await self._measure(operation, bytes_max, WIDE_KEYS_MAX)
         if fit.is_whole or was_applied():
@@ -239,7 +239,7 @@ class RemovalGate:
             if not self._space.is_reclaiming():
                 return
             if self._now() >= deadline:
-                raise _too_late()
+                raise _deadline_error()
             self._space.compact()
             await asyncio.sleep(_RECLAIM_POLL_S)
 
@@ -270,7 +270,7 @@ class RemovalGate:
         self._step_rows = 0
 
 
-def _too_late() -> Unavailable:
+def _deadline_error() -> Unavailable:
     return Unavailable("the deadline passed before the removal could be checked against the free space; retry later")
 
 

@@ -15,7 +15,7 @@ from raftkv_core import commands
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.limits import TIME_MS_MAX
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.fsm.times import TIMES_FORM
+from raftkv_server.fsm.times import TIMES_FORMAT
 from raftkv_server.node.writes.own_commands import OwnCommands, Propose
 
 __all__ = ["Timekeeper"]
@@ -39,8 +39,8 @@ The oldest member decides the version: for example, 5 for release 0.1.3, 6 for 0
 class Timekeeper:
     """Proposes wall-clock timestamps for recent revisions.
 
-    Call `poll` several times a second, and on followers after each `wait_for_lead`, because a new leader timestamps
-    the previous leader's last changes.
+    Call `poll` several times a second, and on followers after each `wait_for_role_change`, because a new leader
+    timestamps the previous leader's last changes.
     """
 
     def __init__(
@@ -75,14 +75,14 @@ class Timekeeper:
         self._due_s = -inf
 
     def on_leadership(self, leads: bool) -> None:
-        """Record whether this node is the leader, and wake `wait_for_lead`.
+        """Record whether this node is the leader, and wake `wait_for_role_change`.
 
         Call on each change of role, term or leader.
         """
         self.leads = leads
         self._waiting.set()
 
-    async def wait_for_lead(self) -> None:
+    async def wait_for_role_change(self) -> None:
         """Return at the next change of leadership, or when a follower should poll again."""
         self._waiting.clear()
         timer = asyncio.get_running_loop().call_later(INTERVAL_S / 2, self._waiting.set)
@@ -95,7 +95,7 @@ class Timekeeper:
     def poll(self, *, is_stopping: bool = False) -> None:
         """Propose a timestamp for new revisions when it is due, or at once if `is_stopping`."""
         machine = self._machine
-        has_times = machine.state.form >= TIMES_FORM
+        has_times = machine.state.format_version >= TIMES_FORMAT
         if self._is_replaying or not (has_times or machine.new_cluster_format in _RAISING):
             self._unseen, self._seen = machine.revision, -1
             self._is_replaying = machine.applied.index < self.replay_index
@@ -105,9 +105,9 @@ class Timekeeper:
             self._seen, self._seen_s = machine.revision, self._now_s()
         if not self.leads or self._commands.in_flight or not machine.accepts_commands:
             return
-        form = machine.new_cluster_format
-        if form > machine.state.form and form in _RAISING and self._can_raise_format(form):
-            self._commands.send(_RAISING[form]())
+        target = machine.new_cluster_format
+        if target > machine.state.format_version and target in _RAISING and self._can_raise_format(target):
+            self._commands.send(_RAISING[target]())
         elif (
             has_times
             and self._seen > machine.times.revision

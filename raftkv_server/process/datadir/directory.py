@@ -86,8 +86,8 @@ class DataDirectory(Layout):
             if config.node.auto_join and not layout.holds_data():
                 data.begin_joining()
             if identity != read_identity(layout):
-                layout.with_room(layout.identity_file, data._write_identity)
-            layout.with_room(layout.pid_file, lambda: note_pid(layout.pid_file))
+                layout.write_using_reserve(layout.identity_file, data._write_identity)
+            layout.write_using_reserve(layout.pid_file, lambda: note_pid(layout.pid_file))
         except BaseException:
             if restoring:
                 layout.forget()
@@ -131,10 +131,10 @@ class DataDirectory(Layout):
         if self.joining_file.exists():
             _remove(self.joining_file)
 
-    def end_beginning(self) -> None:
-        """Remove the bootstrap marker written by `ask_to_begin`, so that it takes effect only once."""
-        if self.beginning_file.exists():
-            _remove(self.beginning_file)
+    def clear_bootstrap_request(self) -> None:
+        """Remove the bootstrap marker written by `request_bootstrap`, so that it takes effect only once."""
+        if self.bootstrap_request_file.exists():
+            _remove(self.bootstrap_request_file)
 
     def mark_overtaken(self, address: str) -> None:
         """Record that this restored node found a running cluster at `address`; see `refuse_if_overtaken`.

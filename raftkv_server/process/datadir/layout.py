@@ -45,7 +45,7 @@ class Layout:
         self.damaged = self.path / "damaged"
         self.unrestored_file = self.path / "unrestored"
         self.joining_file = self.path / "joining"
-        self.beginning_file = self.path / "beginning"
+        self.bootstrap_request_file = self.path / "beginning"
         self.overtaken_file = self.path / "overtaken"
         self.recovery_file = self.path / "recovering"
         self.migration_file = self.path / "migrating"
@@ -58,7 +58,7 @@ class Layout:
         self.resolved_file = self.run / "resolved.json"
         self.socket_file = self.run / "socket"
         self.crashes_file = self.run / "crashes"
-        self.hiding_file = self.run / "hiding"
+        self.unreadable_tables_file = self.run / "hiding"
         self.clock_file = self.run / "clock"
         self.pid_file = self.run / "node.pid"
         self.transfer_file = self.run / "transferred"
@@ -72,10 +72,10 @@ class Layout:
                 f"no node runs on {self.path}; unless it is starting, run: raftkv serve CONFIG", code="node_away"
             ) from None
 
-    def read_hiding(self) -> list[str]:
+    def read_unreadable_tables(self) -> list[str]:
         """Return the tables in which the node has found rows lost to corruption."""
         with suppress(FileNotFoundError):
-            return self.hiding_file.read_text("utf-8", "replace").split()
+            return self.unreadable_tables_file.read_text("utf-8", "replace").split()
         return []
 
     def lock_holder(self) -> str:
@@ -94,9 +94,9 @@ class Layout:
 
     def write_running(self, path: Path, data: bytes) -> None:
         """Write a small file. If the disk is full, release the log's reserved space first. Raises DirectoryFull."""
-        self.with_room(path, lambda: write_file(path, data))
+        self.write_using_reserve(path, lambda: write_file(path, data))
 
-    def with_room(self, path: Path, write: Callable[[], None]) -> None:
+    def write_using_reserve(self, path: Path, write: Callable[[], None]) -> None:
         """Call `write` to create `path`; if the disk is full, release the log's reserved space and retry."""
         for is_last in (False, True):
             try:
@@ -122,13 +122,13 @@ class Layout:
         """Return whether the node has been a member. Only meaningful for one with `node.join_addr`."""
         return self.holds_data() and not self.joining_file.exists()
 
-    def ask_to_begin(self) -> None:
+    def request_bootstrap(self) -> None:
         """Write the marker that lets a `node.auto_join` node bootstrap a cluster, now or at its next start.
 
         Raises OSError.
         """
         make_folder(self.path)
-        write_file(self.beginning_file, b"raftkv begin\n")
+        write_file(self.bootstrap_request_file, b"raftkv begin\n")
 
     def refuse_if_overtaken(self) -> None:
         """Raise DataDirectoryError if this restored node has ever found another cluster, which may now be down."""

@@ -59,7 +59,7 @@ class DirectoryLock:
             lock = cls((guard, file), owner)
             lock._restore_ownership()  # now too, so that the next command still finds the owner if this one is killed
             if layout.identity_file.exists() or read_pid(file) is not None:  # otherwise the file is not RaftKV's
-                layout.with_room(layout.lock_file, lambda: write_pid(file))
+                layout.write_using_reserve(layout.lock_file, lambda: write_pid(file))
             undo.pop_all()
         return lock
 
@@ -103,7 +103,7 @@ class DirectoryLock:
         if (owner := self._owner) is None:
             return
         try:
-            owner.give_back()
+            owner.restore_ownership()
         except OSError as error:
             raise DataDirectoryError(
                 f"{owner.top} belongs to user {owner.uid}, and root cannot leave its files to that user: "

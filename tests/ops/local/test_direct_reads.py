@@ -61,7 +61,7 @@ def test_a_bad_checksum_fails_both_ways(tmp_path: Path, monkeypatch: pytest.Monk
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.put("key", "")
         node = db._operations.nodes.local._shared.store._host.node  # type: ignore[union-attr]
-        wait_for(lambda: node._runtime.parts.machine.state.form >= checksums.CHECKSUMS_FORMAT, "checksums")
+        wait_for(lambda: node._runtime.parts.machine.state.format_version >= checksums.CHECKSUMS_FORMAT, "checksums")
         db.put("key", "precious")
         wait_for(lambda: direct(db, b"key"), "a direct get")
         digest = vars(checksums)["xxh3_64_digest"]

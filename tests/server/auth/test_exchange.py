@@ -156,15 +156,15 @@ async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch
         assert await access.door(names=True).exchange(b"job") == made
 
 
-@pytest.mark.parametrize("form", [7, 8])
-async def test_an_exchange_records_its_origin_only_in_format_8(teams, form):
+@pytest.mark.parametrize("format_version", [7, 8])
+async def test_an_exchange_records_its_origin_only_in_format_8(teams, format_version):
     """It never raises the format. The name of a sign-in without issuers stands for the issuer."""
-    teams.store.apply(getattr(commands, f"format_{form}")())
+    teams.store.apply(getattr(commands, f"format_{format_version}")())
     async with access_with(teams, mine=jobs()) as access:
         await access.door(names=True).exchange(b"job")
     token = (await teams.names.list())["names"][-1]["tokens"][-1]
-    assert (token.get("issuer"), token.get("person")) == (("mine", "job 7") if form == 8 else (None, None))
-    assert (await teams.store.status())["format"] == form
+    assert (token.get("issuer"), token.get("person")) == (("mine", "job 7") if format_version == 8 else (None, None))
+    assert (await teams.store.status())["format"] == format_version
 
 
 async def test_tokens_of_an_issuer_that_is_gone_are_reported_until_they_are_revoked(teams):

@@ -92,7 +92,7 @@ async def test_events_do_not_overtake_a_revocation(teams, read, monkeypatch):
     await teams.names.add_role("all", read=["*"])
     await teams.names.grant_role("all", "red")
     blue = await teams.add("blue", read=["*"])
-    monkeypatch.setattr(teams.store._users, "answer_now", lambda: None)
+    monkeypatch.setattr(teams.store._users, "complete_long_polls", lambda: None)
     teams.store.apply(c.role_revoke("all", "red"))
     teams.store.apply(c.put(b"secret", b""))
     refusal, page = await asyncio.gather(read(teams.red), read(blue), return_exceptions=True)
@@ -114,7 +114,7 @@ READS = {
 async def test_reads_do_not_overtake_a_revocation(teams, read, monkeypatch):
     """The same holds for a read, which may have waited for the node to catch up."""
     reader = await teams.add("reader", read=["*"])
-    monkeypatch.setattr(teams.store._users, "answer_now", lambda: None)
+    monkeypatch.setattr(teams.store._users, "complete_long_polls", lambda: None)
     teams.store.apply(c.name_remove("reader", read=["*"]))
     teams.store.apply(c.put(b"secret", b""))
     with pytest.raises(Forbidden):
@@ -128,7 +128,7 @@ async def test_a_new_holder_does_not_overtake_a_revocation(teams, monkeypatch):
     claims = reader.claims(b"locks")
     observing = asyncio.ensure_future(claims.changed("blue", 0, 60))
     await until(lambda: len(teams.access._users.guards) == 1)
-    monkeypatch.setattr(teams.store._users, "answer_now", lambda: None)
+    monkeypatch.setattr(teams.store._users, "complete_long_polls", lambda: None)
     teams.store.apply(c.name_remove("reader", read=["*"]))
     teams.store.apply(c.txn([], [c.op_put(b"locks/blue/7", b"{}", lease=7, ttl_ms=60_000)]))
     with pytest.raises(Forbidden):

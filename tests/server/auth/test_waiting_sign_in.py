@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_core import InvalidRequest, Unavailable
 from raftkv_server.auth import SignInPending, waiting_sign_in
-from raftkv_server.auth.waiting_sign_in import ASK_AGAIN_S, ASKING_MAX, KEEP_S, WaitingSignIn
+from raftkv_server.auth.waiting_sign_in import KEEP_S, PENDING_QUERIES_MAX, REVALIDATE_S, WaitingSignIn
 from tests.server.auth.sign_ins import Table, later
 
 
@@ -47,7 +47,7 @@ async def test_concurrent_requests_share_one_lookup(issuer):
 async def test_cached_result_survives_only_a_short_outage(issuer):
     """After that the client is told to retry, not that its token is wrong."""
     identity = await issuer.answer(b"good")
-    issuer.table[b"good"], issuer.now = OSError(), ASK_AGAIN_S
+    issuer.table[b"good"], issuer.now = OSError(), REVALIDATE_S
     for _before_and_after in range(2):
         assert issuer.cache.identify(b"good") == identity
         await asyncio.gather(*issuer.cache.asking.values())
@@ -63,8 +63,8 @@ async def test_unknown_tokens_do_not_block_known_tokens(issuer, monkeypatch):
         hurried.setattr(waiting_sign_in, "TIMEOUT_S", 0.001)
         with pytest.raises(Unavailable, match="did not answer"):
             await issuer.answer(b"slow")
-    for number in range(2 * ASKING_MAX):
+    for number in range(2 * PENDING_QUERIES_MAX):
         with pytest.raises(Unavailable):
             issuer.cache.identify(b"slow%d" % number)
     issuer.now = KEEP_S
-    assert (len(issuer.cache.asking), await issuer.answer(b"good")) == (ASKING_MAX, identity)
+    assert (len(issuer.cache.asking), await issuer.answer(b"good")) == (PENDING_QUERIES_MAX, identity)

@@ -111,4 +111,4 @@ def test_the_format_travels_with_the_data(begun: Node) -> None:
     begun.commit()
     begun.restart()
     begun.install(begun.stream())
-    assert begun.machine.state.form == 5
+    assert begun.machine.state.format_version == 5

@@ -79,7 +79,7 @@ def test_after_a_seal_only_the_position_moves(begun: Node, command: bytes) -> No
     assert (outcome.status, outcome.revision, outcome.replayed) == (Status.SEALED, begun.machine.revision, False)
     assert "raftkv migrate" in outcome.payload
     assert (logical(Pending(begun.machine)), begun.machine.digest, begun.machine.digest_local) == before
-    assert begun.machine.take_checks() == []
+    assert begun.machine.take_digest_reports() == []
     begun.apply(Entry(begun.next_index, 4, EntryKind.NOOP, b""))
     begun.machine.set_engine_state(b"members", position(begun.next_index, 5))
     begun.apply(Entry(begun.next_index, 5, EntryKind.CONFIG, b"members"))

@@ -108,7 +108,7 @@ def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) ->
 def test_no_older_release_opens_what_came_as_a_turn(begun: Node) -> None:
     """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
-    assert begun.machine.state.form == 3
+    assert begun.machine.state.format_version == 3
 
 
 def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:

@@ -111,12 +111,12 @@ def test_one_byte_more_needs_raised_limits(begun: Node, sizes: int, makers: Any,
         return {begun.do(make(most[:length]))[0].status for make in makers}
 
     assert (statuses(usual), statuses(usual + 1)) == ({Status.OK}, {Status.INVALID})
-    assert begun.machine.state.form < 5
+    assert begun.machine.state.format_version < 5
     begun.do(c.raise_limits(ALL_SIZES ^ sizes))
     assert statuses(usual + 1) == {Status.INVALID}
     begun.do(c.raise_limits(sizes))
     assert statuses(usual + 1) == statuses(len(most)) == {Status.OK}
-    assert begun.machine.state.form == 5
+    assert begun.machine.state.format_version == 5
 
 
 @pytest.mark.long

@@ -388,8 +388,8 @@ def test_what_members_say_of_their_digests_is_handed_on_once(begun: Node) -> Non
     begun.do(commands.put(b"a", b"1"))
     revision = begun.machine.revision
     begun.do(commands.check("n1", 1_024, (1, 2)), commands.check("n2", 1_024, (1, 3)))
-    assert begun.machine.take_checks() == [Check("n1", 1_024, (1, 2)), Check("n2", 1_024, (1, 3))]
-    assert begun.machine.take_checks() == []
+    assert begun.machine.take_digest_reports() == [Check("n1", 1_024, (1, 2)), Check("n2", 1_024, (1, 3))]
+    assert begun.machine.take_digest_reports() == []
     assert begun.machine.revision == revision
 
 

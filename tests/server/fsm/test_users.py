@@ -57,11 +57,11 @@ def test_a_store_keeps_its_format_until_a_name_is_made(begun):
     """A refused change or command does not raise it. A token that expires needs the next one."""
     refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
     assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
-    assert (begun.machine.state.form, begun.machine.users.row) == (2, b"")
+    assert (begun.machine.state.format_version, begun.machine.users.row) == (2, b"")
     begun.do(*TEAMS)
-    assert begun.machine.state.form == 4
+    assert begun.machine.state.format_version == 4
     begun.do(c.name_add("red", digest=b"t" * 32, expires_s=1))
-    assert begun.machine.state.form == 5
+    assert begun.machine.state.format_version == 5
 
 
 def test_limits_need_format_6_and_outlast_other_changes(begun):
@@ -70,7 +70,10 @@ def test_limits_need_format_6_and_outlast_other_changes(begun):
         *TEAMS, c.name_limit("red", {"reads": 9, "writes": 5}), c.name_limit("red", {"reads": None, "leases": 0})
     )
     begun.do(c.name_add("red", read=["a"]), c.name_remove("red", read=["a"]))
-    assert (begun.machine.state.form, begun.machine.users.limits) == (6, {"red": {"writes": 5, "leases": 0}})
+    assert (begun.machine.state.format_version, begun.machine.users.limits) == (
+        6,
+        {"red": {"writes": 5, "leases": 0}},
+    )
     outcomes = begun.do(c.name_add("red", admin=True), c.name_limit("green", {"reads": 1}))
     assert (begun.machine.users.limits, outcomes[1].status) == ({}, Status.NO_SUCH_NAME)
 

@@ -268,7 +268,7 @@ def test_names_do_not_touch_each_other() -> None:
         held = [await claim(claims, name, wait_s=0) for name in names]
         assert len({each.key for each in held}) == len(names)
         for name, each in zip(names, held, strict=True):
-            assert [standing.lease for standing in await claims.standing(name)] == [each.lease]
+            assert [claim.lease for claim in await claims.standing(name)] == [each.lease]
         for wrong in ("", "x" * 4_096):
             with pytest.raises(InvalidRequest):
                 await claim(claims, wrong)

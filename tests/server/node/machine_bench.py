@@ -16,7 +16,7 @@ from raftkv_server.node.faults import Blame
 from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.incoming_copy import IncomingCopy
+from raftkv_server.node.storage.incoming_copy import SnapshotReceiver
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.process.observability import get_logger
@@ -60,7 +60,7 @@ class Bench:
             self.proposer,
             WatchRegistry(0, lambda: self.state.revision, self.committer.commit_soon),
             begin_snapshot=lambda read: SnapshotSender.begin(read, SenderLimits(directory, directory, 60.0)),
-            incoming=IncomingCopy("node1", low_bytes=0, free=lambda: 1 << 40, used=int, now=float, logger=None),
+            incoming=SnapshotReceiver("node1", low_bytes=0, free=lambda: 1 << 40, used=int, now=float, logger=None),
             thread=one_thread,
             on_epoch=lambda cluster, history: self.histories.append((cluster, history)),
             on_role=lambda role, term, leader: self.roles.append((role, term, leader)),

@@ -23,7 +23,7 @@ from raftkv_server.node.damage.copies import TIMEOUT_S, Readability
 from raftkv_server.node.damage.files import LOST, RepairFiles
 from raftkv_server.node.damage.repair import Repair
 from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
-from raftkv_server.node.damage.stand_in import StandInMachine
+from raftkv_server.node.damage.stand_in import PlaceholderMachine
 from raftkv_server.node.damage.write_gate import WriteGate
 from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.process.datadir import Layout
@@ -59,7 +59,7 @@ async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
         scrub.damage = scrub.miscount = passes.pop(0)
 
     def count(census, _txn):
-        census._end_table(is_hiding=True)
+        census._end_table(is_unreadable=True)
 
     with mock.patch.object(Scrub, "step", step), mock.patch.object(Census, "step", count):
         tasks = [asyncio.ensure_future(each.run()) for each in (repair, scrubber)]
@@ -132,7 +132,7 @@ def test_repair_waits_for_other_repairs_and_is_undone_without_a_source(virtual, 
 def test_repair_snapshot_must_lie_within_the_log():
     """Entries of an earlier term count only once they are known to be committed."""
     log = SurvivingLog(True, 11, Position(30, 3), None, base=Position(10, 1))
-    machine = StandInMachine(mock.Mock(), log, None)
+    machine = PlaceholderMachine(mock.Mock(), log, None)
     labels = [Position(9, 1), Position(10, 1), Position(20, 2), Position(30, 3), Position(30, 4), Position(31, 3)]
     assert [label for label in labels if machine.continues(label)] == [(10, 1), (30, 3)]
     machine.advance(20, 2)
@@ -164,16 +164,16 @@ def test_rows_count_as_hidden_only_while_the_store_is_corrupt(virtual, tmp_path,
         others = [peer(damage="too")]
         async with running(tmp_path, ["same", "same", ""], others) as (repair, _restart):
             scrubber = repair.scrubber
-            assert "kv" in scrubber.census.hiding
+            assert "kv" in scrubber.census.unreadable_tables
             if cause == "bug":
                 others[0] = peer(damage="too", miscount="same")
             elif cause == "snapshot":
                 scrubber._storage.generation = 2
             else:
                 scrubber.request()
-            scrubber.note_store()
+            scrubber.check_store_replaced()
             await asyncio.sleep(60)
-            assert not scrubber.census.hiding
+            assert not scrubber.census.unreadable_tables
 
     virtual(work())
 

@@ -41,11 +41,11 @@ def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: 
             machine = node.parts.machine
             node.parts.writes.advertiser.poll()
             await store.propose(commands.put(b"a", b""))
-            assert (await store.client_urls("etcd"), machine.state.form) == ({}, 2)
+            assert (await store.client_urls("etcd"), machine.state.format_version) == ({}, 2)
             with pytest.raises(InvalidRequest, match="printable"):
                 await store.advertise("etcd", ["http://a\n"])
             await store.advertise("etcd", URLS)
-            await until(lambda: machine.state.form == 4)
+            await until(lambda: machine.state.format_version == 4)
             await node.parts.proposer.propose(commands.report("node1", [1, 3, 4, 5], low_space=False), 60.0)
             assert machine.members["node1"].urls == {"etcd": tuple(URLS)}
             assert await store.client_urls("etcd") == {"node1": URLS}
@@ -67,7 +67,7 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
                 await until(lambda: "node1" in machine.members and 4 not in machine.members["node1"].formats)
                 await node.store.advertise("etcd", URLS)
                 await node.store.propose(commands.put(b"a", b""))
-                assert machine.state.form == 2
+                assert machine.state.format_version == 2
             node.parts.writes.space.poll()
             await until(lambda: machine.members["node1"].urls)
         async with start_node() as node:
@@ -83,12 +83,12 @@ def test_older_members_get_no_prefixes(run: Run, start_node: Any, monkeypatch: p
         async with start_node() as node:
             monkeypatch.setattr("raftkv_server.rates.ledger.WINDOW_S", 3_600)
             await node.store.tell_use(1, [Use("red", "", {"red/secret/": [1, 2, 3]})])
-            assert node.parts.status.examined()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
+            assert node.parts.status.for_cluster_query()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
             monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))
             node.parts.writes.space.poll()
             members = node.parts.machine.members
             await until(lambda: "node1" in members and 6 not in members["node1"].formats)
-            assert node.parts.status.examined()["usage"][0][2] == {"": [1, 2, 3]}
+            assert node.parts.status.for_cluster_query()["usage"][0][2] == {"": [1, 2, 3]}
 
     run(work())
 

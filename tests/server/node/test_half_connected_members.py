@@ -10,7 +10,7 @@ from raftkv_core import commands
 from raftkv_core.config import NodeSettings
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member
-from raftkv_server.node.damage.copies import ask_health
+from raftkv_server.node.damage.copies import query_health
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.leadership import Leadership
@@ -163,10 +163,10 @@ def test_member_relays_a_report(run, start_node):
         async with start_node() as node:
             service = node.parts.damage.member_service
             peer = Mock(ask_member=lambda _id, request, _s: service.answer(request))
-            assert await ask_health(peer, "stranger", 1, via="node1") == HealthReport()
+            assert await query_health(peer, "stranger", 1, via="node1") == HealthReport()
             service.health_of = AsyncMock(side_effect={"b": STARVED}.get)
-            assert await ask_health(peer, "b", 1, via="node1") == STARVED
-            assert await ask_health(peer, "down", 1, via="node1") == HealthReport()
+            assert await query_health(peer, "b", 1, via="node1") == STARVED
+            assert await query_health(peer, "down", 1, via="node1") == HealthReport()
 
     run(scenario())
 
@@ -179,10 +179,10 @@ def test_observer_is_asked_for_its_report(run, start_node, monkeypatch):
             parts = node.parts
             with monkeypatch.context() as patched:
                 patched.setattr(type(parts.engine), "ask_member", AsyncMock())
-                patched.setattr("raftkv_server.node.assembly.consensus.ask_health", AsyncMock(return_value=STARVED))
+                patched.setattr("raftkv_server.node.assembly.consensus.query_health", AsyncMock(return_value=STARVED))
                 patched.setitem(parts.machine.members, "observer", Mock(formats=[8]))
-                assert await parts.consensus.ask_health("observer") == STARVED
-                assert parts.consensus.askable_ids() == []
+                assert await parts.consensus.query_health("observer") == STARVED
+                assert parts.consensus.queryable_ids() == []
 
     run(scenario())
 

@@ -10,7 +10,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusStatus, Member
 from raftkv_server.auth.checks import NoChecks
 from raftkv_server.frontend import worker
-from raftkv_server.node.damage.copies import ask_health
+from raftkv_server.node.damage.copies import query_health
 from raftkv_server.node.health.facts import FactCollector, Sample
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.report import HealthReport
@@ -129,7 +129,7 @@ def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layo
                 )
                 assert "impaired" in [finding["check"] for finding in status["findings"]]
                 peer = Mock(ask_member=lambda _id, request, _s: node.parts.damage.member_service.answer(request))
-                report = await ask_health(peer, "node1", 1)
+                report = await query_health(peer, "node1", 1)
                 assert (report.impairment, report.can_lead) == (impairment, False)
                 assert len(msgspec.msgpack.encode(report)) < 500
             node.parts.reads.health.poll()
@@ -143,7 +143,7 @@ def test_member_without_entries_ends_waits_and_stays_ready(run, start_node, layo
 def test_older_member_is_unknown(run):
     """Release 0.1.7 refuses the request for a report."""
     engine = Mock(ask_member=AsyncMock(return_value=msgspec.msgpack.encode([b"", "Invalid value 'health'"])))
-    assert not run(ask_health(engine, "b", 1)).is_known
+    assert not run(query_health(engine, "b", 1)).is_known
 
 
 def test_impairment_is_reported_when_the_status_is_too_large_to_arrive(run):
@@ -165,6 +165,6 @@ def test_failing_status_gives_an_unknown_report(run, start_node, monkeypatch):
             peer = Mock(ask_member=lambda _id, request, _s: node.parts.damage.member_service.answer(request))
             with monkeypatch.context() as patched:
                 patched.setattr(node.parts.status, "findings", Mock(side_effect=OSError("too many open files")))
-                assert await ask_health(peer, "node1", 1) == HealthReport()
+                assert await query_health(peer, "node1", 1) == HealthReport()
 
     run(scenario())

@@ -323,7 +323,7 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
         config = joining(config_of(tmp_path), await member.start())
         config.consensus.name, config.node.bootstrap, config.node.auto_join = "pysyncobj", False, True
         with DataDirectory.open(config, environ={}) as data:
-            data.ask_to_begin()
+            data.request_bootstrap()
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             starting = asyncio.ensure_future(node.start(listening.set))
             await until(lambda: member.requests)
@@ -370,13 +370,13 @@ def test_a_begin_during_the_start_is_kept(
         with DataDirectory.open(config, environ={}) as data:
 
             async def look_too_early(_parts: ConsensusParts) -> None:
-                data.ask_to_begin()
+                data.request_bootstrap()
 
             monkeypatch.setattr(ConsensusParts, "bootstrap_if_configured", look_too_early)
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             await node.start()
             await node.stop()
-            assert data.beginning_file.exists()
+            assert data.bootstrap_request_file.exists()
 
     run(work())
 

@@ -35,7 +35,7 @@ def test_a_quota_from_its_upgrade_to_its_warning(
             await store.propose(c.format_5())
             with pytest.raises(Refused, match="raftkv finish-upgrade"):
                 await store.propose(c.quota_set(b"r/", keys_max=10))
-            assert (await store.quotas(), machine.state.form) == ([], 5)
+            assert (await store.quotas(), machine.state.format_version) == ([], 5)
             await store.propose(c.format_6())
             with pytest.raises(InvalidRequest, match="reserved for nodes"):
                 await store.propose(c.quota_count(b"r/"))

@@ -119,7 +119,7 @@ def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeyp
         }
         for path, summary in faults.items():
             (tmp_path / path).rename(tmp_path / "away")
-            monkeypatch.setattr(restart_check, "REMEMBERED_S", 0.5)
+            monkeypatch.setattr(restart_check, "CACHE_S", 0.5)
             while summary not in (found := await look()):
                 assert "could not check" not in found
                 await asyncio.sleep(0.05)

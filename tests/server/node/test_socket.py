@@ -122,7 +122,7 @@ def test_a_transport_shows_its_figures_in_the_status(run: Run, connected: Any) -
             figures = (await store.status())["figures"]
             assert figures["transports"] == {"lines": {"requests_total": 2}, "other": {"connections": 3}}
             assert figures["proposer"]
-            for_other_members = node.parts.status.examined()["figures"]
+            for_other_members = node.parts.status.for_cluster_query()["figures"]
             assert for_other_members["transports"] == figures["transports"]
 
     run(work())
@@ -418,7 +418,7 @@ def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected
             waiting = asyncio.ensure_future(anext(store.watch(0, is_patient=False)))
             await until(lambda: bool(node.parts.state.watched.ranges))
             cut(node)
-            for waits in (waiting, store._client.news.reached(1)):
+            for waits in (waiting, store._client.notifier.reached(1)):
                 with pytest.raises(Unavailable) as error:
                     await waits
                 assert error.value.code == "node_away"
@@ -742,7 +742,7 @@ def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, conn
 
     async def work() -> None:
         async with connected() as (node, store):
-            wait = asyncio.ensure_future(store._client.news.reached(20))
+            wait = asyncio.ensure_future(store._client.notifier.reached(20))
             await until(lambda: node.parts.state.notifier.watched)
             [connection] = node.parts.server.connections
             connection.pause_writing()

@@ -255,10 +255,10 @@ def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     if failures < 2:
-        layout.with_room(layout.pid_file, write)
+        layout.write_using_reserve(layout.pid_file, write)
     else:
         with pytest.raises(DirectoryFull, match=r"no space left for .*node\.pid; free some space"):
-            layout.with_room(layout.pid_file, write)
+            layout.write_using_reserve(layout.pid_file, write)
     assert reserved == [True, False, False][: min(failures + 1, 2)]
 
 

@@ -52,6 +52,6 @@ def test_a_fork_ends_like_an_interpreter(tmp_path: Path) -> None:
 
 def test_an_unknown_python_starts_new_interpreters(monkeypatch) -> None:
     """Its private calls may have changed."""
-    monkeypatch.setattr(forks, "holds_more", lambda _own: False)
+    monkeypatch.setattr(forks, "is_fork_unsafe", lambda _own: False)
     monkeypatch.setattr(forks, "NEWEST_KNOWN_PYTHON", (3, sys.version_info.minor - 1))
     assert not forks.preload(None)  # it returns before it reads the configuration

@@ -125,7 +125,7 @@ def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig):
 @pytest.mark.parametrize("then", ["pass", "task.cancel(); loop.run_until_complete(asyncio.wait([task]))"])
 def test_a_plugin_may_stop_its_loop_or_close_its_store(rig, then):
     """A plugin's own program is not killed while its event loop does not run."""
-    rig.start("loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.start("loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())")
     rig.tell("loop.run_until_complete(asyncio.sleep(0))")
     assert rig.checks_until_kill(2) is None
     assert rig.child.pid in rig.table.silent
@@ -145,7 +145,9 @@ def test_the_kernel_shows_sleep_and_work(rig):
 
 def test_an_endless_loop_in_the_first_second_is_no_start(rig):
     """A service that loops as soon as its event loop has turned is killed."""
-    rig.start("start_heartbeat('service'); loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.start(
+        "start_heartbeat('service'); loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())"
+    )
     rig.tell("loop.run_until_complete(asyncio.sleep(0))")
     assert rig.checks_until_kill(computed_s=1.0) is not None
 
@@ -162,7 +164,7 @@ def test_freed_memory_does_not_hide_progress(rig):
 
 def test_a_plugin_may_stop_its_loop_in_another_thread(rig):
     """A threaded program that runs its event loop only during requests is not killed while it is idle."""
-    rig.start("import threading; loop = asyncio.new_event_loop(); task = loop.create_task(keep_beating())")
+    rig.start("import threading; loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())")
     rig.tell("request = threading.Thread(target=loop.run_until_complete, args=[asyncio.sleep(0)])")
     rig.tell("request.start(); request.join()")
     rig.tell("for each in threading.enumerate()[1:]: each.join()")

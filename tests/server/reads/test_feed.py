@@ -122,7 +122,7 @@ class World:
             await asyncio.sleep(self.delay_s())
             if is_due:
                 self.shown, self.compacted = revision, compacted
-                self.watched.shown(revision, compacted)
+                self.watched.notify_visible(revision, compacted)
 
     async def cut(self, times: int) -> None:
         for _ in range(times):
@@ -280,7 +280,7 @@ def test_a_watch_of_a_busy_range_returns_to_early_pages(monkeypatch: pytest.Monk
         await world.write(3)
         await asyncio.sleep(1)
         world.shown = 1
-        world.watched.shown(1)
+        world.watched.notify_visible(1)
         assert (await first).changes == world.history[:1]
         assert (await anext(pages)).changes == world.history[1:]
 
@@ -297,9 +297,9 @@ def test_a_snapshot_ends_a_quiet_watch_only_if_it_skips_compacted_revisions(comp
         world.history = [Change(revision, 0, b"a/0", None, None) for revision in range(1, 6)]
         world.history.append(Change(6, 0, b"quiet", None, None))
         world.shown = 3
-        world.watched.shown(3)
+        world.watched.notify_visible(3)
         world.shown, world.compacted = 6, compacted
-        world.watched.shown(6, compacted, is_other_store=True)
+        world.watched.notify_visible(6, compacted, is_store_replaced=True)
         if compacted == 3:
             assert (await page).changes == world.history[-1:]
         else:
@@ -350,7 +350,7 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
         nested = [(b"a%d" % number, b"c%d" % number) for number in range(2_000)]
         node.subscribe(watcher, [*nested, (b"a", b"b")], [], False)
         node.changed(0, lambda _after: [(1, b"b%d" % number) for number in range(500)], Mock())
-        node.shown(1)
+        node.notify_visible(1)
         assert reported == [RevisionSpan(wanted, 0, 1) for wanted in nested]
 
     run_virtual(run())

@@ -367,12 +367,12 @@ def test_a_worker_reads_shared_storage_itself(
             assert len(opened) == 1
             assert len((await store.history(b"a")).versions) == 20
             monkeypatch.setattr(type(storage), "generation", storage.generation + 1)
-            node.parts.server.show(*node.parts.machine.visible, storage.generation)
+            node.parts.server.publish_visible(*node.parts.machine.visible, storage.generation)
             await store.propose(commands.put(b"a", b"19"))
             assert opened[0].closed
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 2
-            store._client.on_other_store()
+            store._client.on_store_replaced()
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 3, "also when something was read just before"
             await store.get_many([])  # waits for a commit, after which a lone node needs no barrier

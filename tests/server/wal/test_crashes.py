@@ -302,7 +302,7 @@ class Life(Checked):
     def vote(self, rise: int, vote: str | None) -> None:
         self.set_state(self.log.term + rise, vote)
 
-    def take_back(self, count: int) -> None:
+    def take_retryable(self, count: int) -> None:
         lowest = max(self.trimmed, self.log.base.index) + 1
         index = max(self.log.last_index + 1 - count, lowest)
         if index <= self.log.last_index:
@@ -376,8 +376,8 @@ class CrashingLog(RuleBasedStateMachine):
         self.life.grow(rises, size)
 
     @rule(count=st.integers(1, 7))
-    def take_back(self, count: int) -> None:
-        self.life.take_back(count)
+    def take_retryable(self, count: int) -> None:
+        self.life.take_retryable(count)
 
     @rule(keep=st.integers(0, 6))
     def let_go(self, keep: int) -> None:
@@ -414,7 +414,7 @@ class CrashingLog(RuleBasedStateMachine):
         life = self.life
         moves: list[Callable[[], None]] = [
             lambda: life.grow([False] * count, 3000),
-            lambda: life.take_back(count),
+            lambda: life.take_retryable(count),
             lambda: life.let_go(count),
             lambda: life.begin_anew(count, 1, None),
             life.check,
@@ -446,7 +446,7 @@ def wander(seed: int, steps: int) -> None:
     life = Life(segment_bytes=pick(SEGMENT_BYTES), cache_bytes=pick(CACHE_BYTES))
     moves: dict[Callable[[], object], int] = {
         lambda: life.grow([source.random() < 0.2 for _ in range(some(1, 5))], pick(SIZES)): 30,
-        lambda: life.take_back(some(1, 8)): 10,
+        lambda: life.take_retryable(some(1, 8)): 10,
         lambda: life.let_go(some(7)): 8,
         lambda: life.vote(some(3), pick(VOTES)): 5,
         lambda: life.begin_anew(some(4), some(2), pick([None, *HISTORIES])): 1,

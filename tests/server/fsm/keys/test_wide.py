@@ -122,11 +122,11 @@ def test_only_wide_transactions_need_format_4(filled: Node) -> None:
         assert filled.entry([plain]).data[0] == (3 if key else 2)
         assert filled.entry([plain, wide, plain]).data[0] == 4
     filled.do(txn([], [commands.op_get(b"a")]))
-    assert filled.machine.state.form == 2
+    assert filled.machine.state.format_version == 2
     filled.do(txn([], [op_range(b"a")]))
     filled.commit()
     filled.restart()
-    assert filled.machine.state.form == 4
+    assert filled.machine.state.format_version == 4
 
 
 def test_nesting_and_size_are_limited(filled: Node) -> None:

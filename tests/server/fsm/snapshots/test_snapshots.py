@@ -217,10 +217,12 @@ def test_a_header_that_differs_from_its_data_is_found(storages: Storages, sample
         receive(storages, forged(HEAD.pack(*fields) + sample[HEAD.size : -END.size]))
 
 
-@pytest.mark.parametrize(("form", "flags"), [(2, 0), (0, 0), (1, 1)])
-def test_an_unknown_format_is_refused_by_name(storages: Storages, sample: bytes, form: int, flags: int) -> None:
+@pytest.mark.parametrize(("format_version", "flags"), [(2, 0), (0, 0), (1, 1)])
+def test_an_unknown_format_is_refused_by_name(
+    storages: Storages, sample: bytes, format_version: int, flags: int
+) -> None:
     """A stream of a newer release is refused with the advice to upgrade."""
-    newer = sample[:8] + bytes([0, form, 0, flags]) + sample[12 : -END.size]
+    newer = sample[:8] + bytes([0, format_version, 0, flags]) + sample[12 : -END.size]
     with pytest.raises(StreamInvalid, match="upgrade"):
         receive(storages, forged(newer))
 

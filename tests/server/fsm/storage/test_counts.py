@@ -20,7 +20,7 @@ KEYS = [b"%02d" % number for number in range(40)]
 def test_counts_agree_with_a_model(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """One counter serves old and new views, at any kept revision, between puts, deletes, compactions and
     installed snapshots."""
-    for name, value in {"REMEMBERED_KEYS_MIN": 1, "CHANGE_COST_KEYS": 1}.items():
+    for name, value in {"CACHED_KEYS_MIN": 1, "CHANGE_COST_KEYS": 1}.items():
         monkeypatch.setattr(counts, name, value)
     random, counter = Random(1), counts.RangeCounter()
     states: list[set[bytes]] = [set()]

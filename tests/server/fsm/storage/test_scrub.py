@@ -131,7 +131,11 @@ def test_writes_during_a_scrub_are_not_reported_as_corruption(storages, monkeypa
                 node.machine.end_commit(layer, synced=False)
                 with storage.read() as txn:
                     running.step(txn)
-            assert running.damage == "" if kind is Scrub else (running.hiding, running.bad_keys) == (set(), [])
+            assert (
+                running.damage == ""
+                if kind is Scrub
+                else (running.unreadable_tables, running.bad_keys) == (set(), [])
+            )
 
 
 @pytest.mark.parametrize("sub", range(3))
@@ -192,7 +196,7 @@ def test_census_distinguishes_hidden_rows_from_corrupt_rows(storages):
         with replaced(node, "kv", key, *change) as txn:
             while not census.is_done:
                 census.step(txn._txn)
-        return census.hiding, census.bad_keys
+        return census.unreadable_tables, census.bad_keys
 
     with filled(storages, c.format_7) as node:
         _table, key, row = stored_rows(node, ["kv"])[1]

@@ -217,7 +217,9 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any)
             crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
             await until(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
-            at.node.parts.state.committer.show(2)  # if another one was under way, it would wait for the endless pause
+            at.node.parts.state.committer.make_visible(
+                2
+            )  # if another one was under way, it would wait for the endless pause
             pages = await crowd
             assert [page.revision for page in pages] == [at.node.parts.machine.visible_revision] * len(pages)
             assert len({id(page) for page in pages}) == 1
@@ -567,7 +569,7 @@ def test_node_announces_an_awaited_revision_without_a_subscription(run, bench):
     async def work():
         async with bench() as at:
             store = await at.worker()
-            notifier = store._client.news
+            notifier = store._client.notifier
             await store.propose(commands.put(b"a", b"1"))
             await notifier.reached(2, eager=False)
             await store.propose(commands.put(b"a", b"2"))
@@ -595,7 +597,7 @@ def test_slow_commit_does_not_make_a_stale_read_subscribe(run, member, monkeypat
             await until(lambda: wait.called and wait.call_args.args[1] > asyncio.get_running_loop().time())
             await stalled.aclose()
             assert (await read).info.revision == 4
-            assert not store._client.news.watched
+            assert not store._client.notifier.watched
 
     run(work())
 

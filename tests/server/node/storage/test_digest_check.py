@@ -34,7 +34,7 @@ class Machine:
     def digests_at(self, _history_id: bytes, _position: Position) -> tuple[int, int]:
         return SOUND
 
-    def take_checks(self) -> list[Check]:
+    def take_digest_reports(self) -> list[Check]:
         checks, self.checks = self.checks, []
         return checks
 
@@ -81,7 +81,7 @@ class Bench:
         self.proposed.append(asyncio.get_running_loop().create_future())
         return self.proposed[-1]
 
-    def hear(self, index: int, *said: tuple[int, int], first: int = 1) -> None:
+    def collect_digests(self, index: int, *said: tuple[int, int], first: int = 1) -> None:
         """Deliver the digests at `index` from node `first` and the following ones."""
         for number, digests in enumerate(said, first):
             self.machine.checks.append(Check(f"node{number}", index, digests))
@@ -139,9 +139,9 @@ def test_a_node_alone_says_nothing(virtual: Virtual, logger: Any) -> None:
 
 
 def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
-    bench.hear(1_024, SOUND, SOUND)
+    bench.collect_digests(1_024, SOUND, SOUND)
     assert bench.check.agreed_index == 0, "one has not said anything yet"
-    bench.hear(1_024, SOUND, first=3)
+    bench.collect_digests(1_024, SOUND, first=3)
     assert bench.check.agreed_index == 1_024
     assert (summaries(bench.check.findings(), "alarms"), bench.check.faulty, bench.told) == ([], "", [])
     bench.check.refuse()
@@ -150,10 +150,10 @@ def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
 def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
     """The node serves nothing that may be wrong, stays faulty after a restart, and later agreement
     changes nothing."""
-    bench.hear(1_024, OTHER, SOUND)
+    bench.collect_digests(1_024, OTHER, SOUND)
     assert not bench.check.faulty, "two of three differ: nobody knows yet which of them is wrong"
     assert summaries(bench.check.findings(), "alarms") == ["the data of node1 and node2 differs at index 1024"]
-    bench.hear(1_024, SOUND, first=3)
+    bench.collect_digests(1_024, SOUND, first=3)
     assert "(node1) differs from that of a majority of the members at index 1024" in bench.check.faulty
     assert summaries(bench.check.findings(), "alarms") == ["the data of node1 differs at index 1024"]
     assert bench.told == [bench.check.faulty]
@@ -161,7 +161,7 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
     with pytest.raises(Unavailable, match="ask another node") as caught:
         bench.check.refuse()
     assert (caught.value.code, caught.value.outcome) == ("faulty", "not_applied")
-    bench.hear(2_048, SOUND, SOUND, SOUND)
+    bench.collect_digests(2_048, SOUND, SOUND, SOUND)
     assert summaries(bench.check.findings(), "alarms") == []
     assert bench.check.faulty
 
@@ -174,15 +174,15 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
 
 def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
     """The alarm also ends when another node replaces the faulty one."""
-    bench.hear(1_024, SOUND, SOUND, THIRD)
+    bench.collect_digests(1_024, SOUND, SOUND, THIRD)
     assert summaries(bench.check.findings(), "alarms") == ["the data of node3 differs at index 1024"]
     assert (bench.check.faulty, bench.told, bench.marked) == ("", [], [])
     bench.check.refuse()
-    bench.hear(2_048, SOUND, SOUND)
+    bench.collect_digests(2_048, SOUND, SOUND)
     assert summaries(bench.check.findings(), "alarms"), "node3 has not said anything of this index"
     bench.members = ["node1", "node2", "node4"]
-    bench.hear(3_072, SOUND, SOUND)
-    bench.hear(3_072, SOUND, first=4)
+    bench.collect_digests(3_072, SOUND, SOUND)
+    bench.collect_digests(3_072, SOUND, first=4)
     assert summaries(bench.check.findings(), "alarms") == []
 
 
@@ -190,7 +190,7 @@ def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
 def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: list[tuple[int, int]]) -> None:
     """Every node raises the alarm and keeps running."""
     bench = Bench(logger, members)
-    bench.hear(1_024, *said)
+    bench.collect_digests(1_024, *said)
     assert summaries(bench.check.findings(), "alarms") == [
         f"the data of {' and '.join(bench.members)} differs at index 1024"
     ]
@@ -200,46 +200,46 @@ def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: li
 def test_a_majority_is_of_the_members(logger: Any) -> None:
     """A removed node's report no longer counts, and two of five that agree are not a majority."""
     bench = Bench(logger, 5)
-    bench.hear(1_024, OTHER, SOUND, SOUND)
+    bench.collect_digests(1_024, OTHER, SOUND, SOUND)
     assert not bench.check.faulty
     bench.members.remove("node4")
-    bench.hear(1_024, SOUND, first=4)
+    bench.collect_digests(1_024, SOUND, first=4)
     assert not bench.check.faulty
-    bench.hear(1_024, SOUND, first=5)
+    bench.collect_digests(1_024, SOUND, first=5)
     assert bench.check.faulty
 
 
 def test_a_majority_may_show_late(logger: Any) -> None:
     """The first reports all differ, and then the remaining members agree on another digest."""
     bench = Bench(logger, 5)
-    bench.hear(1_024, OTHER, THIRD)
-    bench.hear(1_024, SOUND, SOUND, first=3)
+    bench.collect_digests(1_024, OTHER, THIRD)
+    bench.collect_digests(1_024, SOUND, SOUND, first=3)
     assert not bench.check.faulty
-    bench.hear(1_024, SOUND, first=5)
+    bench.collect_digests(1_024, SOUND, first=5)
     assert bench.check.faulty
     assert summaries(bench.check.findings(), "alarms") == ["the data of node1 and node2 differs at index 1024"]
 
 
 def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
     """A node that catches up sends late checks of older indexes."""
-    bench.hear(2_048, SOUND, SOUND, OTHER)
-    bench.hear(1_024, SOUND, SOUND, SOUND)
+    bench.collect_digests(2_048, SOUND, SOUND, OTHER)
+    bench.collect_digests(1_024, SOUND, SOUND, SOUND)
     assert summaries(bench.check.findings(), "alarms") == ["the data of node3 differs at index 2048"]
     assert bench.check.agreed_index == 0
 
 
 def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
     """A late check of such an index raises no alarm."""
-    bench.hear(1_024, SOUND, SOUND)
-    bench.hear(2_048, SOUND, SOUND, SOUND)
-    bench.hear(1_024, OTHER, first=3)
+    bench.collect_digests(1_024, SOUND, SOUND)
+    bench.collect_digests(2_048, SOUND, SOUND, SOUND)
+    bench.collect_digests(1_024, OTHER, first=3)
     assert summaries(bench.check.findings(), "alarms") == []
 
 
 def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
     """The node is still faulty until its next start."""
     bench.full = True
-    bench.hear(1_024, OTHER, SOUND, SOUND)
+    bench.collect_digests(1_024, OTHER, SOUND, SOUND)
     assert bench.told == [bench.check.faulty]
     assert bench.logger.said("could not be written down")
 
@@ -247,7 +247,7 @@ def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
 def test_what_was_heard_is_bounded(bench: Bench) -> None:
     """A node remembers as many indexes as the machine keeps digests of."""
     for number in range(1, 200):
-        bench.hear(1_024 * number, SOUND)
+        bench.collect_digests(1_024 * number, SOUND)
     assert len(bench.check._reports) == 64
 
 
@@ -277,7 +277,7 @@ def test_idle_members_compare_without_a_write(virtual: Virtual, bench: Bench) ->
         assert (await alarms(), bench.check.agreed_index) == ([], 7)
         asked.clear()
         assert (await alarms(), asked) == ([], [])
-        bench.hear(1_024, SOUND, SOUND, OTHER)
+        bench.collect_digests(1_024, SOUND, SOUND, OTHER)
         bench.machine.applied, said["node2"] = Position(1_030, 1), None
         assert (await alarms(), bench.said, bench.check.faulty) == ([], [], "")
         comparing.cancel()
@@ -290,7 +290,7 @@ def test_an_observer_compares_itself_with_a_majority_of_the_voters(bench: Bench,
     """It proposes no check, and one voter of three is not enough."""
     bench.members = ["node2", "node3", "node4"]
     bench.machine.taken[1_024] = own
-    bench.hear(1_024, SOUND, first=2)
+    bench.collect_digests(1_024, SOUND, first=2)
     assert not bench.check.faulty
-    bench.hear(1_024, SOUND, first=3)
+    bench.collect_digests(1_024, SOUND, first=3)
     assert (bool(bench.check.faulty), bench.said, [*bench.check.findings()]) == (own == OTHER, [], [])

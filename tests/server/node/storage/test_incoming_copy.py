@@ -10,7 +10,7 @@ import pytest
 
 from raftkv_core.errors import StorageFull, StreamInvalid
 from raftkv_server.fsm.snapshots.snapshot import HEAD
-from raftkv_server.node.storage.incoming_copy import REFUSAL_S, IncomingCopy
+from raftkv_server.node.storage.incoming_copy import REFUSAL_S, SnapshotReceiver
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 MIB = 1 << 20
@@ -26,7 +26,7 @@ class Member:
         self.now, self.logger = 0.0, Mock()
         self.reasons: list[str] = []
         self.meanwhile: list[tuple[str, str]] = []
-        self.incoming = IncomingCopy(
+        self.incoming = SnapshotReceiver(
             "node3",
             low_bytes=LOW,
             free=lambda: self.disk_bytes - self.used,

@@ -23,9 +23,9 @@ from raftkv_core.interfaces.storage import Space
 from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.space import (
-    AWAY_POLLS,
     EXTRA_LEASES_MAX,
     KEPT_POLLS,
+    UNREACHABLE_POLLS,
     SpaceMonitor,
     commit_bytes_max,
     low_bytes_of,
@@ -270,16 +270,16 @@ def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, 
         await bench.apply()
         bench.machine.apply(tape.index, [tape.entry(commands.report("node2", [1, 3], low_space=True))])
         bench.away = ["node2"]
-        for _ in range(2 * AWAY_POLLS):
+        for _ in range(2 * UNREACHABLE_POLLS):
             bench.space.poll()
         assert bench.proposed == [], "this node does not lead"
         bench.space.on_leadership(True)
-        for _ in range(AWAY_POLLS - 1):
+        for _ in range(UNREACHABLE_POLLS - 1):
             bench.space.poll()
         bench.away = []
         bench.space.poll()
         bench.away = ["node2"]
-        for _ in range(AWAY_POLLS - 1):
+        for _ in range(UNREACHABLE_POLLS - 1):
             bench.space.poll()
         assert bench.proposed == [], "it was back meanwhile"
         assert "node2 is low" in (bench.space.growth_refused() or "")

@@ -56,7 +56,7 @@ class Bench:
         accepts_claims: bool = True,
         sealed: bool = False,
         known: tuple[bytes, int] = (b"", 0),
-        form: int = 3,
+        format_version: int = 3,
         keys: int = 0,
         range_keys: int = 1_000,
     ) -> None:
@@ -82,10 +82,10 @@ class Bench:
             check_format=self._check_format,
             logger=self.logger,
         )
-        self.form = form
+        self.format_version = format_version
 
-    def _check_format(self, form: int, is_finishing: bool = False) -> None:
-        if form > self.form:
+    def _check_format(self, format_version: int, is_finishing: bool = False) -> None:
+        if format_version > self.format_version:
             raise Refused("node2 is running an older release", code="upgrade_first")
 
     def propose(self, *encoded: bytes) -> None:
@@ -230,10 +230,10 @@ def test_without_space_locks_change_hands() -> None:
         commands.txn([], [commands.op_add(name, 1)]),
         commands.txn([], [claim, commands.op_range(b"locks/job/", b"locks/job0")]),
     ]
-    bench = Bench(low="node2 is low on space", form=4)
+    bench = Bench(low="node2 is low on space", format_version=4)
     bench.propose(*asked)
     assert list(bench.queue.taken) == [100, 101, 106, 108, 110]
-    bench = Bench(low="node2 is low on space", accepts_claims=False, form=4)
+    bench = Bench(low="node2 is low on space", accepts_claims=False, format_version=4)
     bench.propose(*asked)
     assert list(bench.queue.taken) == [108], "there are too many"
 
@@ -264,12 +264,12 @@ def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
         commands.put(b"a", b"1", idempotency_key=b"c;turn=1"),
         commands.delete(b"a", idempotency_key=b"d;turn=1"),
     )
-    for form, sent in ((2, [command[INNER_OFFSET:] for command in wrapped]), (3, wrapped)):
+    for format_version, sent in ((2, [command[INNER_OFFSET:] for command in wrapped]), (3, wrapped)):
         for commands_sent in ((0,), (0, 1)):
-            bench = Bench(form=form)
+            bench = Bench(format_version=format_version)
             bench.propose(*(wrapped[place] for place in commands_sent))
             assert list(bench.queue.taken.values()) == [sent[place] for place in commands_sent]
-    bench = Bench(form=2)
+    bench = Bench(format_version=2)
     bench.propose(wrapped[0], b"")  # a transport's fault keeps the first from being taken out
     assert [bench.sink.errors[token].code for token in (100, 101)] == ["upgrade_first", "malformed"]
 
@@ -298,7 +298,7 @@ def test_empty_ranges_are_weighed_over_several_turns(virtual) -> None:
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 
     async def work() -> None:
-        bench = Bench(keys=1_000_000, form=7, range_keys=0)
+        bench = Bench(keys=1_000_000, format_version=7, range_keys=0)
         bench.propose(*[command] * 200)
         assert 0 < len(bench.queue.taken) < 100
 
@@ -310,7 +310,7 @@ def test_ranges_are_weighed_over_several_turns(virtual) -> None:
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 
     async def work() -> None:
-        bench = Bench(keys=1_000_000, form=7)
+        bench = Bench(keys=1_000_000, format_version=7)
         bench.propose(*[command] * 20)
         assert len(bench.queue.taken) == 4
         for _ in range(5):
@@ -325,7 +325,7 @@ def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None
     command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
 
     async def work() -> None:
-        bench = Bench(keys=1_000_000, form=7)
+        bench = Bench(keys=1_000_000, format_version=7)
         bench.admission._machine.scan_sizes = Mock(side_effect=ValueError("a bug in the engine"))
         bench.propose(*[command] * 400)
         for _ in range(5):

@@ -16,7 +16,7 @@ def test_writes_that_would_expire_in_flight_are_refused():
 
     def refused_after_a_slow_entry(*deadlines):
         window.end(window.take_next(queue_of(5), 0), 1.0, 0)
-        return [batch.deadline for batch in window.take_hopeless(queue_of(*deadlines), 0)]
+        return [batch.deadline for batch in window.take_expiring(queue_of(*deadlines), 0)]
 
     assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == []
     assert refused_after_a_slow_entry(0.5, 1.5, 2.5, 5) == [0.5, 1.5]
@@ -30,8 +30,8 @@ def test_end_of_a_burst_is_sent_while_it_can_finish():
     for _ in range(2):
         window.end(window.take_next(queue, 0), 1.0, 3)
     queue.append(Batch(Mock(), 0, [b"small"], 8))
-    assert window.take_hopeless(queue, 3.5) == []
-    assert len(window.take_hopeless(queue, 4.5)) == 3
+    assert window.take_expiring(queue, 3.5) == []
+    assert len(window.take_expiring(queue, 4.5)) == 3
 
 
 def test_past_stall_refuses_no_later_writes():
@@ -40,4 +40,4 @@ def test_past_stall_refuses_no_later_writes():
     queue = deque(Batch(Mock(), 0, [bytes(300_000)], deadline) for deadline in (5, 5, 65, 65, 65))
     for _ in range(2):
         window.end(window.take_next(queue, 0), 3.0, 3)
-    assert window.take_hopeless(queue, 60) == []
+    assert window.take_expiring(queue, 60) == []

@@ -16,7 +16,7 @@ from raftkv_core.errors import NotApplied, OutcomeUnknown
 from raftkv_core.interfaces.consensus import Position
 from raftkv_server.fsm.storage.meta import State
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, CostlyQueue, Pricing, cost_of
+from raftkv_server.node.writes.costly import COST_MAX, COST_MIN, CostEstimator, CostlyQueue, cost_of
 from raftkv_server.node.writes.proposer import LINGER_S
 from tests.server.node.conftest import TIMEOUT_S, Run
 from tests.server.node.writes.proposer_bench import Bench, ticks
@@ -160,12 +160,12 @@ def machine_with(rows: Iterable[tuple[bytes, bytes, int]], keys: int = 1_000_000
 def test_a_small_range_costs_the_same_in_any_store() -> None:
     """Until it may have grown: then it waits for all others in flight."""
     machine = machine_with([SMALL_ROW] * 2)
-    cost = (pricing := Pricing(machine, logger=None)).cost_of(LOCK)
+    cost = (pricing := CostEstimator(machine, logger=None)).cost_of(LOCK)
     assert cost == cost_of(LOCK, State())
     queue = CostlyQueue()
     for _ in range(3):
         batch = Batch(None, 0, [b"lock"], 0)
-        batch.cost, batch.growth = cost, pricing.growth_from_now(LOCK, cost)
+        batch.cost, batch.growth = cost, pricing.make_growth_estimator(LOCK, cost)
         queue.add(batch)
     assert len(queue.take(COST_MAX - cost)) == 1
     machine.state.history_total += 100 << 20
@@ -179,7 +179,7 @@ def test_a_small_range_costs_the_same_in_any_store() -> None:
 def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
     """The event loop waits for the look. A range whose end the look does not reach counts as the whole store."""
     rows = iter([row] * 1_000)
-    assert Pricing(machine_with(rows), logger=None).cost_of(LOCK) > 1_000_000
+    assert CostEstimator(machine_with(rows), logger=None).cost_of(LOCK) > 1_000_000
     assert len([*rows]) == 1_000 - read_rows
 
 
@@ -191,8 +191,8 @@ def test_a_range_grows_by_keys_and_values_up_to_the_whole_store(
     keys: int, history_bytes: int, live_bytes: int, growth: int
 ) -> None:
     """A busy writer does not hold back the locks of a small store, and new values count by their size."""
-    pricing = Pricing(machine := machine_with([SMALL_ROW] * 2, keys), logger=None)
-    measure_growth = pricing.growth_from_now(LOCK, pricing.cost_of(LOCK))
+    pricing = CostEstimator(machine := machine_with([SMALL_ROW] * 2, keys), logger=None)
+    measure_growth = pricing.make_growth_estimator(LOCK, pricing.cost_of(LOCK))
     machine.state.history_total += history_bytes
     machine.state.live_bytes += live_bytes
     assert measure_growth() == growth

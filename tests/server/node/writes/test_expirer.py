@@ -95,10 +95,17 @@ def test_slow_expiry_does_not_delay_other_leases(tmp_path: Any, tape: Any, virtu
 
 
 @pytest.mark.parametrize(
-    ("keys", "is_read_by_all", "revisions", "form"), [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)]
+    ("keys", "is_read_by_all", "revisions", "format_version"),
+    [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)],
 )
 def test_a_large_lease_raises_the_format_to_expire_at_once(
-    machine: StateMachine, tape: Any, virtual: Any, keys: int, is_read_by_all: bool, revisions: int, form: int
+    machine: StateMachine,
+    tape: Any,
+    virtual: Any,
+    keys: int,
+    is_read_by_all: bool,
+    revisions: int,
+    format_version: int,
 ) -> None:
     """A smaller one does not, and beside an older member it ends in parts."""
 
@@ -111,7 +118,7 @@ def test_a_large_lease_raises_the_format_to_expire_at_once(
         return future
 
     async def work() -> None:
-        expirer = LeaseExpirer(machine, propose, lambda: is_read_by_all and machine.state.form < 5)
+        expirer = LeaseExpirer(machine, propose, lambda: is_read_by_all and machine.state.format_version < 5)
         expirer.on_leadership(True)
         expirer.poll()
         await asyncio.sleep(1)
@@ -121,4 +128,8 @@ def test_a_large_lease_raises_the_format_to_expire_at_once(
         apply(commands.put(b"%d" % key, b"", lease=7))
     apply(commands.tick(1, 1_000), commands.tick(1, 1_000))
     virtual(work())
-    assert (machine.state.keys, machine.revision - keys, machine.state.form) == (0, revisions, form)
+    assert (machine.state.keys, machine.revision - keys, machine.state.format_version) == (
+        0,
+        revisions,
+        format_version,
+    )

@@ -41,7 +41,7 @@ def test_a_new_request_names_who_is_in_the_way(tmp_path: Any, tape: Any) -> None
     apply(commands.lease_grant(7, 1_000))
     members.append("c")
     check(3)
-    assert machine.state.form == 3
+    assert machine.state.format_version == 3
 
 
 def test_format_5_waits_for_every_member(machine: StateMachine, tape: Any) -> None:
@@ -49,9 +49,9 @@ def test_format_5_waits_for_every_member(machine: StateMachine, tape: Any) -> No
     can_raise = partial(can_raise_format, machine, lambda: ["a", "b"], 5)
     for node_id, formats, expected in (("a", [1, 3, 4, 5], False), ("b", [1, 3, 4], False), ("b", [1, 4, 5], True)):
         machine.apply(tape.index, [tape.entry(commands.report(node_id, formats, low_space=False))])
-        assert (can_raise(), machine.state.form) == (expected, 2)
+        assert (can_raise(), machine.state.format_version) == (expected, 2)
     machine.apply(tape.index, [tape.entry(commands.format_5())])
-    assert (can_raise(), machine.state.form) == (False, 5)
+    assert (can_raise(), machine.state.format_version) == (False, 5)
 
 
 def test_format_6_waits_for_the_end_of_the_upgrade(machine: StateMachine, tape: Any) -> None:
@@ -66,11 +66,11 @@ def test_format_6_waits_for_the_end_of_the_upgrade(machine: StateMachine, tape: 
     check(is_finishing=True)
     machine.apply(tape.index, [tape.entry(commands.format_6())])
     check()
-    assert machine.state.form == 6
+    assert machine.state.format_version == 6
 
 
 @pytest.mark.parametrize(
-    ("head", "form"),
+    ("head", "format_version"),
     [
         (b"", 2),
         (SEQUENCED_HEAD, 3),
@@ -78,9 +78,9 @@ def test_format_6_waits_for_the_end_of_the_upgrade(machine: StateMachine, tape: 
         (principal_head(encode_principal("red", 1)) + SEQUENCED_HEAD, 4),
     ],
 )
-def test_a_wrapped_command_has_the_format_of_its_contents(tape: Any, head: bytes, form: int) -> None:
+def test_a_wrapped_command_has_the_format_of_its_contents(tape: Any, head: bytes, format_version: int) -> None:
     """Otherwise an older member would accept the entry and skip the command."""
     put, advertise = commands.put(b"a", b"1"), commands.advertise("a", "etcd", [])
-    assert tape.entry(head + put).data[0] == form
+    assert tape.entry(head + put).data[0] == format_version
     assert tape.entry(put, head + commands.format_5()).data[0] == 5
     assert tape.entry(advertise, head + commands.format_5(), put).data[0] == 5

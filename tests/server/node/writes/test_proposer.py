@@ -506,7 +506,7 @@ class TestNobodyAnswered:
             bench.engine.answer = lambda _index: Position(0, 1)
             bench.add(b"aa")
             await ticks()
-            bench.proposer.term_changed()
+            bench.proposer.on_term_changed()
             bench.proposer.applied([], Position(8, 1))
             await asyncio.sleep(4.0)
             bench.proposer.applied([bench.engine.applied(1)], Position(10, 3))
@@ -525,7 +525,7 @@ class TestNobodyAnswered:
                 bench.add(command)
                 await ticks()
             bench.proposer.applied([], Position(9, 1))
-            bench.proposer.term_changed()
+            bench.proposer.on_term_changed()
             await asyncio.sleep(1.0)
             assert bench.engine.commands == [[b"aa"], [b"bb"]]
             bench.proposer.applied([], Position(10, 2))
@@ -577,7 +577,7 @@ def test_a_new_term_frees_the_window(virtual: Virtual) -> None:
         bench.add(b"bb")
         await ticks()
         assert bench.engine.commands == [[b"aa"]]
-        bench.proposer.term_changed()
+        bench.proposer.on_term_changed()
         await ticks()
         assert bench.engine.commands == [[b"aa"], [b"bb"]]
 

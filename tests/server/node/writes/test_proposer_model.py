@@ -151,7 +151,7 @@ class World:
         """Elect a leader that has the whole log of the last one."""
         self.earlier[self.term] = list(self.log)
         self.term += 1
-        self.proposer.term_changed()
+        self.proposer.on_term_changed()
 
     def overtake(self) -> None:
         """Elect a leader whose own entries replace all unapplied ones."""

@@ -138,7 +138,7 @@ def test_before_format_10_an_expired_lease_exceeds_the_size_limit(run, full_node
         async with full_node(c.format_9) as node:
             revision = node.parts.machine.revision
             await expire(node)
-            assert (node.parts.machine.revision, node.parts.machine.state.form) == (revision + 1, 9)
+            assert (node.parts.machine.revision, node.parts.machine.state.format_version) == (revision + 1, 9)
             assert await check_recovery(node) > SIZE_MAX
             assert logger.said("exceeds its size limit")
 

@@ -22,12 +22,12 @@ from tests.server.node.writes.proposer_bench import Bench, ticks
 
 
 @pytest.mark.parametrize(
-    ("keys", "formats", "removed", "form"),
+    ("keys", "formats", "removed", "format_version"),
     [(1_024, (1, 3, 4, 5), 1_024, 3), (3_000, (1, 3, 4, 5), 3_000, 5), (3_000, (1, 3, 4), 1_024, 3)],
 )
 @pytest.mark.long
 def test_a_large_lease(
-    run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, form: int
+    run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, format_version: int
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
     monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", formats)
@@ -38,7 +38,11 @@ def test_a_large_lease(
                 await store.propose(command)
             outcome = await store.propose(c.lease_revoke(7))
             left = await store.range(b"", None, count=True, limit=1, revision=outcome.revision)
-            assert (outcome.payload, left.count, node.parts.machine.state.form) == (removed, keys - removed, form)
+            assert (outcome.payload, left.count, node.parts.machine.state.format_version) == (
+                removed,
+                keys - removed,
+                format_version,
+            )
 
     run(work())
 

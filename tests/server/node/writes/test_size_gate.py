@@ -14,7 +14,7 @@ from raftkv_core.commands import Status
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.limits import FORMATS_REPORTED, LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
-from raftkv_server.fsm.sizes import ALL_SIZES, LARGE_VALUES, LONG_KEYS, to_report
+from raftkv_server.fsm.sizes import ALL_SIZES, LARGE_VALUES, LONG_KEYS, encode_for_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
@@ -32,10 +32,10 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
             state = node.parts.machine.state
             await store.propose(c.put(LONG[:480], LARGE[: 1 << 20]))
             assert (await store.get(LONG))[0] is None
-            assert (state.form, state.sizes) == (2, 0)
+            assert (state.format_version, state.sizes) == (2, 0)
             puts = [c.put(b"short", b""), c.put(LONG, b""), c.put(LONG[:481], b"", idempotency_key=b"a;turn=1")]
             assert {each.status for each in await asyncio.gather(*map(store.propose, puts))} == {Status.OK}
-            assert (state.form, state.sizes) == (5, LONG_KEYS)
+            assert (state.format_version, state.sizes) == (5, LONG_KEYS)
             await store.propose(c.put(LONG, LARGE))
             assert (await store.get(LONG))[0].value == LARGE
             largest = {"key_bytes": 4_096, "value_bytes": 1_572_864}
@@ -50,13 +50,13 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
         (None, c.put(LONG, b""), "release_unknown", "node2 is not known to support"),
         ((1, 3, 4), c.put(LONG, b""), "upgrade_first", "node2 is running an older release"),
         (
-            FORMATS_REPORTED + to_report(LARGE_VALUES),
+            FORMATS_REPORTED + encode_for_report(LARGE_VALUES),
             c.delete(LONG),
             "key_too_long",
             "the storage of node2 cannot hold keys of more than 480 bytes: upgrade its plugin",
         ),
         (
-            FORMATS_REPORTED + to_report(LONG_KEYS),
+            FORMATS_REPORTED + encode_for_report(LONG_KEYS),
             c.put(LONG, LARGE),
             "value_too_large",
             "the storage of node2 cannot hold values of more than 1048576 bytes: upgrade its plugin",
@@ -80,8 +80,8 @@ def test_one_member_is_enough_to_refuse(
             with pytest.raises(RequestError, match=text) as raised:
                 await node.store.propose(command)
             assert (raised.value.code, raised.value.outcome) == (code, "not_applied")
-            assert (machine.state.form, machine.state.sizes) == (2, 0)
-            await propose(c.report("node2", FORMATS_REPORTED + to_report(ALL_SIZES), low_space=False), 60)
+            assert (machine.state.format_version, machine.state.sizes) == (2, 0)
+            await propose(c.report("node2", FORMATS_REPORTED + encode_for_report(ALL_SIZES), low_space=False), 60)
             assert (await node.store.propose(command)).status == Status.OK
 
     run(work())

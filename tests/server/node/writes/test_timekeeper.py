@@ -125,17 +125,20 @@ def test_a_new_cluster_gets_format_10_when_all_members_have_reported(new: Leader
     assert new.proposed == []
     new.report("b", OURS)
     new.wait(2)
-    assert (new.node.machine.state.form, new.times()) == (10, [None, 1_060_250])
+    assert (new.node.machine.state.format_version, new.times()) == (10, [None, 1_060_250])
 
 
-@pytest.mark.parametrize("form", [5, 6, 7])
-def test_a_new_cluster_with_an_older_member_stays_at_its_format(new: Leader, form: int) -> None:
+@pytest.mark.parametrize("format_version", [5, 6, 7])
+def test_a_new_cluster_with_an_older_member_stays_at_its_format(new: Leader, format_version: int) -> None:
     """It gets times, and the upgrade of that member does not end the way back."""
     new.report("a", OURS)
-    new.report("b", (1, *range(3, form + 1)))
+    new.report("b", (1, *range(3, format_version + 1)))
     new.report("b", OURS)
     new.put()
-    assert (new.proposed, new.node.machine.state.form) == ([Op[f"FORMAT_{form}"], Op.TIME], form)
+    assert (new.proposed, new.node.machine.state.format_version) == (
+        [Op[f"FORMAT_{format_version}"], Op.TIME],
+        format_version,
+    )
 
 
 @pytest.mark.parametrize("keys", [0, 1])
@@ -153,7 +156,7 @@ def test_a_restored_store_keeps_format_5(new: Leader, keys: int) -> None:
     new.report("a", OURS)
     new.report("b", OURS)
     new.put()
-    assert ({*new.proposed}, node.machine.state.form) == ({Op.TIME}, 5)
+    assert ({*new.proposed}, node.machine.state.format_version) == ({Op.TIME}, 5)
 
 
 def test_a_cluster_that_had_an_older_member_waits_for_the_admin(new: Leader) -> None:
@@ -282,7 +285,7 @@ def test_a_node_gives_times_to_its_workers(run: Run, connected: Any) -> None:
 
     async def work() -> None:
         async with connected() as (node, store):
-            await until(lambda: node.parts.machine.state.form == 10)
+            await until(lambda: node.parts.machine.state.format_version == 10)
             await asyncio.gather(store.propose(c.put(b"a", b"1")), store.propose(c.delete(b"a")))
             await until(lambda: node.parts.machine.times.revision == 2)
             deleted, put = (await store.history(b"a")).versions
