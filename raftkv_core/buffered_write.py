@@ -152,7 +152,7 @@ class BufferedWrite(WriteTransaction):
 
     def _check_open(self) -> None:
         if not self._open:
-            raise StorageError(f"{self._name}: this write transaction has ended: begin another")
+            raise StorageError(f"{self._name}: this write transaction is closed: begin another")
         self.check_storage()
 
     def _check_keys(self, keys: Collection[bytes]) -> None:

@@ -200,7 +200,7 @@ def node_stopping() -> Unavailable:
 
 def damaged_store() -> Unavailable:
     """Return the error for requests that hit corrupt data in this node's store."""
-    return Unavailable("this node's store is damaged; ask another node, and run `raftkv doctor`", code="faulty")
+    return Unavailable("this node's store is damaged; use another node, and run `raftkv doctor`", code="faulty")
 
 
 UNKNOWN_REMEDY = "the change may have been made, or may still be; retry with the same idempotency key, if it had one"

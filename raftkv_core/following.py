@@ -50,8 +50,8 @@ async def follow(
         except Compacted as error:
             if on_gap is None:
                 error.args = (
-                    f"{name} may have missed changes: it is at revision {position.reached}, and the history begins "
-                    f"at {error.compacted}. To go on from now without them, delete the key {POSITIONS + name!r}",
+                    f"{name} may have missed changes: it is at revision {position.reached}, and the history is "
+                    f"compacted to {error.compacted}. To skip them, delete the key {POSITIONS + name!r}",
                 )
                 raise
             _records, now = await store.get_many([])
@@ -79,7 +79,7 @@ class _Checkpoint:
         elif record.value.isdigit() and int(record.value) < record.mod_revision:
             self._record_saved(int(record.value), record.mod_revision)
         else:
-            raise InvalidRequest(f"the key {self._key!r} holds no revision of this store; delete it to begin now")
+            raise InvalidRequest(f"the key {self._key!r} holds no valid revision; delete it to watch from now on")
 
     async def advance(self, revision: int, *, has_changes: bool) -> None:
         """Advance the checkpoint to `revision`, and save it at most once per `SAVE_INTERVAL_S`.

@@ -136,7 +136,7 @@ class Generations:
 
         Removes an older unfinished one, whose files must be closed.
         """
-        with os_errors(self._name, "beginning a new store"):
+        with os_errors(self._name, "creating a new store"):
             self.discard()
             folder = self._directory / _UNFINISHED
             folder.mkdir(mode=0o700)
@@ -198,8 +198,8 @@ class Generations:
         found = self._numbers()
         if len(found) > 1:
             raise StorageDamaged(
-                f"{self._name}: {self._directory} holds {len(found)} generations but no CURRENT to identify the valid"
-                " one: restore that file, or replace this node"
+                f"{self._name}: {self._directory} holds {len(found)} store directories but no CURRENT file to "
+                "identify the valid one: restore that file, or replace this node"
             )
         if found:
             self.number = found[0] - 1

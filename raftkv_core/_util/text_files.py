@@ -35,7 +35,7 @@ def read_text(path: Path) -> str:
         if data.startswith(mark):
             raise ConfigError(f"{path} is {encoding}, not UTF-8 text; save it as UTF-8")
     if b"\0" in data:
-        raise ConfigError(f"{path} is not UTF-8 text but binary, or UTF-16 without its mark; save it as UTF-8")
+        raise ConfigError(f"{path} is not UTF-8 text but binary, or UTF-16 without a BOM; save it as UTF-8")
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:

@@ -45,7 +45,7 @@ def check_idempotency_key(key: bytes | None) -> None:
         raise _not_bytes("an idempotency key", key)
     if not 1 <= len(key) <= limits.IDEMPOTENCY_KEY_BYTES_MAX:
         raise InvalidRequest(
-            f"an idempotency key has 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(key)}",
+            f"an idempotency key must have 1 to {limits.IDEMPOTENCY_KEY_BYTES_MAX} bytes, not {len(key)}",
             code="bad_idempotency_key",
         )
 
@@ -56,7 +56,7 @@ def check_key(key: bytes) -> None:
         if type(key) is not bytes:
             raise _not_bytes("a key", key)
         if not key:
-            raise InvalidRequest("a key has at least one byte", code="empty_key")
+            raise InvalidRequest("a key must not be empty", code="empty_key")
         raise InvalidRequest(
             f"the key has {len(key)} bytes; the longest allowed has {limits.LONG_KEY_BYTES_MAX}",
             code="key_too_long",
@@ -109,7 +109,7 @@ def check_key_or_range(key: bytes, end: bytes | None) -> None:
 
 
 def _not_bytes(what: str, value: object) -> InvalidRequest:
-    return InvalidRequest(f"{what} is bytes, not {safe_repr(value)}", code="bad_type")
+    return InvalidRequest(f"{what} must be bytes, not {safe_repr(value)}", code="bad_type")
 
 
 def check_value(value: bytes) -> None:
@@ -128,7 +128,7 @@ def check_attributes(attributes: dict[str, str] | None) -> None:
     if type(attributes) is not dict or not all(
         type(name) is str and type(text) is str for name, text in attributes.items()
     ):
-        raise InvalidRequest("attributes are a map of text to text", code="bad_attributes")
+        raise InvalidRequest("attributes must map strings to strings", code="bad_attributes")
     try:
         size = len(_pack(attributes))
     except ValueError as error:  # unpaired UTF-16 surrogates, or too many entries
@@ -142,12 +142,12 @@ def check_attributes(attributes: dict[str, str] | None) -> None:
 def check_number(what: str, number: int, code: str, *, minimum: int = 0, maximum: int = _U63 - 1) -> None:
     if type(number) is not int or not minimum <= number <= maximum:
         bounds = "0 and 2^63 - 1" if (minimum, maximum) == (0, _U63 - 1) else f"{minimum} and {maximum}"
-        raise InvalidRequest(f"{what} is an integer between {bounds}, not {safe_repr(number)}", code=code)
+        raise InvalidRequest(f"{what} must be an integer between {bounds}, not {safe_repr(number)}", code=code)
 
 
 def check_flag(what: str, flag: bool) -> None:
     if type(flag) is not bool:
-        raise InvalidRequest(f"{what} is true or false, not {safe_repr(flag)}", code="bad_type")
+        raise InvalidRequest(f"{what} must be true or false, not {safe_repr(flag)}", code="bad_type")
 
 
 def check_node_id(node_id: str) -> None:
@@ -157,22 +157,22 @@ def check_node_id(node_id: str) -> None:
         length = 0
     if not 1 <= length <= limits.NODE_ID_BYTES_MAX:
         raise InvalidRequest(
-            f"a node id is text of 1 to {limits.NODE_ID_BYTES_MAX} bytes, not {safe_repr(node_id)}",
+            f"a node id must be a string of 1 to {limits.NODE_ID_BYTES_MAX} bytes, not {safe_repr(node_id)}",
             code="bad_node_id",
         )
 
 
 def check_digests(digests: Sequence[int], code: str) -> None:
     if type(digests) not in (list, tuple) or len(digests) != 2:
-        raise InvalidRequest(f"two digests are compared, not {safe_repr(digests)}", code=code)
+        raise InvalidRequest(f"expected two digests, not {safe_repr(digests)}", code=code)
     for digest in digests:
         if type(digest) is not int or not 0 <= digest < _U64:
-            raise InvalidRequest(f"a digest is an unsigned 64-bit number, not {safe_repr(digest)}", code=code)
+            raise InvalidRequest(f"a digest must be an unsigned 64-bit number, not {safe_repr(digest)}", code=code)
 
 
 def check_id(what: str, identity: bytes) -> None:
     if type(identity) is not bytes or len(identity) != 16:
-        raise InvalidRequest(f"{what} has 16 bytes, not {safe_repr(identity)}", code="bad_id")
+        raise InvalidRequest(f"{what} must have 16 bytes, not {safe_repr(identity)}", code="bad_id")
 
 
 def check_lease(lease: int) -> None:

@@ -54,6 +54,6 @@ def check_settings(changes: Mapping[str, int]) -> None:
             raise InvalidRequest(f"there is no setting {safe_repr(name)}; known: {known}", code="unknown_setting")
         if type(value) is not int or not setting.minimum <= value <= setting.maximum:
             raise InvalidRequest(
-                f"{name} is an integer from {setting.minimum} to {setting.maximum}, not {safe_repr(value)}",
+                f"{name} must be an integer from {setting.minimum} to {setting.maximum}, not {safe_repr(value)}",
                 code="bad_setting",
             )

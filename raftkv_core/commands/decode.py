@@ -81,12 +81,12 @@ def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | No
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise BadCommand("the command is not well-formed msgpack") from error
     if type(array) is not tuple or len(array) < 2:
-        raise BadCommand("a command is an array of an operation, an idempotency key and arguments")
+        raise BadCommand("a command must be an array of operation, idempotency key and arguments")
     op, key, *arguments = array if amend is None else amend(array)
     if type(op) is not int:
-        raise BadCommand("an operation is an integer")
+        raise BadCommand("an operation code must be an integer")
     if (kind := COMMANDS.get(op)) is None:
-        raise BadCommand(f"there is no operation {safe_repr(op)}")
+        raise BadCommand(f"unknown operation {safe_repr(op)}")
     try:
         return kind.parse(arguments), key
     except InvalidRequest as error:

@@ -145,11 +145,11 @@ def rule_for(start: bytes, end: bytes | None) -> str:
 def check_rules(rules: Sequence[str]) -> None:
     """Raise InvalidRequest unless each rule is a valid key pattern: an exact key, or a prefix followed by `*`."""
     if type(rules) not in (list, tuple):
-        raise InvalidRequest(f"rules are a list of texts, not {safe_repr(rules)}", code="bad_rule")
+        raise InvalidRequest(f"permission rules must be a list of strings, not {safe_repr(rules)}", code="bad_rule")
     for rule in rules:
         if type(rule) is not str or not _RULE.fullmatch(rule) or len(rule.rstrip("*").encode()) > KEY_BYTES_MAX:
             raise InvalidRequest(
-                f"a rule is a key, or a prefix with one * at its end, such as 'app/*'; it has at most "
-                f"{KEY_BYTES_MAX} bytes and no control characters. Got {safe_repr(rule)}",
+                "a permission rule must be a key, or a prefix with one * at its end, such as 'app/*'; it has at "
+                f"most {KEY_BYTES_MAX} bytes and no control characters. Got {safe_repr(rule)}",
                 code="bad_rule",
             )

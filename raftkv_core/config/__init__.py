@@ -329,7 +329,7 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if 0 < self.cut_off_s < 5:
-            raise ValueError("cut_off_s: a node needs up to 5 seconds to confirm its users; give 5 or more, or 0")
+            raise ValueError("cut_off_s: a node needs up to 5 seconds to refresh its user list; set 5 or more, or 0")
         if self.audit_prefixes and not self.audit_file:
             raise ValueError("audit_prefixes needs audit_file")
 

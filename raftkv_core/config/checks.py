@@ -182,13 +182,13 @@ def _membership(config: Config, replicated: bool, where: Where) -> str:
 def _auto_join(config: Config, where: Where) -> str:
     node = config.node
     faults = {
-        f"makes the node's id, so remove node.id{where('node.id')}": where("node.id"),
-        f"begins no cluster by itself, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
+        f"generates the node id, so remove node.id{where('node.id')}": where("node.id"),
+        f"never bootstraps, so remove node.bootstrap{where('node.bootstrap')} and run `raftkv begin` "
         "once": node.bootstrap,
         "needs node.join_addr: the management addresses of the nodes": not node.join_addr,
-        "needs cluster.secret_file, with which a node proves that it may take a member's place; `raftkv config "
-        "secret` creates one": not config.cluster.secret_file,
-        "needs node.raft_advertise: an address at which the others reach this node": _advertises_wildcard(config),
+        "needs cluster.secret_file, with which a node proves that it may replace a member; `raftkv config secret` "
+        "creates one": not config.cluster.secret_file,
+        "needs node.raft_advertise: an address at which other members reach this node": _advertises_wildcard(config),
     }
     fault = next((text for text, applies in faults.items() if applies), "")
     return f"node.auto_join{where('node.auto_join')} {fault}" if node.auto_join and fault else ""
@@ -296,7 +296,7 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
     for other in config.transports if named else ():
         if other.settings.get("access") == "auto" and not other.settings.get("token_file"):
             return (
-                f'transport.{named[0]}.access = "names", but transport.{other.name} lets everybody in as an admin; '
+                f'transport.{named[0]}.access = "names", but transport.{other.name} gives every client admin access; '
                 f'set transport.{other.name}.access = "names" too'
             )
     open_ones = [listener.bind for listener in _engine_listeners(config, registry) if not listener.protected]
@@ -304,7 +304,7 @@ def _bypasses_users(config: Config, registry: Registry) -> str:
         return ""
     engine = f"consensus.{config.consensus.name}"
     return (
-        f'transport.{named[0]}.access = "names", but {engine} takes writes without a token at '
+        f'transport.{named[0]}.access = "names", but {engine} accepts writes without a token at '
         f"{' and '.join(open_ones)}; set {engine}.token_file, or turn those listeners off"
     )
 
@@ -316,12 +316,12 @@ def _bypasses_write_checks(config: Config, registry: Registry) -> str:
     fault = f"write_check.use names {config.extensions['write_check'][0].name!r}, but"
     for name in (each.name for each in config.transports if registry.transport(each.name).load):
         return (
-            f"{fault} transport {name!r} runs in the node's process, where no check does; take it out of "
+            f"{fault} transport {name!r} runs in the node's process, where write checks do not run; remove it from "
             "transport.use, or have it run in workers (`raftkv_server.frontend.in_workers`)"
         )
     binds = " and ".join(listener.bind for listener in _engine_listeners(config, registry))
     engine = f"consensus.{config.consensus.name}"
-    return binds and f"{fault} {engine} takes unchecked writes at {binds}; turn those listeners off in [{engine}]"
+    return binds and f"{fault} {engine} accepts unchecked writes at {binds}; turn those listeners off in [{engine}]"
 
 
 def _exposure(config: Config, registry: Registry, where: Where) -> str:
@@ -365,7 +365,7 @@ def _exposure(config: Config, registry: Registry, where: Where) -> str:
     ):
         bootstrap, advertise = (spelt(key, "node.raft_bind") for key in ("node.bootstrap", "node.raft_advertise"))
         faults.append(
-            f"A new node waits until a member adds it; to begin a cluster, set {bootstrap} to true"
+            f"A new node waits until a member adds it; to bootstrap a cluster, set {bootstrap} to true"
             + (f", and {advertise} to an address that other nodes can reach" if _advertises_wildcard(config) else "")
         )
     return " ".join(f"({number}) {fault}." for number, fault in enumerate(faults, 1))
@@ -398,11 +398,11 @@ def _unauthenticated_listeners(config: Config, registry: Registry) -> Iterator[s
         if closed and addresses:
             remedy = f"set {table}.token_file" if "token_file" in tables[table][0] else "protect it too"
             yield (
-                f"{table} lets EVERYBODY in as an admin at {' and '.join(addresses)}, although {closed[0]} asks for "
-                f"a credential; {remedy}, or turn it off"
+                f"{table} gives EVERYBODY admin access at {' and '.join(addresses)}, although {closed[0]} requires a "
+                f"credential; {remedy}, or turn it off"
             )
     if "sign_in" in config.extensions and open_at and not closed:
-        yield 'sign_in.use has no effect: EVERYBODY gets in as an admin; set access = "names" for each transport'
+        yield 'sign_in.use has no effect: EVERYBODY has admin access; set access = "names" for each transport'
 
 
 def _open_addresses(settings: Mapping[str, Any], bound: Sequence[Listener]) -> list[str]:

@@ -292,7 +292,7 @@ def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
     """Return a default `ConsensusContext.propose` that rejects every command, for older tests that omit it."""
 
     async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
-        raise Unavailable("this engine accepts no clients")
+        raise Unavailable("this consensus engine does not serve clients")
 
     return refuse
 
@@ -557,7 +557,7 @@ class Consensus(ABC):
         state machine that is positioned at `SurvivingLog.base`, has no ids and no `engine_state`, and never becomes
         more durable.
         """
-        raise Unavailable(f"{type(self).__name__} cannot ask {node_id}")
+        raise Unavailable(f"{type(self).__name__} cannot send requests to member {node_id}")
 
     def connected_peers(self) -> Sequence[str]:
         """Return the ids of all connected nodes, whether members or not.

@@ -253,7 +253,7 @@ class Storage(StorageReader):
 
         Raises StorageError, and creates nothing, if the store does not exist yet.
         """
-        raise NotImplementedError(f"{cls.__name__} does not claim the capability shared_readers")
+        raise NotImplementedError(f"{cls.__name__} does not declare the capability shared_readers")
 
     @property
     @abstractmethod

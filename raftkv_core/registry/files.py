@@ -31,7 +31,7 @@ def import_file(path: str) -> object:
     """Import a plugin's file once. Raises PluginError for an unusable path, and whatever the file's code raises."""
     name = Path(path).stem
     if Path(path).is_dir():
-        raise PluginError("it is a folder; list each plugin's .py file, or install a project with `pip install -e`")
+        raise PluginError("is a directory; list each plugin's .py file, or install a project with `pip install -e`")
     if not Path(path).is_file():
         raise PluginError("there is no such file; correct the path")
     spec = spec_from_file_location(name, path)
@@ -39,7 +39,7 @@ def import_file(path: str) -> object:
         raise PluginError("name it like a Python module, such as my_plugin.py, in a path without commas")
     other = find_spec(name)
     if other is not None and other.origin and Path(other.origin).resolve() != Path(path).resolve():
-        raise PluginError(f"it would hide the module {name!r} ({other.origin}); rename it")
+        raise PluginError(f"the file would shadow the module {name!r} ({other.origin}); rename it")
     if other is None or name not in sys.modules:
         module = sys.modules[name] = module_from_spec(spec)
         try:

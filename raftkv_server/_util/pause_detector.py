@@ -49,5 +49,5 @@ class PauseDetector:
     @staticmethod
     def refusal() -> Unavailable:
         return Unavailable(
-            "this node stood still, so this write may be out of date; send it again", code="stood_still"
+            "this node was paused, so this write may be out of date; send it again", code="stood_still"
         )

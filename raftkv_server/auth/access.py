@@ -242,7 +242,7 @@ class Authenticator:
         If the user already has this password, the stored hash is returned, so that the user's sessions stay valid.
         Call this only on behalf of an admin. Raises RequestError.
         """
-        assert self._passwords is not None, "only an authenticator from `Access.door` knows passwords"
+        assert self._passwords is not None, "only an authenticator from `Access.door` can check passwords"
         return await self._passwords.hash_password(name, password)
 
     def _caller(self, token: bytes, subject: str) -> Caller:

@@ -59,7 +59,7 @@ class Administration:
         if ttl_s is not None and not token:
             raise InvalidRequest("only a new token can expire, not permissions or a certificate", code="bad_ttl")
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
-            raise InvalidRequest(f"a token lasts from one second to 100 years, not {ttl_s} s", code="bad_ttl")
+            raise InvalidRequest(f"a token's TTL must be 1 second to 100 years, not {ttl_s} s", code="bad_ttl")
         now_s = int(time.time())
         expires_s = now_s + ttl_s if ttl_s else 0
         secret = make_token(expires_s) if token else b""

@@ -66,7 +66,7 @@ class Passwords:
     async def hash_password(self, name: str, password: bytes) -> str:
         """Return the hash to store for a user's password: the stored one if it matches. Raises RequestError."""
         if len(password) > _HASHED_BYTES:
-            raise InvalidRequest(f"a password has at most {_HASHED_BYTES} bytes", code="password_too_long")
+            raise InvalidRequest(f"a password may have at most {_HASHED_BYTES} bytes", code="password_too_long")
         if password.startswith(TOKEN_PREFIX):
             message = f"only tokens begin with {TOKEN_PREFIX.decode()}; choose another password"
             raise InvalidRequest(message, code="bad_token")

@@ -99,8 +99,8 @@ class SignIns:
     def log_fault(self, name: str) -> str:
         if boottime() >= self._quiet_until:
             self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
-            _logger.exception("the sign-in %s failed", name)
-        return f"the sign-in {name} failed; the node's log has the cause"
+            _logger.exception("sign-in plugin %s failed", name)
+        return f"sign-in plugin {name} failed; the node's log has the cause"
 
     def questions(self) -> list[asyncio.Task[None]]:
         """Return the running tasks that verify credentials with an external issuer."""
@@ -108,7 +108,7 @@ class SignIns:
 
     def unknown(self) -> Unauthorized:
         """Build the error for a credential that no plugin recognizes."""
-        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
+        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to sign-in plugin {name}" for name in self._sign_ins))
 
     async def report_untrusted_issuers(self, issuers: Set[str]) -> None:
         """Report to `raftkv doctor` the issuers with stored tokens that this node no longer trusts."""
@@ -118,7 +118,7 @@ class SignIns:
                 "issuer_gone",
                 "warning",
                 f"exchanged tokens of the issuer {issuer} are still valid, but this node does not trust that issuer",
-                "If you have removed the issuer on purpose, end its tokens",
+                "If you have removed the issuer on purpose, revoke its tokens",
                 f"raftkv token revoke --issuer {shlex.quote(issuer)}",
             )
             for issuer in sorted(issuers - trusted)
@@ -140,12 +140,12 @@ class SignIns:
             except Exception as error:
                 is_explained = isinstance(error, RaftkvError)
                 why = str(error) if is_explained else type(error).__name__
-                _logger.error("the sign-in %s failed: %s", name, why, exc_info=not is_explained)
+                _logger.error("sign-in plugin %s failed: %s", name, why, exc_info=not is_explained)
             finally:
                 delay_s = RETRY_FIRST_S if recovery.done() else delay_s
                 recovery.cancel()
             remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
-            summary = f"the sign-in {name} failed: {why}"
+            summary = f"sign-in plugin {name} failed: {why}"
             await self._report_findings(name, [Finding("sign_in_failed", "warning", summary, remedy)])
             await asyncio.sleep(delay_s)
             delay_s = min(2 * delay_s, RETRY_MAX_S)

@@ -59,10 +59,10 @@ class TokenFile:
             return
         try:
             self._tokens, self._seen = self._read(), stamp
-            _logger.info("token file %s was read again: %d tokens", self._path, len(self._tokens))
+            _logger.info("token file %s was reloaded: %d tokens", self._path, len(self._tokens))
         except ConfigError as error:
             if self._tokens:
-                _logger.error("token file: %s; nobody is let in until it is back", error)
+                _logger.error("token file: %s; rejecting all tokens until it is restored", error)
             self._tokens, self._seen = [], None
 
     def _stamp(self) -> tuple[int, int, int] | None:

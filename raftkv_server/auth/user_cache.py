@@ -160,8 +160,8 @@ class UserCache:
         self._require_confirmed(name)
         if name not in self._users:
             raise Unauthorized(
-                f"the token stands for the user {safe_repr(name)}, which does not exist; an admin adds it with "
-                "`raftkv token add NAME --no-token`"
+                f"the token maps to the user {safe_repr(name)}, which does not exist; an admin adds it with `raftkv "
+                "token add NAME --no-token`"
             )
         return self._make_caller(name, identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person)
 
@@ -207,8 +207,8 @@ class UserCache:
     def _require_confirmed(self, name: str) -> None:
         if boottime() > self._trust.until and not (name in self._users and _only_monitors(self._users[name])):
             raise Unavailable(
-                "this node cannot confirm that users and permissions are up to date, because it has no contact "
-                "with a leader; retry later, or ask another node",
+                "this node cannot confirm that users and permissions are up to date, because it has no contact with "
+                "a leader; retry later, or use another node",
                 code="names_unconfirmed",
             )
 
@@ -324,7 +324,7 @@ class UserCache:
         try:
             await self._store.audit(event)
         except RequestError:
-            _logger.warning("the node did not take a line for the audit log: %r", event, extra={"check": "audit_log"})
+            _logger.warning("could not send an audit event to the node: %r", event, extra={"check": "audit_log"})
 
     async def reported(self) -> None:
         """Wait until all pending audit events are sent."""

@@ -66,8 +66,8 @@ class WaitingSignIn:
                 raise result.error[0](result.error[1])
             return result.identity
         if digest not in self.asking:
-            raise Unavailable(f"the sign-in {self._name} is checking too many tokens; retry")
-        pending = SignInPending(f"the sign-in {self._name} is checking the token; retry")
+            raise Unavailable(f"sign-in plugin {self._name} is checking too many tokens; retry")
+        pending = SignInPending(f"sign-in plugin {self._name} is checking the token; retry")
         pending.answered = self.asking[digest]
         raise pending
 
@@ -79,7 +79,7 @@ class WaitingSignIn:
         except InvalidRequest as error:
             result = result._replace(error=(InvalidRequest, str(error)))
         except asyncio.TimeoutError:
-            result = self._failure(digest, f"the sign-in {self._name} did not answer within {TIMEOUT_S:g} s; retry")
+            result = self._failure(digest, f"sign-in plugin {self._name} timed out after {TIMEOUT_S:g} s; retry")
         except Exception as error:  # noqa: BLE001 - the issuer may be down; the credential may be valid
             why = str(error) if isinstance(error, Unavailable) else self._log_fault(self._name)
             result = self._failure(digest, why)

@@ -132,7 +132,7 @@ class Follower:
         chunks that it yielded and create a new `Follower`.
         """
         after = self.position
-        assert after is not None, "a follower without a position begins with open_backup"
+        assert after is not None, "call open_backup first: there is no full backup to continue from"
         loop = asyncio.get_running_loop()
         due_at = loop.time() + interval_s
         cursor, end = change_key(after.revision + 1, 0), None
@@ -145,7 +145,7 @@ class Follower:
                 if not error.retryable:
                     raise
                 if not has_waited:
-                    _logger.warning("the changes cannot be read for now, so the increment waits: %s", error)
+                    _logger.warning("cannot read changes, delaying the incremental backup: %s", error)
                 has_waited = True
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
@@ -246,7 +246,7 @@ def _raise_for_gap(request: PageRequest, page: Page) -> None:
             "epoch",
         )
     if not page.cursor and page.is_moving:
-        raise BackupGap("`raftkv etcd move` has copied keys, which leaves no history", "compacted")
+        raise BackupGap("`raftkv etcd move` has imported keys, which incremental backups cannot capture", "compacted")
     if not page.cursor:
         assert request.cursor is not None
         raise BackupGap(

@@ -81,7 +81,7 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
         head, full = _peek(full)
         header, first, end = read_header(head), increments_chain.first, increments_chain.end
         if first is not None and first.epoch != header.history_id.hex():
-            raise StreamInvalid("the full backup and the increments are of different epochs")
+            raise StreamInvalid("the full backup and the increments belong to different cluster epochs")
         if first is None or end is None or end.position.index <= header.position.index:
             label = read_label(head)
             return _copy(full, file, (label and label.complete_s) or 0.0)
@@ -119,7 +119,7 @@ class _Chain:
         if last is None or self.end is None:
             return
         if after.epoch != last.epoch:
-            raise StreamInvalid("it is of another epoch than the increment before it")
+            raise StreamInvalid("its cluster epoch differs from that of the increment before it")
         if self.end.position.index < last.index:
             raise StreamInvalid("it is older than the increment before it")
         if after.revision > last.revision or not (is_reset or after.index == last.index):
@@ -200,7 +200,7 @@ class _Merge:
         state.local_digest = counted.local_digest & DIGEST_MASK
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
-            raise StreamInvalid("the merged users, leases and settings do not have the digest of the last increment")
+            raise StreamInvalid("the merged users, leases and settings do not match the digest of the last increment")
         length_bytes = file.tell() + END.size
         file.seek(state_at)
         file.write(state.encode())
@@ -274,7 +274,7 @@ def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
 def _check(recount: Recount, meta: Meta) -> None:
     if difference := next(recount.differences(meta.state), None):
         raise StreamInvalid(
-            f"the rows are not those that the store had at revision {meta.state.revision}: {difference}"
+            f"the merged backup does not match the store at revision {meta.state.revision}: {difference}"
         )
 
 

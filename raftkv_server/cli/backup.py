@@ -150,7 +150,7 @@ def restore(
     typer.echo(f"{resolved.node.data_dir}: {meta.state.keys:,} keys as of revision {meta.state.revision}")
     _print_age(read_backup(file))
     if resolved.node.auto_join:
-        typer.echo("Start this node; it begins the cluster. Restore no other node: the empty ones join it.")
+        typer.echo("Start this node; it bootstraps the cluster. Restore no other node: the empty ones join it.")
         return
     if others := [node_id for node_id in resolved.cluster.members if node_id != resolved.node.id]:
         how = ", with the same options," if short_revisions or min_revision is not None else ""
@@ -175,7 +175,7 @@ def _members_advice(listed: list[str], members: list[str]) -> str:
         return f"{fewer}. Unless you want that, {remedy}"
     if 0 < len(former := [node_id for node_id in listed if node_id not in members]) < len(listed):
         return (
-            f"the restored cluster begins only when {', '.join(former)} answers, which was no member of the backup's "
+            f"the restored cluster starts only when {', '.join(former)} responds, which was not in the backup's "
             f"cluster. If it is gone, {remedy}"
         )
     return ""

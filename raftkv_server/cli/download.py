@@ -53,7 +53,7 @@ class _Receiver:
         Behind a proxy, a broken connection may look like a normal end.
         """
         if self._done != self._length_bytes or self._rest != END.pack(END_MARK, self._checksum.intdigest()):
-            raise Unavailable("the backup was cut short or damaged on its way, and was not saved; try again")
+            raise Unavailable("the backup was truncated or damaged in transit, and was not saved; try again")
 
 
 def _make_client(url: str, token_file: Path | None, ca_file: Path | None) -> CliClient:

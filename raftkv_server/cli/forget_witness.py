@@ -48,7 +48,7 @@ def forget_witness(
         env = NodeEnvironment(resolved, registry, data, get_logger("raftkv.forget_witness"))
         refusal = asyncio.run(_forget(env, yes=yes))
     if refusal is None:
-        typer.echo(f"no witness keeps {resolved.node.id} from starting; nothing was changed")
+        typer.echo(f"no peer's report of data loss blocks {resolved.node.id}; nothing was changed")
     else:
         awaited = refusal.witness or "all other members"
         typer.echo(f"forgotten; start {resolved.node.id}. It votes once it has met {awaited}")
@@ -78,8 +78,8 @@ async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
         audit = opened.parts.state.audit
         audit.write({"event": "forget_witness", **refusal._asdict()})
         if audit.lines_lost:
-            raise ConfigError("security.audit_file cannot be written; nothing was changed. Make room for it")
-        env.logger.warning("the word of a witness is forgotten", witness=refusal.witness, address=refusal.address)
+            raise ConfigError("security.audit_file cannot be written; nothing was changed. Free disk space for it")
+        env.logger.warning("discarded a peer's report of data loss", witness=refusal.witness, address=refusal.address)
 
     try:
         return await opened.parts.engine.forget_witness(confirm)

@@ -92,7 +92,7 @@ def _describe(found: SealedNode, to: str) -> str:
             f"  sealed at index {index:,}, term {term}",
             f"  revision {found.revision:,}, {found.keys:,} keys, digest {found.digest}",
             "  members " + ", ".join(f"{each.node_id} ({each.address})" for each in found.members),
-            f"  history {found.history_id} continues as {found.next_history_id}",
+            f"  epoch {found.history_id} continues as {found.next_history_id}",
             "All lines but the first must be the same on every node.",
         )
     )

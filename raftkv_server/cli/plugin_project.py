@@ -114,7 +114,7 @@ def _clash_in(files: dict[str, str], old: str, name: str) -> str:
     }
     renamed = {_rename(each, old, name) for each in used if _rename(each, old, name) != each}
     clashes = renamed & {*used, *dir(builtins)}
-    return f"{min(clashes)} means something else in its code" if clashes else ""
+    return f"{min(clashes)} is already a name in the generated code" if clashes else ""
 
 
 def _rename(text: str, old: str, name: str) -> str:

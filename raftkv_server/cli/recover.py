@@ -85,7 +85,7 @@ def _print_json(found: Survivor | None) -> None:
 def _describe(found: Survivor) -> str:
     return "\n".join(
         (
-            f"{found.node_id}, cluster {found.cluster_name}, history {found.history_id or 'not begun'}",
+            f"{found.node_id}, cluster {found.cluster_name}, epoch {found.history_id or 'none'}",
             f"  revision {found.revision:,}, {found.keys:,} keys, applied up to {found.applied:,}",
             f"  the log ends at {found.last.index:,}, term {found.last.term}",
             "The new cluster starts with this data and this node as its only member. Acknowledged writes that are "

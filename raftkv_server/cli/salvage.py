@@ -83,7 +83,7 @@ def _describe(found: Salvage, file: Path) -> Iterator[str]:
     if found.doubtful_keys:
         yield f"doubtful: {found.doubtful_keys:,} of the exported keys have no checksum, so some of them may be wrong"
     if found.state is None:
-        yield f"{file}: {found.keys:,} keys; the store no longer says how many it had"
+        yield f"{file}: {found.keys:,} keys; the original key count is unreadable"
     else:
         yield f"{file}: {found.keys:,} of {found.state.keys:,} keys, as of revision {found.state.revision}"
 

@@ -40,7 +40,7 @@ def seal(
     if sealed is None:
         if observers := [each.node_id for each in members if each.role == "observer"]:
             raise ConfigError(
-                f"the next engine takes over only voters; first promote or remove {', '.join(observers)}"
+                f"observers cannot be migrated to another engine; first promote or remove {', '.join(observers)}"
             )
         typer.echo(
             f"Cluster {resolved.cluster.name} will accept no writes until you have stopped and migrated all of its "

@@ -185,5 +185,5 @@ class Acceptor:
         if task.cancelled():
             client.close()
         elif (error := task.exception()) is not None:  # not TLS, too slow, or gone
-            _logger.debug("a connection ended before its first request: %r", error)
+            _logger.debug("a connection closed before its first request: %r", error)
             client.close()

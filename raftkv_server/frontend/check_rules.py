@@ -119,7 +119,7 @@ class CheckRules:
             self.keys[name] = _prefixes_of(name, check)
             self.broken.discard(name)
         except Exception:
-            _logger.exception("the check %r cannot use its rules", name)
+            _logger.exception("write check %r cannot load its rules", name)
             self.broken.add(name)
             guarded = {*self.keys[name]}
             for each in rules:  # a new worker has no earlier valid rules, and must still know which keys to refuse
@@ -129,7 +129,7 @@ class CheckRules:
             self.keys[name] = tuple(guarded)
 
     async def _report_findings(self, name: str, folder: str) -> None:
-        summary = f"the write check {name} cannot use its rules, so it refuses all writes of its keys"
+        summary = f"the write check {name} cannot load its rules, so it refuses all writes of its keys"
         remedy = f"Correct or delete the wrong rule under {folder!r}; the node's log has the cause"
         findings = [Finding("check_rules", "critical", summary, remedy)] * (name in self.broken)
         with suppress(RequestError):  # the node is down, and forgets its findings anyway

@@ -62,7 +62,7 @@ def run(
             for number, worker in enumerate(workers):
                 status = max(status, worker.exitcode or 0)
                 if worker.exitcode is not None and not (status or signals.stops):
-                    _logger.error("a worker ended with status %d", worker.exitcode, extra={"check": "crashes"})
+                    _logger.error("a worker exited with status %d", worker.exitcode, extra={"check": "crashes"})
                     time.sleep(RESTART_DELAY_S)
                     workers[number] = start(number)
         stopping()

@@ -62,7 +62,7 @@ class SharedMetrics:
         try:
             self._own[self._columns[name]] = value
         except ValueError:  # a wrong count must not fail a request
-            SafeLogger("raftkv.transport").exception("the counter %s cannot be %d", name, value)
+            SafeLogger("raftkv.transport").exception("cannot set the metric %s to %d", name, value)
 
     def view(self, names: Sequence[str]) -> memoryview[int]:
         """Return this worker's counters for consecutive `names`, for counting by index without a call."""

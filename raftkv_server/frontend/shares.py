@@ -111,5 +111,5 @@ class Shares(Generic[ConnectionT]):
 
 def _refusal(share: str, setting: str) -> Overloaded:
     return Overloaded(
-        f"this worker is nearly full, and {share} has its share; retry later, or ask an admin to raise {setting}"
+        f"this worker is nearly full, and {share} has its fair share; retry later, or ask an admin to raise {setting}"
     )

@@ -77,6 +77,6 @@ def allow_files(connections: int) -> int:
         return connections
     fitting = max(1, soft - OTHER_FILES)
     _logger.warning(
-        "connections_max is %d, not %d: the limit of open files is %d (ulimit -n)", fitting, connections, soft
+        "connections_max lowered to %d from %d: the limit of open files is %d (ulimit -n)", fitting, connections, soft
     )
     return fitting

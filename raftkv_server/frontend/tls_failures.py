@@ -91,11 +91,11 @@ class FailureLog:
 def _reason(error: ssl.SSLError) -> str:
     """Describe a TLS error. The text never includes client input, so the number of distinct texts is small."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate was refused: {error.verify_message}"
+        return f"the client's certificate was refused: {error.verify_message}"
     reason = (error.reason or "unknown reason").lower().replace("_", " ")
     if reason == "peer did not return a certificate":
-        return "it sent no certificate, and tls_client_ca_file requires one"
+        return "the client sent no certificate, and tls_client_ca_file requires one"
     if reason == "http request":
-        return "it speaks plain HTTP; use https://"
+        return "the client sent plain HTTP; use https://"
     _, is_alert, alert = reason.partition("alert ")
     return f"the client gave up with the alert '{alert}'; it may not trust tls_cert_file" if is_alert else reason

@@ -61,7 +61,7 @@ class UnreadBudget:
             stalled_at = monotonic() - STALLED_S
             slowest = max(self.behind, key=lambda each: (each.read_at < stalled_at, each.unread_bytes))
             self.behind.remove(slowest)
-            slowest.drop(f"unread answers exceed answers_bytes_max ({self.bytes_max} bytes), and it is the slowest")
+            slowest.drop(f"slowest client: unread responses exceed answers_bytes_max ({self.bytes_max} bytes)")
 
 
 class Account:

@@ -150,7 +150,7 @@ def _open(config: Config, registry: Registry) -> SharedStore | SocketStore:
 
 
 def _report_damage(error: StorageDamaged) -> None:
-    report("bad_reads", f"a read met damage: {error}")
+    report("bad_reads", f"a read found corrupt data: {error}")
 
 
 class SharedReader:
@@ -513,7 +513,7 @@ class _GetBatcher:
     def get(self, key: bytes, level: Level, timeout_s: float) -> asyncio.Future[tuple[Record | None, ReadInfo]]:
         """Read a key. Raises the node's error, Unavailable, or Overloaded at once."""
         if self._waiting >= self._waiting_max:
-            raise Overloaded(f"{self._waiting_max} reads of this worker are waiting; retry later")
+            raise Overloaded(f"this worker already has {self._waiting_max} reads waiting; retry later")
         self._waiting += 1
         kind = level, timeout_s
         batch = self._batches.get(kind)

@@ -211,7 +211,7 @@ class WriteChecks:
         statuses = await self._store.statuses()
         members = {member["node_id"]: member.get("role") for member in next(iter(statuses.values()))["members"]}
         if not members:
-            return Unavailable("this node does not know the members yet, which must all run the check; retry")
+            return Unavailable("cannot confirm yet that all members run the write check; retry")
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
         asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
         if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
@@ -290,20 +290,20 @@ class WriteChecks:
     ) -> RequestError | None:
         if name in self._rules.broken:
             return Refused(
-                f"the check {name!r} cannot use its rules, so nothing was written; an admin must correct those under "
-                f"{_quoted(self._rule_prefixes[name])}",
+                f"write check {name!r} cannot load its rules, so nothing was written; an admin must correct those "
+                f"under {_quoted(self._rule_prefixes[name])}",
                 code="check_failed",
             )
         try:
             reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
-                raise TypeError(f'a check must return a reason or "", not {reason!r}')
+                raise TypeError(f'a write check must return a reason or "", not {reason!r}')
         except asyncio.TimeoutError:  # perhaps because of other callers' values
-            what = f"the check {name!r} did not answer in time for {_quoted(key)}"
+            what = f"write check {name!r} timed out for {_quoted(key)}"
             _logger.warning("%s", what)
             return Unavailable(f"{what}, so nothing was written; retry", code="check_late")
         except Exception:
-            what = f"the check {name!r} failed for {_quoted(key)}"
+            what = f"write check {name!r} failed for {_quoted(key)}"
             _logger.exception("%s", what)
             return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
         return _refusal(name, key, reason) if reason else None

@@ -27,12 +27,10 @@ from raftkv_server.fsm.storage.buffer import CommandRefused
 
 __all__ = ["MOVING", "SEALED", "Applier"]
 
-SEALED: Final = (
-    "the store is sealed: nothing changes any more until its nodes were stopped and migrated (raftkv migrate)"
-)
+SEALED: Final = "the store is sealed: it is read-only until its nodes are stopped and migrated (raftkv migrate)"
 """Error message for commands that arrive after the log was sealed."""
 
-MOVING: Final = "the store follows another one, and takes no writes until `raftkv etcd move` has cut over"
+MOVING: Final = "the store is mirroring etcd, and rejects writes until `raftkv etcd move` has cut over"
 
 _SEQUENCES_FORMAT: Final = format_of(Op.IN_TURN)
 _USERS_FORMAT: Final = format_of(Op.BY)
@@ -95,7 +93,7 @@ class Applier(ApplyContext):
         parts = len(self.users.principals) if isinstance(operation, users.UserChange) else operation.count_parts()
         self.work += parts + len(command.data) // ROW_BYTES
         if not self.history_id and op != Op.GENESIS:
-            return Outcome(Status.NO_GENESIS, state.revision, "the store has no history yet")
+            return Outcome(Status.NO_GENESIS, state.revision, "the cluster is not bootstrapped yet")
         self.keys.principal = principal = self.users.principals.get(principal_id)
         self.leases.begin(principal)
         if principal_id and principal is None:
@@ -125,7 +123,7 @@ class Applier(ApplyContext):
         self.at = at
         try:
             if command.format_version > max(2, self.entry_format):
-                raise CommandRefused(Status.UNSUPPORTED, f"an entry of format {self.entry_format} has no {op.name}")
+                raise CommandRefused(Status.UNSUPPORTED, f"log format {self.entry_format} does not allow {op.name}")
             if self.is_moving and conflicts_with_move(operation):
                 raise CommandRefused(Status.MOVING, MOVING)
             if op in PAUSING:

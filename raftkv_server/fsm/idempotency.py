@@ -82,11 +82,11 @@ class IdempotencyTable:
         keys, size = self._state.dedupe_keys, self._state.dedupe_bytes
         free_keys, free_bytes = settings["dedupe_keys"] - keys, settings["dedupe_bytes"] - size
         if free_keys <= 0 or (free_bytes <= 0 and not is_format_1):
-            what = f"{keys} idempotency keys are remembered, in {size} bytes"
+            what = f"{keys} idempotency keys are stored, in {size} bytes"
         elif principal is not None and (
             self._keys_of[principal.scope] >= free_keys or self._bytes_of[principal.scope] >= free_bytes
         ):
-            what = f"{principal.name} has {self._keys_of[principal.scope]} idempotency keys, which is its share"
+            what = f"{principal.name} has {self._keys_of[principal.scope]} idempotency keys, the most for one user"
         else:
             return ""
         return f"{what}; no more are admitted (settings dedupe_keys, dedupe_bytes); retry when some have expired"
@@ -133,9 +133,9 @@ class IdempotencyTable:
             row = self._buffer.get("dedupe", key) or row
         if last > sequence or (row is None and sequence > 1):
             reason = (
-                f"turn {last} of this client was carried out before" if last else "this client's turns are forgotten"
+                f"a later write (turn={last}) was already applied" if last else "this idempotency key has expired"
             )
-            return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; go on with another name, from turn 1")
+            return Outcome(Status.TURN_PASSED, state.revision, f"{reason}; use a new idempotency key and turn=1")
         if row is None:
             reason = self._why_full(settings, principal, is_format_1=is_format_1)
             return Outcome(Status.DEDUPE_FULL, state.revision, reason) if reason else None
@@ -144,7 +144,7 @@ class IdempotencyTable:
             return Outcome(
                 Status.IDEMPOTENCY_MISMATCH,
                 state.revision,
-                "this idempotency key was used with another request; take a new key",
+                "this idempotency key was used with another request; use a new key",
             )
         *_sequence, revision, payload = msgpack.unpackb(row[18:])
         return Outcome(Status.OK, revision, payload, True)

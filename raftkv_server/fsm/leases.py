@@ -121,8 +121,8 @@ class Leases:
         if self._added.get(user.name, 0) > 0 and self.counts[user.name] > user.leases_max:
             raise CommandRefused(
                 Status.TOO_MANY_LEASES,
-                f"{user.name} may have {user.leases_max} leases, including claims and keys with a time to live; end "
-                "some, or ask an admin to raise the limit",
+                f"{user.name} is at its limit of {user.leases_max} leases, including locks and keys with a time to "
+                "live; revoke some, or ask an admin to raise the limit",
             )
 
     def forget(self) -> None:
@@ -142,7 +142,7 @@ class Leases:
     def grant(self, lease: int, ttl_ms: int, tick_ms: int, *, own: bool = False) -> None:
         """Create a lease. Raises CommandRefused if the id is taken."""
         if self._row(lease) is not None:
-            raise CommandRefused(Status.LEASE_EXISTS, f"there is a lease {lease} already; draw another id")
+            raise CommandRefused(Status.LEASE_EXISTS, f"lease {lease} already exists; choose another id")
         expiry = expiry_ms(self._state, effective_ttl_ms(ttl_ms), tick_ms)
         principal_id = self.principal.encoded if self.principal else b""
         self._set(lease, LeaseRow(ttl_ms, expiry, own, principal_id))
@@ -283,7 +283,7 @@ class Leases:
         """Attach a key to a lease. Raises CommandRefused if the lease does not exist or belongs to another key."""
         row = self._row(lease)
         if row is None or not row.expiry_ms:
-            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: it ended, or never was")
+            raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {lease}: expired, revoked or unknown")
         if row.principal_id == _ANYONE:
             self._check_permissions(lease)
         elif self._may_take_over(row, lease):
@@ -292,7 +292,7 @@ class Leases:
             self._check_owner(lease, row)
         if row.own and self._buffer.get("lease_keys", lease_key(lease) + key) is None:
             raise CommandRefused(
-                Status.LEASE_NOT_FOUND, f"lease {lease} is that of one other key alone; grant one for both"
+                Status.LEASE_NOT_FOUND, f"lease {lease} is another key's own TTL; grant a lease to share"
             )
         self._aux.put("lease_keys", lease_key(lease) + key, _EMPTY_ROW)
 

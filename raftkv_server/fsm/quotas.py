@@ -194,7 +194,7 @@ class Quotas:
         old = self._definitions.get(prefix)
         if old is None:
             if len(self.prefixes) >= QUOTAS_MAX:
-                raise CommandRefused(Status.TOO_LARGE, f"a store has at most {QUOTAS_MAX} quotas; remove some")
+                raise CommandRefused(Status.TOO_LARGE, f"a store may have at most {QUOTAS_MAX} quotas; remove some")
             old, first = _Definition(uncounted=prefix), self._first_slot(prefix)
             self._used[first:first] = array("q", (0, 0))
         keys = old.keys_max if keys_max is None else keys_max

@@ -77,7 +77,7 @@ def check_storage_limits(sizes: int, held: int) -> None:
     """
     if lacking := sizes & ~held:
         raise StorageTooSmall(
-            f"the store takes {describe(lacking)}, which this node's storage cannot hold: upgrade its plugin, or "
+            f"the cluster allows {describe(lacking)}, which this node's storage cannot hold: upgrade its plugin, or "
             "use the storage lmdb"
         )
 
@@ -123,7 +123,7 @@ def check_size_limits(command: DecodedCommand, sizes: int) -> None:
     `sizes` is the bit mask of the size limits that have been raised.
     """
     if sizes != ALL_SIZES and (lacking := required_sizes(command) & ~sizes):
-        raise BadCommand(f"the store does not take {describe(lacking)}")
+        raise BadCommand(f"the store does not accept {describe(lacking)}")
 
 
 def required_sizes(command: DecodedCommand) -> int:

@@ -301,13 +301,13 @@ class StateMachine(Applier):
         self.work = self.wide.work = 0
         done = self.applied.index
         if prev_index > done:
-            raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
+            raise MachineFault(f"log gap: got entries after index {prev_index}, but the applied index is {done}")
         results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
             if entry.index != done + 1:
-                raise MachineFault(f"entry {entry.index} was handed over after {done}: a gap")
+                raise MachineFault(f"log gap: got entry {entry.index} after entry {done}")
             at = new(Position, (entry.index, entry.term))
             proposal = None
             outcomes: list[Outcome] = []
@@ -332,7 +332,7 @@ class StateMachine(Applier):
                 except Exception as error:  # noqa: BLE001 - raised again
                     self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
-                raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
+                raise MachineFault(f"log entry {entry.index} has the unknown type {entry.kind}; upgrade raftkv")
             self._set_applied(at)
             results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
@@ -404,10 +404,7 @@ class StateMachine(Applier):
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
             return
-        raise MachineFault(
-            f"an entry of history {history_id.hex()} was handed over, "
-            f"but this store is of history {mine.hex() or 'none'}"
-        )
+        raise MachineFault(f"log entry epoch {history_id.hex()} does not match store epoch {mine.hex() or 'none'}")
 
     def advance(self, index: int, term: int) -> None:
         """Advance the applied position past no-op entries. Does nothing if `index` is already applied."""

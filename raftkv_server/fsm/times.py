@@ -54,7 +54,7 @@ class Times:
         Successive leaders may repeat each other's commands.
         """
         if revision > self._state.revision:
-            raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {self._state.revision}")
+            raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {self._state.revision}")
         if not any(self._buffer.scan("meta", _key(revision), TIMES_END)):
             self._aux.put("meta", _key(revision), _ROW.pack(FORMAT, 0, after, time_ms))
             self.revision = revision

@@ -64,7 +64,7 @@ def _first_expiries(users: dict[str, User]) -> dict[str, Token]:
 def _check_rule_count(name: str, user: User, roles: Mapping[str, Role]) -> None:
     own = len(user.read) + len(user.write)
     if own > RULES_MAX:
-        raise CommandRefused(Status.TOO_LARGE, f"a user has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
+        raise CommandRefused(Status.TOO_LARGE, f"a user may have up to {RULES_MAX} rules; use prefixes like 'app/*'")
     if own + sum(len(roles[role].permissions) for role in user.roles) > RULES_MAX:
         message = f"{name} would have more than {RULES_MAX} rules with its roles; use prefixes, such as 'app/*'"
         raise CommandRefused(Status.TOO_LARGE, message)
@@ -121,7 +121,7 @@ class Users:
         for other, known in self.by_name.items():
             if subject and known.subject == subject and other != name:
                 raise CommandRefused(
-                    Status.INVALID, f"the subject {subject!r} leads to {other}; remove it there first"
+                    Status.INVALID, f"certificate subject {subject!r} belongs to {other}; remove it there first"
                 )
         is_new_token = change.digest and all(token.digest != change.digest for token in old.tokens)
         new = old._replace(
@@ -187,7 +187,7 @@ class Users:
             if kept != old.token_rows:
                 changes[name] = old._replace(rights_version=self.number + 1, token_rows=kept).without_stale_logins()
         if not changes:
-            raise CommandRefused(Status.NOT_GRANTED, "no token fits; `raftkv token list` shows issuers and persons")
+            raise CommandRefused(Status.NOT_GRANTED, "no such token; `raftkv token list` shows issuers and persons")
         return self.save(changes)
 
     def limit(self, name: str, changes: Mapping[str, int | None]) -> int:

@@ -449,14 +449,14 @@ class NodeClient:
             self.notifier.announce(message.revision)
         elif isinstance(message, Watching):
             if not self.feed.awaits_confirmation:
-                raise FrameError("it confirms a watch that was not asked for")
+                raise FrameError("the node confirmed a watch that was never requested")
             self.feed.watching(message.revision, message.applied)
         elif isinstance(message, Chunk) and message.id in self._streams:
             self._streams[message.id].put(message)
 
     def _refused(self, message: Failed) -> None:
         if message.count > self._pending_max:
-            raise FrameError(f"it fails {message.count} requests, more than can be waiting")
+            raise FrameError(f"the node rejected {message.count} requests, more than can be pending")
         for request_id in range(message.first_id, message.first_id + message.count):
             command = self._commands.pop(request_id, None)
             request = self._requests.pop(request_id, None)
@@ -494,7 +494,7 @@ class _NodeProtocol(FrameProtocol[NodeFrame, WorkerMessage]):
                 self._welcome.set_result(None)
                 self.frame_received = self._client.received  # type: ignore[method-assign]  # for all later frames
             else:
-                reason = first.reason if isinstance(first, Refusal) else "the node did not answer the hello"
+                reason = first.reason if isinstance(first, Refusal) else "the node did not respond to the handshake"
                 self._welcome.set_exception(Unavailable(reason))
                 return
         self._client.received(frame)

@@ -175,7 +175,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
             while end - at >= _HEAD:
                 (length,) = _LENGTH.unpack_from(view, at)
                 if length > self._frame_bytes_max:
-                    raise FrameError(f"a frame of {length} bytes; at most {self._frame_bytes_max} are allowed")
+                    raise FrameError(f"IPC frame of {length} bytes exceeds the limit of {self._frame_bytes_max}")
                 start = at + _HEAD
                 if start + length > end:
                     break
@@ -184,7 +184,7 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
                 if self._transport is None or self._transport.is_closing():
                     return
         except (FrameError, *UNDECODABLE) as error:
-            self.refuse(f"not a frame of this protocol: {error}")
+            self.refuse(f"malformed IPC frame: {error}")
             return
         if buffer is data and at == end:
             return  # only whole frames, as usual

@@ -362,8 +362,8 @@ def claims_in(prefix: bytes, page: Range) -> list[Claim]:
     """
     if page.more:
         raise Overloaded(
-            f"this name has more than {CLAIMS_MAX} claims, or too large ones; retry later, or delete keys below "
-            f"{prefix.decode(errors='backslashreplace')!r}"
+            f"this lock has over {CLAIMS_MAX} holders and waiters, or their keys are too large; retry later, or "
+            f"delete keys below {prefix.decode(errors='backslashreplace')!r}"
         )
     return _claims_of(prefix, page.rows)
 
@@ -407,7 +407,7 @@ def _check_holder_count(who: HolderInfo, claims: list[Claim]) -> None:
     """Raise Held if `who` specifies another semaphore size than the queue, which could admit too many holders."""
     if claims and claims[0].who.holders != who.holders:
         raise Held(
-            f"the existing claims allow {claims[0].who.holders} holders, not {who.holders}: use that number",
+            f"this lock currently allows {claims[0].who.holders} holders, not {who.holders}: use that number",
             claims[:1],
             retryable=False,
         )
@@ -420,4 +420,4 @@ def _held_error(name: str, by: list[Claim]) -> Held:
 
 
 def _claim_lost_error() -> Unavailable:
-    return Unavailable("the claim was removed or expired while waiting; retry", code="claim_lost")
+    return Unavailable("the lock request was removed or expired while waiting; retry", code="claim_lost")

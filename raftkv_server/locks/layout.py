@@ -97,7 +97,7 @@ def prefix_of(kind: bytes, name: str) -> bytes:
     """Return the key prefix under which the lock `name` stores its holders and waiters."""
     escaped = escape_name(name.encode())
     if not escaped:
-        raise InvalidRequest("the name must not be empty", code="empty_name")
+        raise InvalidRequest("the lock or election name must not be empty", code="empty_name")
     prefix = kind + b"/" + escaped + b"/"
     if len(prefix) + LEASE_DIGITS_MAX > LONG_KEY_BYTES_MAX:
         raise InvalidRequest(
@@ -152,8 +152,8 @@ def claim_of(prefix: bytes, key: bytes, record: Record) -> Claim:
     digits = key[len(prefix) :]
     if not record.lease or digits != b"%x" % record.lease:
         raise Refused(
-            f"the key {key.decode(errors='backslashreplace')!r} is among the claims but is not one: it does not end "
-            "with the id of its lease. Delete it, then retry",
+            f"the key {key.decode(errors='backslashreplace')!r} is under a lock's prefix but is not a lock key: it "
+            "does not end with the id of its lease. Delete it, then retry",
             code="foreign_key",
         )
     try:

@@ -50,11 +50,11 @@ def main(resolved: Path) -> int:
     except RaftkvError as error:
         if error.__cause__ is not None:
             log = logger.error if debugging() else logger.debug
-            log("what the next line comes from", exc_info=error.__cause__)
+            log("traceback of the following error", exc_info=error.__cause__)
         logger.error(str(error))
         return error.exit_code
     except Exception:
-        logger.exception("a fault in the program")
+        logger.exception("internal error")
         return RaftkvError.exit_code
     return 0
 

@@ -138,7 +138,7 @@ class AuditLog:
     def findings(self) -> Iterator[Finding]:
         if self._failure:
             summary = f"the audit log cannot be written, so its lines are lost ({self._failure})"
-            yield Finding("audit_log", "critical", summary, "Make security.audit_file writable, or make room for it")
+            yield Finding("audit_log", "critical", summary, "Make security.audit_file writable, or free disk space")
 
     def _append(self, events: Sequence[Event]) -> bool:
         now = timestamp()
@@ -192,7 +192,7 @@ class AuditLog:
         is_wanted = raised.new >= format_of(Op.FORMAT_6) or self._is_of_new_cluster(raised)
         log = self._logger.info if is_wanted else self._logger.warning
         log(
-            "the store's format was raised; releases that lack it cannot open the store",
+            "data format upgraded; releases that do not support it cannot open the store",
             **facts,
             via=via,
             index=raised.at.index,

@@ -187,6 +187,6 @@ class CatchUpMonitor:
             yield Finding(
                 "slow_member",
                 "warning",
-                f"{node_id} takes data at {share:.0%} of the rate at which clients write, so it cannot catch up",
+                f"{node_id} replicates at {share:.0%} of the rate at which clients write, so it cannot catch up",
                 f"The link to {node_id}, or its disk, is slower than the writes. Give it a faster one, or write less",
             )

@@ -102,7 +102,7 @@ class OfflineLeaseClock:
             system.write_at(self._descriptor, note, 0)
         except OSError as error:
             self._has_failed = True
-            self._env.logger.warning("leases will not age while the store is closed", reason=str(error))
+            self._env.logger.warning("lease TTLs will not count down while the store is closed", reason=str(error))
             with suppress(OSError):  # a checkpoint that remains has an earlier term, and is ignored
                 os.truncate(path, 0)
 
@@ -133,7 +133,7 @@ class OfflineLeaseClock:
                 await self._wait_for_expiries()
         except RequestError as error:
             self._env.logger.warning(
-                "some of the time in which the store was closed is not counted", reason=str(error)
+                "lease TTLs count only part of the time that the store was closed", reason=str(error)
             )
         self._closing = None
         self.note()

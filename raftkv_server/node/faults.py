@@ -108,10 +108,10 @@ class Blame:
         frames = list(traceback.walk_tb(error.__traceback__))
         own = [place for place, (frame, _line) in enumerate(frames) if self._owns(frame.f_globals)]
         if not own:
-            return f"{self.what}: {text} in {doing}: a fault of the plugin" if sure else f"{text} in {doing}"
+            return f"{self.what}: {text} in {doing}: a bug in the plugin" if sure else f"{text} in {doing}"
         last, line = frames[own[-1]]
         called_us = any(_is_ours(frame.f_globals) for frame, _line in frames[own[-1] + 1 :])
-        fault = "" if called_us or isinstance(error, OSError) else ": a fault of the plugin"
+        fault = "" if called_us or isinstance(error, OSError) else ": a bug in the plugin"
         place = f"{Path(last.f_code.co_filename).name}:{line}"
         return f"{self.what}: {text} in {frames[own[0]][0].f_code.co_name} ({place}){fault}"
 

@@ -82,7 +82,7 @@ class HistoryReach:
             f"{round(100 * most / used.total())} % of its {'bytes' if bytes_part > revisions_part else 'revisions'}"
         )
         remedy = (
-            f"For an hour of undo, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
+            f"To keep an hour of history, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
             f"{bytes_max // WANTED_S:,} bytes a second, unless you raise history_revisions and history_bytes"
         )
         limits = _half_of_the_rates(revisions_max, bytes_max, max(1, len(self._members())))
@@ -90,7 +90,7 @@ class HistoryReach:
         if not (can_limit and 2 * most >= used.total() and all(limits.values())):
             yield Finding("history", "note", summary, remedy, "raftkv top")
         elif all(machine.users.limits.get(name, {}).get(kind, inf) <= rate for kind, rate in limits.items()):
-            yield Finding("history", "note", summary, f"The limits of {name} now let it grow to an hour again")
+            yield Finding("history", "note", summary, f"The limits of {name} now allow an hour of history again")
         else:
             command = (
                 f"raftkv token limit {name} --writes {limits['writes']}/s --write-bytes {limits['write_bytes']}/s"

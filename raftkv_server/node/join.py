@@ -100,12 +100,12 @@ class Joiner:
 
         Raises IdentityMismatch if the cluster is not the one this node belongs to.
         """
-        self._logger.info("asking a member to be let in", at=self._node.join_addr, **self._parameters)
+        self._logger.info("requesting to join the cluster", at=self._node.join_addr, **self._parameters)
         asking = asyncio.ensure_future(self._request_until_joined())
         try:
             while not (asking.done() or self._is_member()):  # the member that added this node may be dead
                 if self._node.auto_join and self._data.bootstrap_request_file.exists():
-                    self._logger.info("told to begin a cluster")
+                    self._logger.info("bootstrapping a cluster, as requested by `raftkv begin`")
                     return False
                 await asyncio.wait((asking,), timeout=RETRY_INTERVAL_S)
             if asking.done():
@@ -125,7 +125,7 @@ class Joiner:
                 if not (why_not := await self._ask(address)):
                     return
                 if why_not != reasons.get(address):
-                    self._logger.warning("not let in yet, asking again", at=address, reason=why_not, **remedy)
+                    self._logger.warning("join request failed, retrying", at=address, reason=why_not, **remedy)
                     reasons[address] = why_not
                 refusals = (f"{at} has not let this node join: {why}" for at, why in reasons.items())
                 self.refusal = ". ".join([*refusals, *remedy.values()])
@@ -145,7 +145,7 @@ class Joiner:
         if answer.status == NOT_FOUND:
             return "this is not a management address; use a member's [transport.http] management_bind"
         if answer.text == _LACKS_OBSERVERS:
-            return "its release has no observers; upgrade the members, and run `raftkv finish-upgrade`"
+            return "that member is too old for observers; upgrade the members, and run `raftkv finish-upgrade`"
         if answer.status != DONE:
             return _refusal(answer)
         if cluster_id := answer.headers.get(CLUSTER_ID, ""):
@@ -233,7 +233,7 @@ async def _request(node: NodeSettings, address: str, path: str, *more_headers: s
     reader, writer = await asyncio.wait_for(asyncio.open_connection(host, port, ssl=tls), CONNECT_S)
     try:
         if writer.is_closing():  # writing would make uvloop raise an error that looks like a bug
-            raise ConnectionResetError("it closed the connection at once")
+            raise ConnectionResetError("the server closed the connection at once")
         writer.write("\r\n".join([*lines, "", ""]).encode())
         head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
         headers = {name.lower(): text.strip() for name, _, text in (line.partition(":") for line in head[1:])}

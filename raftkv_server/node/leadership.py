@@ -179,7 +179,7 @@ class Leadership:
         try:
             self._transfer_file.touch(0o600)
         except OSError as error:  # a bad disk may be the reason for the transfer
-            self._logger.warning("a restart will forget that an operator chose the leader", reason=str(error))
+            self._logger.warning("could not save the manual leader choice; a restart loses it", reason=str(error))
 
     def held_s(self) -> int:
         """Return the seconds for which the last manual leadership transfer remains in force."""
@@ -236,7 +236,7 @@ class Leadership:
             else:
                 await self._engine.transfer_leadership(move.successor, TRANSFER_TIMEOUT_S)
         except RequestError as error:
-            self._logger.warning("leadership may not have moved", reason=str(error))
+            self._logger.warning("leadership transfer may have failed", reason=str(error))
             return
         if impairment.reason in ("cannot_commit", "unreachable"):  # as a follower it may show no symptom
             self._stable_s = max(self._stable_s, HOLD_S)
@@ -287,11 +287,11 @@ class Leadership:
 
     async def _take_over(self, me: str) -> None:
         self._seen, self._stable_s = None, min(2 * self._stable_s, STABLE_S_MAX)
-        self._logger.info("this member asks to lead, as it has the highest leader_priority")
+        self._logger.info("requesting leadership, as this member has the highest leader_priority")
         try:
             await self._engine.transfer_leadership(me, TRANSFER_TIMEOUT_S)
         except RequestError as error:
-            self._logger.warning("the leader did not hand over", reason=str(error), retry_s=self._stable_s)
+            self._logger.warning("leadership transfer failed", reason=str(error), retry_s=self._stable_s)
 
 
 def can_lead(status: Mapping[str, Any]) -> bool:

@@ -191,7 +191,7 @@ class NodeMachine:
             self._notify()
 
     def _fail(self, error: Exception) -> None:
-        self._committer.halt(f"an entry was not applied: {error}")
+        self._committer.halt(f"failed to apply a log entry: {error}")
         if not isinstance(error, (RaftkvError, OSError)) and not self._blame.touches(error):
             raise error
         self.fatal(self._blame.reason(error, "apply"), error)
@@ -233,7 +233,7 @@ class NodeMachine:
                     await self._wait_for_storage()
                 await asyncio.sleep(0)
         except Exception as error:  # noqa: BLE001 - nobody else would report it
-            self._committer.halt(f"an entry was not applied: {error}")
+            self._committer.halt(f"failed to apply a log entry: {error}")
             self.fatal(self._blame.reason(error, "apply"), error)
         finally:
             self._working = None
@@ -364,12 +364,12 @@ class NodeMachine:
         mine, theirs = self._machine.identity, meta.identity
         for what, here, there in (
             ("cluster", mine.cluster_id, theirs.cluster_id),
-            ("history", mine.history_id, theirs.history_id),
+            ("epoch", mine.history_id, theirs.history_id),
         ):
             if here and here != there:
                 raise IdentityMismatch(
-                    f"the stream is of {what} {there.hex()}, this node's data of {here.hex()}; "
-                    "join with an empty data directory"
+                    f"the snapshot belongs to {what} {there.hex()}, but this node's data to {here.hex()}; join with "
+                    "an empty data directory"
                 )
 
     async def _switch(self, meta: Meta, restore: Restore) -> None:
@@ -388,12 +388,12 @@ class NodeMachine:
                     step()
                 self.applied = max(self.applied, self._machine.applied)
             except BaseException as error:  # what was applied here may not belong to the store that is active now
-                self._committer.halt(f"a stream could not replace the store: {error!r}")
+                self._committer.halt(f"a snapshot could not replace the store: {error!r}")
                 raise
             finally:
                 self._committer.resume(reloaded=True)
         except Exception as error:
-            self.fatal(f"a stream could not be installed: {self._blame.reason(error, 'activate')}", error)
+            self.fatal(f"a snapshot could not be installed: {self._blame.reason(error, 'activate')}", error)
             raise
         finally:
             self._redo = None

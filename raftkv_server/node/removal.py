@@ -64,10 +64,10 @@ class RemovalCheck:
         """
         members = self._newer_members or [member.node_id for member in self._engine.member_statuses()]
         if members and self._node.id not in members:
-            yield self._finding(f"it was removed; the members are {', '.join(members)}")
+            yield self._finding(f"the node was removed; the members are {', '.join(members)}")
         elif self._serving_members and self._node.id not in self._serving_members:
             yield self._finding(
-                "it was removed, or its cluster was replaced; the members at node.join_addr are "
+                "the node was removed, or its cluster was replaced; the members at node.join_addr are "
                 + ", ".join(self._serving_members)
             )
 

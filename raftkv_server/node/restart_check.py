@@ -131,9 +131,9 @@ class RestartCheck:
             try:
                 await self._check()
             except Exception as error:  # a task that fails would stop the node
-                self._logger.exception("the check for a restart failed")
-                summary = f"it could not check whether it would start again: {error!r}"
-                self._gap = Finding("not_checked", "warning", summary, "Its log says more")
+                self._logger.exception("could not check whether this node can restart")
+                summary = f"could not check whether the node can restart: {error!r}"
+                self._gap = Finding("not_checked", "warning", summary, "See the node's log")
             now = time.monotonic()
             is_quick_failure = self._unreached and now - began < FAILURE_CACHE_S
             self._valid_until = now + (FAILURE_CACHE_S if is_quick_failure else CACHE_S)
@@ -150,21 +150,22 @@ class RestartCheck:
         if self._gap is not None:
             yield self._gap
         if self._refusal:
-            remedy = "Correct that on its machine, and do not restart it before"
-            yield Finding("restart", "warning", f"it would not start again: {self._refusal}", remedy)
+            remedy = "Correct that on the node's machine before you restart it"
+            yield Finding("restart", "warning", f"the node would not start again: {self._refusal}", remedy)
         for member in self.waiting_for():
             remedy = (
-                "A new cluster begins once all of cluster.members answer. Start them, and open the way to their "
-                "ports. If one is gone for good, correct cluster.members in every node's file, and restart the nodes"
+                "A new cluster starts once all of cluster.members respond. Start them, and make their ports "
+                "reachable. If one is gone for good, correct cluster.members in every node's file, and restart the "
+                "nodes"
             )
-            yield Finding("waiting", "critical", f"it waits for {member} ({self._unreached[member]})", remedy)
+            yield Finding("waiting", "critical", f"bootstrap waits for {member} ({self._unreached[member]})", remedy)
         if not self._was_waiting:
             yield from self._member_findings()
 
     def _member_findings(self) -> Iterator[Finding]:
         voters = {member.node_id for member in self._engine.members()}
         if len(voters) > 1 and self._config.node.bootstrap and len(self._config.cluster.members) == 1:
-            summary = "it would begin a second cluster if it lost its data while the other members are down"
+            summary = "the node would bootstrap a second cluster if it lost its data while the other members are down"
             yield Finding("bootstrap", "note", summary, "Delete `bootstrap` from its file; that needs no restart")
         for member in sorted(self._unreached.keys() & member_ids(self._engine)):
             reason = self._unreached[member]
@@ -172,7 +173,7 @@ class RestartCheck:
                 yield _other_node(member, other[1], self._engine)
             if member in voters:  # no restart needs an observer
                 summary = f"a new connection to {member} fails ({reason})"
-                remedy = f"Restart no node until this is mended. {_connection_remedy(reason)}"
+                remedy = f"Restart no node until this is fixed. {_connection_remedy(reason)}"
                 yield Finding("links", "warning", summary, remedy, member=member)
 
     def _is_waiting(self) -> bool:
@@ -222,7 +223,7 @@ class RestartCheck:
         context = await asyncio.to_thread(self._context_for, self._config)  # it reads the secrets
         unreached = await self._engine.try_connections(context, settings)
         if unreached is None:
-            summary = f"consensus {chosen.name!r} cannot try new connections to the other members"
+            summary = f"consensus {chosen.name!r} cannot test new connections to the other members"
             self._gap = Finding(
                 "links", "note", summary, "After a change of secrets or certificates, restart one node"
             )
@@ -256,7 +257,7 @@ def _connection_remedy(reason: str) -> str:
             "docs/run/encryption.md. Only for a cluster's first secret, restart all nodes together"
         )
     if "tls" in reason.lower() or "certificate" in reason:
-        return "Each needs the other's authority in its tls_authority_file; run `raftkv config check` on both"
+        return "Each node needs the other's CA in its tls_authority_file; run `raftkv config check` on both"
     return "Check that the member runs, its address in cluster.members, and the firewalls between the two"
 
 
@@ -301,10 +302,10 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
     except OSError as error:
         raise ConfigError(f"{error}; make it readable for the node's user") from error
     if not layout.holds_data():
-        raise ConfigError(f"its data directory {layout.path} is gone; make a backup now, and replace the node")
+        raise ConfigError(f"the data directory {layout.path} is gone; make a backup now, and replace the node")
     for folder in (*filled, *engine_folders):
         if not (_has_files(folder) if folder in filled else folder.is_dir()):
-            raise ConfigError(f"its files in {folder} are gone; make a backup now, and replace the node")
+            raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
     if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
         raise ConfigError(f"security.audit_file {audit_file} is a folder; name a file")
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):

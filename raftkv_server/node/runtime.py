@@ -75,7 +75,7 @@ RESTORE_HERE: Final = (
 HIDDEN_LOG: Final = Finding(
     "engine",
     "note",
-    "the consensus engine does not show its log: if it is lost, nobody will notice",
+    "the consensus engine does not expose its log, so a lost log cannot be detected",
     "Replace a node whose disk was damaged, even if it starts",
 )
 
@@ -417,7 +417,7 @@ class NodeRuntime:
                     why = repr(stopping.exception())
                 stopping.cancel()
                 name = type(transport).__qualname__
-                self._logger.warning("a transport did not stop in order", transport=name, error=why)
+                self._logger.warning("a transport did not stop cleanly", transport=name, error=why)
         self._transports.clear()
 
     async def _stop_engine(self, *, transfer: bool) -> None:
@@ -425,7 +425,7 @@ class NodeRuntime:
         try:
             await self.parts.engine.stop(transfer=transfer, deadline_s=STEP_S)
         except Exception as error:  # noqa: BLE001 - everything else must still be closed
-            self._logger.warning("the consensus engine did not stop in order", error=repr(error))
+            self._logger.warning("the consensus engine did not stop cleanly", error=repr(error))
 
     async def _end_requests(self) -> None:
         """Fail all pending requests with their true outcome (not applied or unknown), and close the connections."""
@@ -466,7 +466,7 @@ class NodeRuntime:
                 reason += f". {RESTORE_HERE}"
             self._failure = reason
             self._cause = error or (self._parts.state.committer.failure if self._parts else None)
-            self._logger.error("the node cannot go on", reason=reason)
+            self._logger.error("fatal error, stopping the node", reason=reason)
             self._failed.set()
 
     def _describe_fault(self, error: BaseException, name: str) -> str:
@@ -525,7 +525,7 @@ class NodeRuntime:
             parts.damage.repair.poll()
             await parts.damage.member_service.drop_if_abandoned()
             if self._read_only and self._has_space_to_restart(parts):
-                self._fatal("there is space again: starting anew to replay the log")
+                self._fatal("disk space is available again: restarting to replay the log")
             if parts.state.maintenance_due or self._env.clock.monotonic() - maintained >= MAINTAIN_S:
                 maintained = self._env.clock.monotonic()
                 await parts.state.maintain()

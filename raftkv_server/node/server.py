@@ -166,10 +166,10 @@ class NodeServer:
                 await self._listen(path)
             except (OSError, RaftkvError) as error:
                 self._services.logger.warning(
-                    "the node socket is gone and cannot be made anew", error=str(error), check="node_socket"
+                    "the node socket is gone and cannot be recreated", error=str(error), check="node_socket"
                 )
             else:
-                self._services.logger.warning("the node socket was removed: made anew", path=str(path))
+                self._services.logger.warning("the node socket was removed, and has been recreated", path=str(path))
 
     async def stop_accepting(self) -> None:
         """Accept no more connections; existing ones continue."""
@@ -314,7 +314,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             if transport is None or transport.is_closing():
                 return
             if not self.greeted and type(message) is not Hello:
-                raise FrameError("the first message must be a hello")
+                raise FrameError("the first message must be a handshake")
             handlers[type(message)](message)
 
     def connected(self) -> None:
@@ -352,7 +352,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             self._send_held_changes()
 
     def refuse(self, reason: str) -> None:
-        self._services.logger.warning("a connection to the node socket was ended", reason=reason)
+        self._services.logger.warning("closed a connection to the node socket", reason=reason)
         self.abort()
 
     # ---------------------------------------------------------------- requests

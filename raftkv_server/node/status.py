@@ -166,7 +166,7 @@ class NodeStatus:
         status = self.engine.status()
         reasons = []
         if awaited := self.restart_check.waiting_for():
-            reasons.append(f"waiting for {' and '.join(awaited)} to answer, before the cluster can begin")
+            reasons.append(f"waiting for {' and '.join(awaited)} to respond before bootstrapping the cluster")
         elif self.replaying():
             applied, last = self.machine.applied.index, status.last_index
             reasons.append(f"replaying the log: {applied} of {last}" if applied < last else "starting")
@@ -180,7 +180,7 @@ class NodeStatus:
         if copying := self.incoming.reason():
             reasons.append(copying)
         if not self.machine.history_id:
-            reasons.append("the store has no history yet")
+            reasons.append("the cluster is not bootstrapped yet")
         if why := self.why_not_joined():
             reasons.append(why)
         if self.digest_check.faulty:
@@ -226,7 +226,7 @@ class NodeStatus:
         if self.machine.is_moving:
             yield Finding("alarm", "warning", MOVING, "Run that command again if it has stopped", listed_in="alarms")
         if self.machine.is_sealed:
-            yield Finding("alarm", "warning", SEALED, "Finish the change of engine", listed_in="alarms")
+            yield Finding("alarm", "warning", SEALED, "Finish the engine migration", listed_in="alarms")
         elif why := self.space.growth_refused():
             summary, remedy = (
                 f"only deletes and locks are accepted: {why}",

@@ -36,7 +36,7 @@ def describe(status: Callable[[], Status], logger: Any) -> bytes:
     try:
         return msgspec.json.encode(status())
     except Exception:  # the engine would stop the node, so one status request could stop all members
-        logger.exception("the status for another member could not be made")
+        logger.exception("failed to build the status that another member requested")
         return b""
 
 
@@ -45,7 +45,7 @@ def report_health(report: Callable[[], HealthReport], logger: Any) -> HealthRepo
     try:
         return report()
     except Exception:  # as in `describe`
-        logger.exception("the health report for another member could not be made")
+        logger.exception("failed to build the health report that another member requested")
         return HealthReport()
 
 

@@ -64,7 +64,7 @@ def wait_for_addresses(config: Config, registry: Registry, log: LogFunction) -> 
         while (missing := next(missing_addresses(config, registry), None)) and not signals.stops:
             now = time.monotonic()
             if now >= log_at:
-                log("warning", "waiting for an address that this machine does not have", address=missing)
+                log("warning", "waiting for a bind address that this machine does not have", address=missing)
                 log_at = now + LOG_INTERVAL_S
             signals.wait(until=now + CHECK_INTERVAL_S)
         return not signals.stops

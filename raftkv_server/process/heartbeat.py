@@ -133,10 +133,10 @@ def hang_findings() -> list[Finding]:
 
 def _remedy(table: HeartbeatTable, kind: int) -> str:
     if kind == Kind.SUPERVISOR:
-        return "Nothing replaces the node's processes meanwhile. Resume it with `kill -CONT`, or restart the node"
+        return "Failed processes are not restarted meanwhile. Resume it with `kill -CONT`, or restart the node"
     if not table.timeout_s:
-        return "It is not replaced, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
-    return "It will be replaced unless it makes progress. If this lasts, check the machine's disk and load"
+        return "It is not restarted, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
+    return "It will be restarted unless it makes progress. If this lasts, check the machine's disk and load"
 
 
 @cache
@@ -146,5 +146,5 @@ def _table(_pid: int) -> HeartbeatTable | None:
         try:
             return HeartbeatTable.open(variable)
         except OSError as error:
-            logging.getLogger("raftkv").warning("nobody will notice if this process hangs: %s", error)
+            logging.getLogger("raftkv").warning("hang detection is off for this process: %s", error)
     return None

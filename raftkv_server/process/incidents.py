@@ -42,16 +42,16 @@ READ_BYTES: Final = 1 << 20
 REMEDIES: Final = {
     "audit_log": "The node was down or too busy; its log has the lines that the audit log lacks",
     "bad_reads": "The read was refused, and the node scrubs its store. Check the disk with `dmesg` and `smartctl`",
-    "crashes": "It was started again. The log says why it ended; after SIGKILL, look for a lack of memory in `dmesg`",
-    "errors": "That is a fault in RaftKV or a plugin. Report it with the traceback from the log",
-    "hangs": "The log has its stack. Unless somebody stopped it or its disk stalled, report that as a fault",
+    "crashes": "It was restarted. The log says why it exited; after SIGKILL, look for a lack of memory in `dmesg`",
+    "errors": "That is a bug in RaftKV or a plugin. Report it with the traceback from the log",
+    "hangs": "The log has its stack. Unless somebody stopped it or its disk stalled, report that as a bug",
     "log_growth": "The log grows until storage has made its entries durable. Check the space and speed of the disk",
     "log_lost": "Check the program that reads the node's standard error, such as journald",
     "node_socket": "Make the data directory and XDG_RUNTIME_DIR writable: new workers cannot reach the node",
     "open_files": "Raise the limit of open files (`ulimit -n`, LimitNOFILE), and restart the node",
     "overload": "Slow the clients down. Or raise that limit, with `ulimit -n` for connections, and restart the node",
     "routes": "Repair or remove that plugin, and restart the node",
-    "stalls": "Find what else uses that machine's disk and processors, or give the node a faster one",
+    "stalls": "Find what else uses that machine's disk and CPUs, or give the node a faster one",
 }
 LASTING: Final = frozenset({"routes"})
 """Kinds of incident that are logged once, but persist until a restart."""
@@ -80,8 +80,8 @@ class IncidentPipe:
         if check in LASTING:
             finding = Finding(check, "warning", summary, remedy)
         elif len(times) == REPEATS and now - times[0] < WINDOW_S:
-            remedy += ". This finding ends ten minutes after the last time, or with a restart"
-            finding = Finding(check, "warning", f"again and again, {summary}", remedy)
+            remedy += ". This finding clears ten minutes after the last event, or with a restart"
+            finding = Finding(check, "warning", f"repeatedly, {summary}", remedy)
         else:
             finding = Finding(check, "note", f"in the last ten minutes, {summary}", remedy)
         with suppress(OSError):  # it is full, as the node has been down for long

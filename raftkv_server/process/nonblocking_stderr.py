@@ -103,7 +103,7 @@ class NonblockingWriter(io.TextIOBase):
                 self._write_out(text.encode(errors="backslashreplace"))
             if self._dropped > self._reported and (isinstance(piece, Event) or self._waiting.empty()):
                 lines, self._reported = self._dropped - self._reported, self._dropped
-                self._log("lines of the log were dropped, as nobody read them", lines=lines)
+                self._log("log lines were dropped, as stderr was not being read", lines=lines)
                 if isinstance(piece, Event):
                     self._waiting.put(piece)  # after that line
             elif isinstance(piece, Event):

@@ -244,10 +244,10 @@ class NodeSupervisor:
             if code not in (0, -signal.SIGTERM):  # SIGTERM may arrive before the node has a handler
                 self._fail_with(EXIT_FAILED, "node did not stop cleanly", ended=_describe_exit(code))
         elif code in REFUSALS:
-            self._fail_with(code, "node ended, and would again", ended=_describe_exit(code))
+            self._fail_with(code, "node exited with a permanent error, not restarting it", ended=_describe_exit(code))
         elif self.state is Phase.STARTING and code in CRASHES and self._start_crashes < START_CRASHES_MAX:
             self._start_crashes += 1
-            self.log("error", "node crashed while it started, starting it again", ended=_describe_exit(code))
+            self.log("error", "node crashed during startup, restarting it", ended=_describe_exit(code))
             self._start_node()
         elif self.state is Phase.STARTING and has_hung:
             self._start_node()
@@ -260,12 +260,12 @@ class NodeSupervisor:
         self._restart_delay = self.timeouts.next_delay(self._restart_delay)
         self._wake_at = self.clock() + self._restart_delay
         self.state = Phase.RESTARTING
-        self.log("error", "node ended, starting it again", ended=ended, delay_s=self._restart_delay)
+        self.log("error", "node exited, restarting it", ended=ended, delay_s=self._restart_delay)
         self._report_crash("node process", ended)
 
     def _report_crash(self, name: str, ended: str) -> None:
         if self.launch.incidents is not None and ended != HUNG:
-            self.launch.incidents.report("crashes", f"its {name} ended ({ended})")
+            self.launch.incidents.report("crashes", f"its {name} exited ({ended})")
 
     def _restart_node(self) -> None:
         if self._stop_if_upgraded():
@@ -356,7 +356,7 @@ class NodeSupervisor:
         elif ended != HUNG and not (self.restart and transport.has_served):
             self._transports.remove(transport)
             status = code if code in REFUSALS else EXIT_FAILED
-            self._fail_with(status, "transport ended, so everything ends", transport=transport.name, ended=ended)
+            self._fail_with(status, "transport exited, stopping the node", transport=transport.name, ended=ended)
             return
         else:
             self._report_crash(f"transport {transport.name}", ended)
@@ -364,7 +364,7 @@ class NodeSupervisor:
         transport.start_at = self.clock() + transport.delay
         self.log(
             "info" if transport.kind == "service" and not code else "error",
-            f"{transport.kind} ended, starting it again",
+            f"{transport.kind} exited, restarting it",
             **transport.fields,
             ended=ended,
             delay_s=transport.delay,
@@ -375,7 +375,7 @@ class NodeSupervisor:
     def _check_disk(self) -> None:
         """Kill a node that is blocked by its disk. A node that can still run notices by itself and exits."""
         if self._node is not None and 0 < self.launch.stall_s < self._stall.seconds(self._node.pid, self.clock()):
-            self.log("error", "the node's disk does not answer, so it ends", pid=self._node.pid)
+            self.log("error", "killing the node: blocked on disk I/O", pid=self._node.pid)
             self._node.kill()  # takes effect when the disk wait ends
             self._stall = StallDetector()
 
@@ -405,7 +405,7 @@ class NodeSupervisor:
 
     def _stop_if_upgraded(self) -> bool:
         if is_upgraded := installation.was_replaced():
-            self._fail_with(EXIT_FAILED, "raftkv was upgraded while it ran, so everything ends; start it again")
+            self._fail_with(EXIT_FAILED, "raftkv was upgraded while running, so the node stops; start it again")
         return is_upgraded
 
     def _drain(self) -> None:
@@ -474,7 +474,7 @@ def run(supervisor: NodeSupervisor) -> int:
                     supervisor.force()
             if signals.reloads:
                 signals.reloads = 0
-                supervisor.log("info", "SIGHUP: new connections use the present TLS files; settings need a restart")
+                supervisor.log("info", "SIGHUP: new connections use the current TLS files; settings need a restart")
             supervisor.step()
             _reap_adopted(supervisor.pids)
     return supervisor.exit_code

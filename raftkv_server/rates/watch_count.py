@@ -88,8 +88,8 @@ class WatchCount:
 
     def refusal(self) -> Overloaded:
         return Overloaded(
-            f"{self._tally.name} may have {self._limit or 0:,} watches at this node; end some, or ask an admin to "
-            "raise the limit",
+            f"{self._tally.name} is at its limit of {self._limit or 0:,} watches at this node; cancel some, or ask "
+            "an admin to raise the limit",
             code="too_many_watches",
         )
 

@@ -105,5 +105,5 @@ async def _with_label(snapshot: Snapshot, label: Label) -> AsyncGenerator[bytes,
         if labelled := writer.feed(chunk):
             yield labelled
     if done != snapshot.length_bytes:
-        raise Unavailable(f"the node ended the backup after {done} of {snapshot.length_bytes} bytes; retry")
+        raise Unavailable(f"the node aborted the backup after {done} of {snapshot.length_bytes} bytes; retry")
     yield writer.finish()

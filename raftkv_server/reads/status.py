@@ -45,7 +45,7 @@ def _reduce_findings(findings: Sequence[Mapping[str, Any]], audience: Audience) 
         return alarms
     unnamed = {"remedy": "Only an admin may see more; use an admin's token", "command": "raftkv doctor"}
     return alarms + [
-        {**each, **unnamed, "summary": f"the check `{each['check']}` has a finding"}
+        {**each, **unnamed, "summary": f"health check `{each['check']}` reports a problem"}
         for each in findings
         if not each.get("listed_in")
     ]
@@ -167,7 +167,7 @@ def _fields_of(kind: type) -> dict[str, _Field]:
     fields = {}
     for name, hint in get_type_hints(kind, include_extras=True).items():
         if not hasattr(hint, "__metadata__"):
-            raise TypeError(f"say who may see the status' field {name!r}, as its neighbours do")
+            raise TypeError(f"status field {name!r} needs an annotation of who may see it")
         (shown,) = hint.__metadata__
         fields[name] = _Field(shown, _fields_of(hint.__origin__) if is_typeddict(hint.__origin__) else None)
     return fields

@@ -297,7 +297,7 @@ class ReadingStore:
         if not (whole.standing().history_id and (status := await whole.status())["ready"]):
             raise Unavailable(
                 "this node does not have the cluster's data yet: it is starting, waits to be added, is catching up "
-                "for the first time, or has lost its disk or its store; ask another node",
+                "for the first time, or has lost its disk or its store; use another node",
                 code="no_data",
             )
         await whole.raise_floor(status["revision"])  # storage may not show it yet

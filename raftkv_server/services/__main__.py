@@ -44,7 +44,7 @@ async def main(name: str, ended: str = "") -> int:
     runner = ServiceRunner(store, plugin, settings, partial(registry.load, plugin))
     try:
         if ended:
-            await runner.report(f"ended with {ended}")
+            await runner.report(f"exited with {ended}")
         return 0 if await runner.run(stop, _limit_exit) else SERVICE_FAILED
     finally:
         await store.close()

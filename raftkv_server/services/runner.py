@@ -70,7 +70,7 @@ class ServiceRunner:
     async def report(self, how: str) -> None:
         """Report to `raftkv doctor` that the service has stopped; `how` describes the cause."""
         name = self._plugin.name
-        remedy = f"It is started again by itself. The node's log has the cause, in the lines with process={name}"
+        remedy = f"It restarts automatically. The node's log has the cause, in the lines with process={name}"
         await self._report_findings(
             self._source, [Finding("service_failed", "warning", f"the service {name} {how}", remedy)]
         )
@@ -79,7 +79,7 @@ class ServiceRunner:
         while not await self._may_run(to_start=True):  # noqa: ASYNC110 - polls another process
             await asyncio.sleep(POLL_INTERVAL_S)
         service = self._load()
-        _logger.info("the service runs")
+        _logger.info("service started")
         started.set()
         await service(self._store, self._settings)
 
@@ -118,5 +118,5 @@ class ServiceRunner:
 def _describe(error: BaseException | None) -> str:
     """Describe why the service stopped. Other libraries' error texts may hold secrets, so they go only to the log."""
     if error is None:
-        return "ended by itself"
+        return "exited unexpectedly"
     return f"failed: {error}" if isinstance(error, RaftkvError) else f"failed with {type(error).__name__}"

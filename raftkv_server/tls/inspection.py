@@ -41,7 +41,7 @@ def inspect_files(files: TlsFiles, keys: TlsFiles, hosts: Sequence[str]) -> Insp
         own, *chain = read_certificates(files.certificate)
         authorities = read_certificates(files.authority) if files.authority else []
     except (OSError, ValueError) as error:  # OpenSSL is more lenient
-        return Inspection(0.0, {}, [f"{keys.certificate} or its CA is malformed, so its end is not watched: {error}"])
+        return Inspection(0.0, {}, [f"{keys.certificate} or its CA is malformed, so expiry is not checked: {error}"])
     end = own.not_valid_after_utc.timestamp()
     ends = {keys.certificate: min(end, ca_expiry(own, chain) or end)}
     faults = []

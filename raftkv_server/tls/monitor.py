@@ -169,9 +169,8 @@ class TlsMonitor:
             )
         if not self._config.cluster.secret_file:
             found += [
-                f"TLS: members trust the authority in {table}.{LISTENER_KEYS.authority}, so a client's certificate "
-                "may pass as a member's and bypass all permissions; use separate authorities, or set "
-                "cluster.secret_file"
+                f"TLS: members trust the CA in {table}.{LISTENER_KEYS.authority}, so a client's certificate may pass "
+                "as a member's and bypass all permissions; use separate CAs, or set cluster.secret_file"
                 for table in self._shares_authority
             ]
         if self._config.cluster.previous_secret_file:

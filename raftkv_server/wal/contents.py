@@ -273,7 +273,7 @@ class Contents:
 
     def read(self, index: int, bytes_max: int) -> list[Entry]:
         if index <= self.base.index:
-            raise LookupError(f"entry {index} was trimmed; the log begins at {self.first_index}")
+            raise LookupError(f"log entry {index} was compacted; the log begins at {self.first_index}")
         entries: list[Entry] = []
         room = bytes_max
         while index <= self.last_index:

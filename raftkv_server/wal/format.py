@@ -193,10 +193,10 @@ def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
         state = _state(header, payload)
         table = _table(header, payload)
     except struct.error as error:
-        raise ValueError("the payload is too short") from error
+        raise ValueError("the log frame's payload is too short") from error
     used = _table_offset(header, payload) + header.entry_count * _RECORD.size + sum([size for _, _, size in table])
     if used != len(payload):
-        raise ValueError(f"the payload has {len(payload)} bytes, and its parts have {used}")
+        raise ValueError(f"the log frame's payload has {len(payload)} bytes, and its parts have {used}")
     return Content(base, state, [term for term, _, _ in table])
 
 

@@ -148,7 +148,7 @@ class DurableLog(Contents):
 
     def truncate(self, index: int) -> None:
         if index <= self.base.index:
-            raise ValueError(f"entry {index} was trimmed and cannot be truncated; the base is {self.base}")
+            raise ValueError(f"log entry {index} was compacted and cannot be truncated; the base is {self.base}")
         if index > self.last_index:
             return
         self._cut(index)
@@ -192,14 +192,14 @@ class DurableLog(Contents):
         if self.failure is not None:
             raise DataDirectoryError(self.failure)
         if self._resets:
-            raise RuntimeError("a reset is in progress: pass the history to `reset`, or wait until it is flushed")
+            raise RuntimeError("a reset is in progress: pass the epoch id to `reset`, or wait until it is flushed")
         try:
             # The entry that begins the epoch must survive if its id does, with or without `sync`.
             for indexed in self._frames.segments:
                 indexed.segment.file.sync()
             self._pointer.update(history_id=history_id)
         except OSError as error:
-            reason = f"the log's history cannot be written: {error}"
+            reason = f"the log's epoch id cannot be written: {error}"
             self._fail(reason)
             raise DataDirectoryError(f"{reason}; check the disk") from error
         self.history_id = history_id
@@ -339,7 +339,7 @@ class DurableLog(Contents):
             self._rechecked = True
             self._timer = self._executor.call_later(self._recheck_s, self._check_stall)
         else:
-            self._fail(f"the log's disk has not answered for {self.waiting_s:.1f} s")
+            self._fail(f"log write blocked on disk I/O for {self.waiting_s:.1f} s")
 
     def _fail(self, reason: str) -> None:
         if self.failure is None:

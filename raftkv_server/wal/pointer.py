@@ -96,7 +96,7 @@ class PointerFile:
 
 def _encode(pointer: Pointer) -> bytes:
     if len(pointer.log_id) != ID_BYTES or len(pointer.history_id) not in (0, ID_BYTES):
-        raise ValueError(f"a log id must have {ID_BYTES} bytes, a history id {ID_BYTES} or none")
+        raise ValueError(f"a log id must have {ID_BYTES} bytes, an epoch id {ID_BYTES} or none")
     body = _LAYOUT.pack(
         _MAGIC, 0, _FORMAT, len(pointer.history_id), pointer.log_id, pointer.history_id, pointer.first
     )[_CRC_END:]
@@ -113,4 +113,4 @@ def _decode(data: bytes, path: Path) -> Pointer:
                     "start the release that wrote it"
                 )
             return Pointer(log_id, history_id[:length], first)
-    raise LogDamaged(f"{path} at offset 0: the pointer file is damaged; {REPLACE}")
+    raise LogDamaged(f"{path} at offset 0: the log's pointer file is damaged; {REPLACE}")

@@ -253,7 +253,7 @@ def _check_sizes(reader: _Reader, strays: list[_Stray], beyond: list[Segment]) -
             least.append((segment, offset + header.size + HEADER_BYTES))
     for segment, size in least:
         if segment.size < size:
-            raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was cut short; {REPLACE}")
+            raise LogDamaged(f"{segment.path} at offset {segment.size}: the file was truncated; {REPLACE}")
 
 
 def _make_durable(reader: _Reader, next_segment: Segment | None) -> None:

@@ -54,7 +54,7 @@ def test_what_is_no_operation_is_told(db: Client) -> None:
 
 def test_of_many_numbers_the_one_that_is_none_is_named(db: Client) -> None:
     db.put("a", "x")
-    with pytest.raises(Conflict, match="'a' holds no decimal number"):
+    with pytest.raises(Conflict, match="'a' is not a 64-bit decimal integer"):
         db.txn(then=[add("b"), add("a")])
     with pytest.raises(Conflict, match="'b' would need more than 64 bits"):
         db.batch([add("b", (1 << 63) - 1), add("b")])

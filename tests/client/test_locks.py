@@ -92,7 +92,7 @@ def test_semaphore_limits_its_holders(db: Client, served: Any) -> None:
         assert not first.lost
         with pytest.raises(Held), db.semaphore("a", 2, wait=0):
             pass
-        with pytest.raises(Held, match="existing claims allow 2 holders, not 3"), db.semaphore("a", 3):
+        with pytest.raises(Held, match="lock currently allows 2 holders, not 3"), db.semaphore("a", 3):
             pass
     wait_for(lambda: not served.get("/v1/semaphores/a").json()["holders"], "the refused claim to be removed")
 

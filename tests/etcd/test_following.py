@@ -278,7 +278,7 @@ def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack)
     assert "everything can come along" in site.move("--check")
     assert site.nodes[0].status()["move"] is None
     site.follow().kill()
-    with pytest.raises(CallFailed, match="takes no writes"):
+    with pytest.raises(CallFailed, match="rejects writes"):
         site.raftkv.call("KV/Put", pb.PutRequest(key=b"x"), pb.PutResponse)
     site.shell(f"etcdctl del a/1 --prefix; etcdctl put a/2 new; etcdctl put {'k' * 600} long; etcdctl put b 1")
     site.shell(f"etcdctl compact {site.etcd.header().revision}")

@@ -111,7 +111,7 @@ class Operations:
         assert four.stop() == 0, four.output()
         four.start(wait=False)
         wait_for(lambda: four.ready_status() == 503, "it serves nothing")
-        wait_for(lambda: "it was removed" in " ".join(four.status()["reasons"]), "the cause in the status")
+        wait_for(lambda: "the node was removed" in " ".join(four.status()["reasons"]), "the cause in the status")
 
     def test_nodes_join_one_that_began_alone(self, nodes: Nodes) -> None:
         """As in the first version, node1 bootstraps, and the others have JOIN_ADDR and start before it. Joining needs
@@ -125,7 +125,7 @@ class Operations:
         two.configure(join=one.management, options=with_token)
         three.configure(join=one.management)
         two.start(wait=False)
-        two.wait_for_output("not let in yet")
+        two.wait_for_output("join request failed")
         one.start()
         one.put("before", b"1")
         two.wait_for_output("this node is a member now")
@@ -175,7 +175,7 @@ class Operations:
         one.put("key", b"value")
         two.configure(join=one.management)
         two.start(wait=False)
-        two.wait_for_output("the store's history")
+        two.wait_for_output("the store's epoch")
         for pid in one.pids():
             os.kill(pid, signal.SIGSTOP)
         wait_for(lambda: two.ready_status() and two.status()["applied_index"], "the copy of the store")
@@ -295,7 +295,7 @@ class Operations:
             assert "revision" in refused.stderr
         done = raftkv("recover", "--config", gone.config, "--force-new-cluster", "--yes")
         assert done.returncode == 0, done.stderr
-        assert "what only others had is lost" in done.stderr
+        assert "writes that it lacks are lost" in done.stderr
         gone.start()
         assert gone.get("acknowledged") == b"1"
         if logged:
@@ -352,7 +352,7 @@ class Operations:
         assert bad.request("GET", "/v1/kv/victim").status == 503
         assert bad.request("GET", "/v1/kv/victim?level=stale").status == 200
         backup = raftkv("backup", bad.folder / "backup", "--config", bad.config)
-        assert (backup.returncode, "ask another node" in backup.stderr) == (4, True), backup.stderr
+        assert (backup.returncode, "use another node" in backup.stderr) == (4, True), backup.stderr
         shown = raftkv("status", "--url", f"http://127.0.0.1:{sound.port}")
         assert f"the data of {bad.node_id} differs" in " ".join(shown.stdout.split())
 
@@ -365,7 +365,7 @@ class Operations:
         assert refused_recovery.returncode == 3
         assert "differs from that of a majority" in refused_recovery.stderr
         bad.start(wait=False)
-        bad.wait_for_output("this node is faulty")
+        bad.wait_for_output("this node is marked faulty")
         wait_for(lambda: bad.ready_status() == 503, "it is not ready")
         sound.put("later", b"2")
         assert other.get("later") == b"2"

@@ -117,7 +117,7 @@ def test_a_total_loss_is_restored_on_one_node(three: list[ClusterNode], tmp_path
     lose(three[0])
     start_waiting(*three)
     three[1].stop()
-    assert "it begins the cluster" in raftkv("restore", file, "--config", three[1].config).stdout
+    assert "it bootstraps the cluster" in raftkv("restore", file, "--config", three[1].config).stdout
     start_all(*three)
     check_members(*three)
     three[0].put("later", b"2")
@@ -156,7 +156,7 @@ def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_p
     assert raftkv("restore", file, "--config", restored.config).returncode == 0
     restored.start(wait=False)
     assert restored.ended()
-    assert "begins no second one" in restored.output()
+    assert "will not bootstrap another" in restored.output()
     start_all(told)
     check_members(first, told)
 
@@ -222,7 +222,7 @@ def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_pat
     for asked in (node, first):
         report = wait_for_doctor(asked, "was removed")
         assert ("empty data directory" in report, "Start it" in report) == (True, False), report
-    assert "it was removed" in str(node.status()["reasons"])
+    assert "the node was removed" in str(node.status()["reasons"])
 
 
 @pytest.mark.long
@@ -242,7 +242,7 @@ def test_a_returned_volume_that_knows_no_member(three: list[ClusterNode], tmp_pa
     lose(node)
     volume.rename(node.data)
     node.start(wait=False)
-    wait_for_doctor(node, "it was removed")
+    wait_for_doctor(node, "the node was removed")
     others[0].stop()
     assert "empty data directory" not in wait_for_doctor(node, "keep all volumes")
 

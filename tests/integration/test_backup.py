@@ -130,12 +130,12 @@ def test_restore_refuses_a_damaged_file_and_leaves_nothing(backup: Path, tmp_pat
         data[9] = 99
     else:
         data = bytearray(b"no stream at all")
-    bad = tmp_path / "bad.stream"
+    bad = tmp_path / "bad.snapshot"
     bad.write_bytes(data)
     target = Deployment(tmp_path / "target", storage="lmdb")
     result = said_here("restore", bad, "--config", target.config)
     assert result.returncode == 1, result
-    assert "stream" in result.stderr
+    assert "snapshot" in result.stderr
     assert "Traceback" not in result.stderr
     assert said_here("restore", backup, "--config", target.config).returncode == 0
 

@@ -289,7 +289,7 @@ def test_a_damaged_snapshot_file_is_written_anew_from_memory(tmp_path):
         node.request("PUT", "/v1/kv/limit", GOOD)
     with node.started():
         flip(node)
-        assert "written a new one" in said_here("doctor", "--scrub", "--config", node.config).stdout
+        assert "was rewritten" in said_here("doctor", "--scrub", "--config", node.config).stdout
         assert GOOD in store_file(node).read_bytes()
     assert said_here("salvage", tmp_path / "all", "--config", node.config).returncode == 0
     flip(node)

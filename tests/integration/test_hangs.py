@@ -81,7 +81,7 @@ def test_a_hung_process_is_replaced(tmp_path, who):
 def test_each_process_gives_its_stack(tmp_path):
     """Each one writes it into the table of heartbeats when asked, and goes on."""
     with EtcdNode(tmp_path, consensus="sidecar", environ=SERVICE).started() as node:
-        wait_for(lambda: "the service runs" in node.output(), "the service")
+        wait_for(lambda: "service started" in node.output(), "the service")
         asked = {*node.pids()} - {node.process.pid}
         [path] = [
             each for each in Path(f"/proc/{node.process.pid}/fd").iterdir() if "heartbeats" in each.readlink().name

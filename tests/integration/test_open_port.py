@@ -15,7 +15,7 @@ def test_it_starts_and_warns_everywhere(tmp_path: Path) -> None:
     """The check, the log and the status name the open port and the remedy."""
     node = ReleaseNode(tmp_path, storage="memory")
     warning = (
-        f"transport.http lets EVERYBODY in as an admin at 127.0.0.1:{node.port}, although transport.etcd asks for a "
+        f"transport.http gives EVERYBODY admin access at 127.0.0.1:{node.port}, although transport.etcd requires a "
         "credential; set transport.http.token_file, or turn it off"
     )
     checked = said_here("config", "check", node.config)

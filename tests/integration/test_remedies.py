@@ -163,7 +163,7 @@ def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
         wait_for(
             lambda: "for node3 to" in findings_of(waits, environ=outside)["not_ready"]["summary"], "node2's answer"
         )
-        assert "waiting for node3 to answer" in first.request("GET", "/readyz").body.decode()
+        assert "waiting for node3 to respond" in first.request("GET", "/readyz").body.decode()
         assert first.request("GET", "/v1/kv/a?timeout_s=0.2").status == 503
     except BaseException:
         cluster.each(Deployment.clean_up)
@@ -321,7 +321,7 @@ def test_a_log_that_was_moved_away(tmp_path: Path) -> None:
         assert node.served("PUT", "/v1/kv/key", b"kept").status == 204
         log = node.data / "consensus/raft"
         moved = log.rename(log.with_name("moved"))
-        assert f"its files in {log} are gone" in doctor(node, "restart")["restart"]["summary"]
+        assert f"the data files in {log} are gone" in doctor(node, "restart")["restart"]["summary"]
         moved.rename(log)
         doctor(node)
         node.stop()

@@ -109,13 +109,13 @@ def test_folders_of_two_histories_are_refused(lives: Path, data: Path, tmp_path:
     node = Deployment(tmp_path, storage="lmdb", data=data)
     shutil.move(data / "log", tmp_path / "log")
     shutil.copytree(lives / "second" / "log", data / "log")
-    assert f"is of history {other_log}, the store of {log}; replace this node" in refused(node)
+    assert f"has epoch {other_log}, but the store has {log}; replace this node" in refused(node)
     shutil.rmtree(data / "log")
     shutil.move(tmp_path / "log", data / "log")
     shutil.rmtree(data / "storage")
     shutil.copytree(lives / "second" / "storage", data / "storage")
     said = refused(node)
-    assert f"is of cluster {second}, the data directory of {first}; put back the storage folder" in said
+    assert f"belongs to cluster {second}, the data directory to {first}; restore this node's own storage" in said
 
 
 def ids(data: Path) -> tuple[str, str]:

@@ -153,7 +153,7 @@ def test_a_copy_outlasts_its_pin_and_its_request(start: Start) -> None:
         watching.join()
     wait_for(lambda: agree(leader, newcomer), "equal stores", PATIENCE_S)
     assert newcomer.link.carried_bytes < 1.5 * count * 10**6
-    assert any("receiving a copy of the store: " in each and " s left" in each for each in reasons), reasons
+    assert any("receiving a snapshot: " in each and " s left" in each for each in reasons), reasons
     assert any(each["node_id"] == "node2" and 0 < each["done_bytes"] < each["total_bytes"] for each in copies)
     assert not newcomer.status()["copies"]
 
@@ -228,7 +228,7 @@ def test_copies_that_keep_failing_are_reported(start: Start) -> None:
         added = said_here("members", "add", "node2", newcomer.link.address, "--url", url)
         repairing.result()
     assert added.returncode == 0, added.stderr
-    assert re.search(r"node2: \d+ copies of the store to it have failed in a row; the last: \w", added.stderr)
+    assert re.search(r"node2: \d+ snapshot transfers to the node have failed in a row; the last: \w", added.stderr)
     wait_for(lambda: not failures(), "the end of the finding")
 
 

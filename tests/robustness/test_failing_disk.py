@@ -69,7 +69,7 @@ def test_a_disk_that_hangs_costs_a_deadline(tmp_path: Path) -> None:
                 )
                 assert answer.json()["outcome"] == "unknown"
                 assert node.request("GET", "/v1/kv/nothing").status == 404
-                wait_for(lambda: "has not answered for" in node.output(), "a stall that is noticed")
+                wait_for(lambda: "log write blocked on disk I/O for" in node.output(), "a stall that is noticed")
                 os.kill(first, signal.SIGKILL)  # a blocked thread ends only when its call returns
             node.wait_ready()
             load.wait_for(50)
@@ -136,7 +136,7 @@ def test_a_file_system_that_stands_still_ends_the_node(tmp_path: Path) -> None:
             image.freeze()
             try:
                 assert node.request("PUT", "/v1/kv/meanwhile", b"2").status == 504
-                wait_for(lambda: "the node's disk does not answer, so it ends" in node.output(), "a word")
+                wait_for(lambda: "killing the node: blocked on disk I/O" in node.output(), "a word")
             finally:
                 image.thaw()
             wait_for(lambda: first not in node.pids("node"), "the end of the node")

@@ -87,7 +87,7 @@ def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
     restarted node has all data.
     """
     before = whole(node)
-    said_before = node.output().count("starting it again")
+    said_before = node.output().count("restarting it")
     assert node.process is not None
     with Load(node) as load:
         load.wait_for(100)
@@ -117,7 +117,7 @@ def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
     assert (after["master"], after["worker"]) == (before["master"], before["worker"])
     assert {status for status, _code in load.ledger.refused} <= {503, 504}
     check(node, load)
-    assert node.output().count("starting it again") - said_before == 3
+    assert node.output().count("restarting it") - said_before == 3
 
 
 @on_lmdb

@@ -167,7 +167,7 @@ def test_a_log_trimmed_too_far_is_caught(tmp_path: Path, engine: str, report: Ca
         nodes = run.cluster.nodes.values()
         for node in nodes:
             node.start(wait=False)
-        wait_for(lambda: all("looks for a member that is whole" in node.output() for node in nodes), "lost stores")
+        wait_for(lambda: all("looking for an intact member" in node.output() for node in nodes), "lost stores")
         run.one().wait_ready(UNLIKE_S)
 
     with Mounts() as mounts:

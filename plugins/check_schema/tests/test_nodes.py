@@ -100,7 +100,7 @@ def test_no_route_takes_a_bad_value(site: Site) -> None:
             with pytest.raises(InvalidRequest, match=FAULT) as raised:
                 write()
             assert (raised.value.code, raised.value.outcome) == ("check_refused", "not_applied")
-        with pytest.raises(InvalidRequest, match="add cannot be checked"):
+        with pytest.raises(InvalidRequest, match="cannot validate add"):
             db.add("flags/a")
         rows = [json.dumps({"key": f"flags/row{n}", "value": BAD if n == 5 else GOOD}) for n in range(1, 9)]
         problem = site.ask("POST", "/v1/import", "\n".join(rows), Content_Type="application/x-ndjson").json()

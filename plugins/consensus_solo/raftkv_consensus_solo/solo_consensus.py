@@ -66,7 +66,7 @@ class SoloConsensus(Consensus):
 
     async def start(self, machine: Machine) -> None:
         if not self._log.term:
-            raise ConfigError("there is no cluster here yet; set node.bootstrap = true (or BOOTSTRAP=true) once")
+            raise ConfigError("no cluster is bootstrapped; set node.bootstrap = true (or BOOTSTRAP=true) once")
         self._machine = machine
         self._log.set_state(self._log.term + 1, self._node_id)
         await self._log.wait_flushed()  # otherwise a crash now could reuse this term

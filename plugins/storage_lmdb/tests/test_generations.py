@@ -83,7 +83,7 @@ def test_several_generations_without_a_current_are_refused(opens: Opens, directo
     """The engine does not guess which store is valid, and removes nothing."""
     shutil.copytree(directory / "generation-1", directory / "generation-2")
     (directory / "CURRENT").unlink()
-    with pytest.raises(StorageError, match="no CURRENT to identify the valid one"):
+    with pytest.raises(StorageError, match="no CURRENT file to identify the valid one"):
         opens()
     assert _names(directory) == {"generation-1", "generation-2"}
 

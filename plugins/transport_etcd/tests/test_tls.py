@@ -80,7 +80,7 @@ def test_a_failed_handshake_is_explained(serve, caplog):
     server = serve(**TLS, tls_client_ca_file=CLIENTS)
     with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
         server.grpc(tls=context("h2"))("KV/Put", key=b"a")
-    assert "it sent no certificate" in caplog.text
+    assert "the client sent no certificate" in caplog.text
 
 
 def test_a_handshake_counts_as_a_connection_and_times_out(serve):

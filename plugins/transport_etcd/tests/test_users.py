@@ -82,7 +82,7 @@ def test_only_a_new_password_ends_logins(server, boss):
         ("UserDelete", {"name": "no such user"}, "9: etcdserver: user name not found"),
         ("UserDelete", {"name": "boss"}, "3: etcdserver: invalid auth management"),
         ("UserRevokeRole", {"name": "boss", "role": "root"}, "3: etcdserver: invalid auth management"),
-        ("UserChangePassword", {"name": "ann", "hashedPassword": "eA=="}, "no hash of bcrypt"),
+        ("UserChangePassword", {"name": "ann", "hashedPassword": "eA=="}, "must be a bcrypt hash"),
         ("UserChangePassword", {"name": "ann", "hashedPassword": b64encode(b"$2a$04$" + b"x" * 53)}, "invalid salt"),
         ("RoleGet", {"role": "none"}, "9: etcdserver: role name not found"),
         ("RoleGrantPermission", {"name": "app", "perm": {"permType": "WRITE", **APP}}, "grant read or readwrite"),

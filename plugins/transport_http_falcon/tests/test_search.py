@@ -70,7 +70,7 @@ def test_a_list_has_what_each_name_shows(served: Any, monkeypatch: pytest.Monkey
     (whole,) = pages(served, f"/v1/{kind}")
     assert [each["name"] for each in whole["names"]] == ["a", "blocked", "red/1", "red/2", "x%2F"]
     assert whole["names"][0] == served.get(f"/v1/{kind}/a").json()
-    assert "is not one" in whole["names"][1]["problem"]
+    assert "is not a lock key" in whole["names"][1]["problem"]
     assert served.get(f"/v1/{kind}?prefix=red/").json()["names"] == whole["names"][2:4]
     assert [each for page in pages(served, f"/v1/{kind}?limit=1") for each in page["names"]] == whole["names"]
     monkeypatch.setattr(lock_lists, "_CLAIMS_MAX", 2)

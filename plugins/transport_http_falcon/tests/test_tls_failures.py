@@ -37,9 +37,9 @@ def ask(served: Any, context: ssl.SSLContext) -> bytes:
 @pytest.mark.parametrize(
     ("trusted", "sent", "alert", "logged"),
     [
-        (CLIENT_CERTIFICATE, "", "CERTIFICATE_REQUIRED|HANDSHAKE_FAILURE", "it sent no certificate"),
+        (CLIENT_CERTIFICATE, "", "CERTIFICATE_REQUIRED|HANDSHAKE_FAILURE", "the client sent no certificate"),
         (EXPIRED_CERTIFICATE, EXPIRED_CERTIFICATE, "CERTIFICATE_EXPIRED", "was refused: certificate has expired"),
-        (CERTIFICATE, CLIENT_CERTIFICATE, "UNKNOWN_CA", "its certificate was refused: self"),
+        (CERTIFICATE, CLIENT_CERTIFICATE, "UNKNOWN_CA", "the client's certificate was refused: self"),
     ],
     ids=["missing", "expired", "untrusted"],
 )

@@ -119,7 +119,7 @@ class Settings(AdminOperation, frozen=True):
 
 def _check_settings(settings: dict[str, int]) -> None:
     if type(settings) is not dict:
-        raise InvalidRequest("settings are a map of name to integer", code="bad_setting")
+        raise InvalidRequest("settings must map names to integers", code="bad_setting")
     check_settings(settings)
 
 
@@ -135,7 +135,7 @@ class QuotaSet(AdminOperation, frozen=True):
     def check(self) -> None:
         _check_prefix(self.prefix)
         for most in (self.keys_max, self.bytes_max):
-            check_number("the limit of a quota", 0 if most is None else most, "bad_quota", minimum=-1)
+            check_number("a quota's limit", 0 if most is None else most, "bad_quota", minimum=-1)
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"prefix": self.prefix, "keys_max": self.keys_max, "bytes_max": self.bytes_max}
@@ -160,7 +160,7 @@ class QuotaRemove(AdminOperation, frozen=True):
 
 def _check_prefix(prefix: bytes) -> None:
     if type(prefix) is not bytes or len(prefix) > limits.KEY_BYTES_MAX:
-        raise InvalidRequest(f"the prefix of a quota has at most {limits.KEY_BYTES_MAX} bytes", code="bad_quota")
+        raise InvalidRequest(f"a quota's prefix must have at most {limits.KEY_BYTES_MAX} bytes", code="bad_quota")
 
 
 class RaiseFormat(AdminOperation, frozen=True):
@@ -257,17 +257,17 @@ class Genesis(NodeOperation, frozen=True):
             )
         _check_settings(self.settings)
         if self.settings.keys() != SETTINGS.keys():
-            raise InvalidRequest("genesis carries every setting's value", code="bad_setting")
+            raise InvalidRequest("the bootstrap command must include every setting", code="bad_setting")
         check_number("a base revision", self.base_revision, "bad_revision")
         if type(self.base) not in (list, tuple, Base) or len(self.base) != len(Base._fields):
-            raise InvalidRequest("the base of a history is a revision, a clock and two digests", code="bad_base")
+            raise InvalidRequest("an epoch's base must be a revision, a clock and two digests", code="bad_base")
         revision, clock_ms, *digests = self.base
         check_number("the base's revision", revision, "bad_base")
         check_number("the base's clock", clock_ms, "bad_base")
         check_digests(digests, "bad_base")
         if revision > self.base_revision:
             raise InvalidRequest(
-                f"a history cannot begin at revision {self.base_revision}, below that of its data ({revision})",
+                f"an epoch cannot start at revision {self.base_revision}, below that of its data ({revision})",
                 code="bad_base",
             )
 
@@ -295,7 +295,7 @@ class Report(NodeOperation, frozen=True):
     def check(self) -> None:
         check_node_id(self.node_id)
         if type(self.formats) not in (list, tuple) or not 1 <= len(self.formats) <= 64:
-            raise InvalidRequest("readable formats are 1 to 64 numbers", code="bad_formats")
+            raise InvalidRequest("a member must report 1 to 64 data formats", code="bad_formats")
         for format_version in self.formats:
             check_number("a format", format_version, "bad_formats")
         check_flag("low_space", self.low_space)
@@ -314,13 +314,13 @@ class Advertise(NodeOperation, frozen=True):
         check_node_id(self.node_id)
         if not _is_short_text(self.transport):
             raise InvalidRequest(
-                f"a transport's name is short printable text, not {safe_repr(self.transport)}", code="bad_urls"
+                f"a transport's name must be short printable text, not {safe_repr(self.transport)}", code="bad_urls"
             )
         urls = self.urls
         if type(urls) not in (list, tuple) or len(urls) > _URLS_MAX or not all(map(_is_short_text, urls)):
             raise InvalidRequest(
-                f"client URLs are at most {_URLS_MAX} texts of 1 to {_URL_LENGTH_MAX} printable ASCII characters, "
-                f"not {safe_repr(urls)}",
+                f"client URLs must be at most {_URLS_MAX} strings of 1 to {_URL_LENGTH_MAX} printable ASCII "
+                f"characters, not {safe_repr(urls)}",
                 code="bad_urls",
             )
 
@@ -365,7 +365,7 @@ class Time(NodeOperation, frozen=True):
 
     def check(self) -> None:
         check_number("a revision", self.revision, "bad_revision")
-        check_number("the revision before it", self.after, "bad_revision", maximum=self.revision)
+        check_number("the previous revision", self.after, "bad_revision", maximum=self.revision)
         check_number("a time", self.time_ms, "bad_time", maximum=limits.TIME_MS_MAX)
 
 

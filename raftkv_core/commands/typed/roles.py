@@ -78,10 +78,10 @@ class _PermissionsChange(_RoleChange, frozen=True):
     def check(self) -> None:
         super().check()
         if type(self.permission_rows) not in (list, tuple) or len(self.permission_rows) > RULES_MAX:
-            raise InvalidRequest(f"a role has a list of at most {RULES_MAX} rules", code="bad_rule")
+            raise InvalidRequest(f"a role needs a list of at most {RULES_MAX} rules", code="bad_rule")
         for row in self.permission_rows:
             if not isinstance(row, list | tuple) or len(row) != len(Permission._fields):
-                raise InvalidRequest(f"a permission has the fields {', '.join(Permission._fields)}", code="bad_type")
+                raise InvalidRequest(f"a permission needs fields {', '.join(Permission._fields)}", code="bad_type")
         for each in self.permissions():
             check_bound(each.key)
             check_bound(each.range_end)
@@ -130,6 +130,6 @@ class PermissionsRemove(_PermissionsChange, frozen=True):
 def _check_new_name(role: str) -> None:
     if type(role) is not str or not _ROLE.fullmatch(role):
         raise InvalidRequest(
-            f"a role's name has 1 to 256 characters, and no control characters; got {safe_repr(role)}",
+            f"a role name must have 1 to 256 characters, and no control characters; got {safe_repr(role)}",
             code="empty_role" if role == "" else "bad_name",
         )

@@ -80,11 +80,12 @@ class NameAdd(_UserPermissionsChange, frozen=True):
         self._check_permissions()
         if type(self.subject) is not str or not _SUBJECT.fullmatch(self.subject):
             raise InvalidRequest(
-                f"a subject is a certificate's common name, of at most 128 characters; got {safe_repr(self.subject)}",
+                "a subject must be a certificate's common name of up to 128 characters; got "
+                f"{safe_repr(self.subject)}",
                 code="bad_subject",
             )
         if type(self.digest) is not bytes or len(self.digest) not in (0, DIGEST_BYTES):
-            message = f"a token is stored as its SHA-256, not as {safe_repr(self.digest)}"
+            message = f"expected a token's SHA-256 hash, not {safe_repr(self.digest)}"
             raise InvalidRequest(message, code="bad_token")
         _check_date(self.created_s)
 
@@ -148,7 +149,7 @@ class NameRemove(_UserPermissionsChange, frozen=True):
     def check(self) -> None:
         self._check_permissions(self.subject)
         if type(self.token_id) is not bytes or len(self.token_id) not in (0, TOKEN_ID_BYTES):
-            message = f"a token's id has {TOKEN_ID_BYTES} bytes, not {safe_repr(self.token_id)}"
+            message = f"a token id must have {TOKEN_ID_BYTES} bytes, not {safe_repr(self.token_id)}"
             raise InvalidRequest(message, code="bad_token")
 
     def audit_facts(self) -> Mapping[str, Any]:
@@ -189,7 +190,7 @@ class NameLimit(UserChange, frozen=True):
         for kind, most in self.limits.items():
             if most is not None and not (type(most) is int and LIMITS[kind] <= most <= 1 << 40):
                 wanted = f"a whole number from {LIMITS[kind]} to 2**40, or none"
-                raise InvalidRequest(f"the limit on {kind} is {wanted}, not {safe_repr(most)}", code="bad_limit")
+                raise InvalidRequest(f"the limit on {kind} must be {wanted}, not {safe_repr(most)}", code="bad_limit")
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"target": self.name, "limits": self.limits}
@@ -259,24 +260,24 @@ def check_reference(name: str) -> None:
 
 def check_password_hash(name: str, password_hash: str) -> None:
     if type(password_hash) is not str or not _BCRYPT.fullmatch(password_hash):
-        raise InvalidRequest(f"the password of {name} is no hash of bcrypt with a cost up to 16", code="bad_token")
+        raise InvalidRequest(f"the password of {name} must be a bcrypt hash of cost 16 or less", code="bad_token")
 
 
 def _check_name(name: str) -> None:
     if type(name) is not str or not _NAME.fullmatch(name):
         raise InvalidRequest(
-            f"a user name has 1 to 64 letters, digits and . _ @ -, and begins with a letter or digit; "
-            f"got {safe_repr(name)}",
+            "a user name must have 1 to 64 letters, digits and . _ @ -, and begin with a letter or digit; got "
+            f"{safe_repr(name)}",
             code="bad_name",
         )
 
 
 def _check_date(date_s: int) -> None:
     if type(date_s) is not int or not 0 <= date_s < 1 << 63:
-        raise InvalidRequest(f"a token's dates are in seconds since 1970, not {safe_repr(date_s)}", code="bad_token")
+        raise InvalidRequest(f"a token's dates must be Unix timestamps, not {safe_repr(date_s)}", code="bad_token")
 
 
 def _check_origin(issuer: str, person: str) -> None:
     is_text = all(type(each) is str and _TEXT.fullmatch(each) for each in (issuer, person))
     if not (is_text and (issuer or person)):
-        raise InvalidRequest("give an issuer or a person, of at most 1,024 characters", code="bad_token")
+        raise InvalidRequest("give the token's issuer or person, in at most 1,024 characters", code="bad_token")

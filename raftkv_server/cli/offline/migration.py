@@ -89,7 +89,7 @@ def migrate(
         migration = read_migration(data)
         if migration is not None and migration.to != to:
             raise ConfigError(
-                f"a change to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
+                f"a migration to {migration.to!r} was interrupted here; complete it with --to {migration.to}"
             )
         if migration is None:
             with progress("verifying the data"):
@@ -110,14 +110,14 @@ def migrate(
             members = [Member(*member) for member in migration.members]
             asyncio.run(begin_engine(NodeEnvironment(new, registry, data, logger), members, begins_log=True))
         data.end_migration(migration)
-        logger.info("the engine was changed", engine=to, history_id=migration.history_id)
+        logger.info("the consensus engine was changed", engine=to, history_id=migration.history_id)
     return True
 
 
 async def _inspect(config: Config, registry: Registry, data: DataDirectory, logger: Any) -> SealedNode | None:
     """Verify the stopped node's store and summarize it; return None if `raftkv seal` has not sealed it."""
     if data.faulty:
-        raise DataDirectoryError(f"the engine cannot be changed here: {data.faulty}; {_REPLACE}")
+        raise DataDirectoryError(f"cannot migrate this node: {data.faulty}; {_REPLACE}")
     opened = OfflineParts(NodeEnvironment(config, registry, data, logger))
     try:
         machine = opened.parts.machine
@@ -126,12 +126,10 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
         with opened.parts.state.storage.read() as txn:
             wrong = find_damage(txn)
         if wrong:
-            raise DataDirectoryError(
-                f"the engine cannot be changed here: the store contradicts itself ({wrong}); {_REPLACE}"
-            )
+            raise DataDirectoryError(f"cannot migrate this node: the store is inconsistent ({wrong}); {_REPLACE}")
         members = await opened.parts.engine.surviving_members(machine.engine_state)
         if opened.failure:
-            raise DataDirectoryError(f"the engine cannot be changed here: {opened.failure}")
+            raise DataDirectoryError(f"cannot migrate this node: {opened.failure}")
         return SealedNode(
             config.node.id,
             config.cluster.name,
@@ -163,10 +161,10 @@ def _configured(config: Config, registry: Registry, data: DataDirectory, opened:
 
 def _not_sealed(config: Config) -> DataDirectoryError:
     return DataDirectoryError(
-        f"the engine cannot be changed here: the store in {config.node.data_dir} is not sealed. Seal the cluster "
-        "while it runs: raftkv seal. If you did, this node stopped before it received the seal: start it and "
-        f"the others again under {config.consensus.name!r} until `raftkv status` of each says it is sealed, then "
-        f"stop them. If the others were migrated already, {_REPLACE}"
+        f"cannot migrate this node: the store in {config.node.data_dir} is not sealed. Seal the cluster while it "
+        "runs: raftkv seal. If you did, this node stopped before it received the seal: start it and the others again "
+        f"under {config.consensus.name!r} until `raftkv status` of each says it is sealed, then stop them. If the "
+        f"others were migrated already, {_REPLACE}"
     )
 
 
@@ -179,7 +177,7 @@ def _plan(found: SealedNode, new: Config, to: str, registry: Registry) -> Migrat
     check_machine(new, registry, prepare=True)
     if found.node_id not in [member.node_id for member in found.members]:
         raise DataDirectoryError(
-            f"the engine cannot be changed here: {found.node_id} is not a member of the cluster; {_REPLACE}"
+            f"cannot migrate this node: {found.node_id} is not a member of the cluster; {_REPLACE}"
         )
     if len(found.members) > 1 and "replicated" not in capabilities(new, registry):
         raise ConfigError(

@@ -81,11 +81,11 @@ def _copy(
     try:
         install(source.chunks(), copy, progress)
     except StorageFull as error:
-        raise DataDirectoryError(f"{data.storage} has no room for a copy of the store; {remedy}") from error
+        raise DataDirectoryError(f"{data.storage} has no space for a copy of the store; {remedy}") from error
     except (StorageDamaged, StreamInvalid) as error:
         raise DataDirectoryError(
             f"the store in {data.storage} is damaged ({error}); nothing was changed. Start the node: it repairs "
-            "itself if another member is whole, and `raftkv doctor` says what to do otherwise"
+            "itself if another member is intact, and `raftkv doctor` says what to do otherwise"
         ) from error
 
 

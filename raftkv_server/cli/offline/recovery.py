@@ -81,8 +81,8 @@ def recover(
             _check_trusted(data)  # applying the log may have revealed a difference
             check_revisions(survivor.revision, min_revision=min_revision, short=short)
             data.begin_recovery()
-        logger.warning("a new cluster is made of what this node has; what only others had is lost")
-        with progress("beginning a new history"):
+        logger.warning("forcing a new cluster from this node's data; writes that it lacks are lost")
+        with progress("starting a new epoch"):
             change_store(config, registry, data, partial(_begin_epoch, min_revision or 0, short=short))
             data.clear_engine()
             node = config.node

@@ -151,7 +151,7 @@ def _in_child(open_engine: _Open, read: Callable[[StorageReader], Iterator[ItemT
     try:
         yield from iter(receiver.recv, None)
     except EOFError:
-        raise StorageDamaged("the store cannot be read any further") from None
+        raise StorageDamaged("the rest of the store is unreadable") from None
     finally:
         child.kill()
         child.join()

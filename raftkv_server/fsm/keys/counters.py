@@ -25,7 +25,7 @@ def add_decimal(key: bytes, value: bytes, delta: int) -> int:
     if total is not None and _MIN <= total <= _MAX:
         return total
     reason = (
-        "holds no decimal number of 64 bits, so nothing can be added"
+        "is not a 64-bit decimal integer, so it cannot be incremented"
         if total is None
         else "would need more than 64 bits"
     )

@@ -232,7 +232,7 @@ class WideExecutor:
     def _range(self, keys: Keys, read: GetRange) -> Steps[Any]:
         state, revision, limit = self._state, read.revision, read.limit
         if revision > state.revision:
-            raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+            raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
         if 0 < revision < state.compacted:
             raise CommandRefused(Status.COMPACTED, f"the oldest revision that can be read is {state.compacted}")
         rows: list[list[bytes]] = []

@@ -90,7 +90,7 @@ class KeyWriter:
         elif lease:
             self._leases.attach(lease, key)
         if len(value) > VALUE_BYTES_MAX and len(value) > (most := largest(state.sizes)["value_bytes"]):
-            raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the store takes {most}")
+            raise CommandRefused(Status.TOO_LARGE, f"the value would have {len(value)} bytes; the limit is {most}")
         tkey = KEY_PREFIX + key
         old = buffer.get("kv", tkey)
         revision, sub = self.revision, self.changes

@@ -25,7 +25,7 @@ def _raise_format(_context: ApplyContext, _raise: cluster.RaiseFormat) -> None:
 def _compact(context: ApplyContext, compact: cluster.Compact) -> None:
     state, revision = context.state, compact.revision
     if revision > state.revision:
-        raise CommandRefused(Status.FUTURE_REVISION, f"the store is at revision {state.revision}")
+        raise CommandRefused(Status.FUTURE_REVISION, f"future revision: the store is at {state.revision}")
     if revision < state.compacted:
         raise CommandRefused(Status.COMPACTED, f"history is compacted to revision {state.compacted} already")
     state.compacted = revision
@@ -87,7 +87,7 @@ def _report(context: ApplyContext, report: cluster.Report) -> None:
 def _advertise(context: ApplyContext, advertise: cluster.Advertise) -> None:
     known = context.members.get(advertise.node_id)
     if known is None:
-        raise CommandRefused(Status.INVALID, f"{advertise.node_id} has not reported yet")
+        raise CommandRefused(Status.INVALID, f"member {advertise.node_id} has not registered with the cluster yet")
     wanted = sorted({**known.urls, advertise.transport: tuple(advertise.urls)}.items())
     _set_member(context, advertise.node_id, known._replace(urls={name: each for name, each in wanted if each}))
 

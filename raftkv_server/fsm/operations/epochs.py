@@ -22,7 +22,7 @@ from raftkv_server.fsm.times import TIMES_FORMAT
 def _genesis(context: ApplyContext, genesis: cluster.Genesis) -> None:
     state = context.state
     if context.history_id:
-        raise CommandRefused(Status.NO_GENESIS, "the store has a history; a second genesis is refused")
+        raise CommandRefused(Status.NO_GENESIS, "the cluster is already bootstrapped")
     _check_base(context, Base(*genesis.base))
     # A backup keeps its format, even an empty one.
     is_new = state.base == NO_BASE and state.format_version < TIMES_FORMAT
@@ -48,14 +48,14 @@ def _check_base(context: ApplyContext, stated: Base) -> None:
         return
     if mine == NO_BASE:
         raise StreamNeeded(
-            f"this history began on the restored data of revision {stated.revision}, which no log holds, and "
-            "this store is empty: it needs a stream of a member's store, and the entries after that"
+            f"the cluster was restored from a backup at revision {stated.revision}, which is not in the log, and "
+            "this store is empty: it needs a snapshot from a member, and the entries after that"
         )
     differing = ", ".join(name for name in Base._fields if getattr(stated, name) != getattr(mine, name))
     raise MachineFault(
-        f"genesis begins on {stated}, but this store holds {mine} (different: {differing}): it was restored from "
-        "another backup, or with another --min-revision. If the others have a leader, replace this node. "
-        "Otherwise stop all members, empty every data directory, and restore the same backup on each"
+        f"the cluster was bootstrapped from {stated}, but this store holds {mine} (different: {differing}): it was "
+        "restored from another backup, or with another --min-revision. If the others have a leader, replace this "
+        "node. Otherwise stop all members, empty every data directory, and restore the same backup on each"
     )
 
 
@@ -78,7 +78,7 @@ def _seal(context: ApplyContext, seal: cluster.Seal) -> None:
     entries up to here, so no later command may change anything.
     """
     if seal.next_history_id == context.history_id:
-        raise CommandRefused(Status.INVALID, "a history is not sealed for itself; draw a new id")
+        raise CommandRefused(Status.INVALID, "the next epoch id must differ from the current one")
     context.state.sealed_index, context.state.sealed_term = context.at
     context.next_history_id = seal.next_history_id
     context.buffer.put("meta", SEAL_KEY, encode_seal(seal.next_history_id))

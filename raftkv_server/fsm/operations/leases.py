@@ -35,7 +35,7 @@ def _keep_alive(context: ApplyContext, keepalive: leases.LeaseKeepalive) -> list
 @applies(leases.LeaseRevoke)
 def _revoke(context: ApplyContext, revoke: leases.LeaseRevoke) -> Steps[int]:
     if not context.leases.exists(revoke.lease):
-        raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: it ended, or never was")
+        raise CommandRefused(Status.LEASE_NOT_FOUND, f"there is no lease {revoke.lease}: expired, revoked or unknown")
     context.leases.check_revoke(revoke.lease)
     return (yield from _remove_lease(context, revoke.lease))
 

@@ -42,7 +42,7 @@ def _plan_users(users: Users, move: moves.MoveNames) -> dict[str, User | None]:
         if each.name in users.by_name and each.name not in moved:
             raise CommandRefused(Status.INVALID, f"the user {each.name} exists here already; remove it first")
         if each.subject and (other := subjects.setdefault(each.subject, each.name)) != each.name:
-            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} leads to {other}; remove it there")
+            raise CommandRefused(Status.INVALID, f"the subject {each.subject!r} belongs to {other}; remove it there")
         if len(each.read) + len(each.write) > RULES_MAX:
             raise CommandRefused(Status.TOO_LARGE, f"{each.name} would have more than {RULES_MAX} rules")
         old = moved.get(each.name, User(0))

@@ -26,7 +26,7 @@ def current_move(context: ApplyContext, command: moves.Move) -> MoveState:
     """Return the state of the running migration. Raises CommandRefused if `command` does not belong to it."""
     move = context.identity.move
     if move is None or move.source != command.source:
-        raise CommandRefused(Status.INVALID, f"the store does not follow {command.source}; use a new cluster")
+        raise CommandRefused(Status.INVALID, f"this store is not mirroring etcd {command.source}; use a new cluster")
     if move.phase == "ended":
         raise CommandRefused(Status.INVALID, "another run has ended the move, and the store takes writes")
     return move
@@ -38,12 +38,12 @@ def _copy(context: ApplyContext, copy: moves.MoveCopy) -> None:
     if context.identity.move is None:
         if state.keys or state.revision > copy.revision:
             raise CommandRefused(
-                Status.INVALID, "a move needs a store without keys or later revisions; use a new one"
+                Status.INVALID, "cannot move from etcd into a store with keys or later revisions; use a new one"
             )
     elif (move := current_move(context, copy)).phase == "following" and copy.revision <= state.revision:
         return
     elif copy.revision < move.revision:
-        raise CommandRefused(Status.INVALID, f"a copy of the later revision {move.revision} is under way")
+        raise CommandRefused(Status.INVALID, f"etcd is already being copied at the later revision {move.revision}")
     for each in copy.moved_keys():
         _copy_key(context, each)
     context.quotas.commit_usage()
@@ -85,7 +85,7 @@ def _adopt_lease(context: ApplyContext, lease: int) -> None:
 @applies(moves.MoveReplay)
 def _replay(context: ApplyContext, replay: moves.MoveReplay) -> None:
     if current_move(context, replay).phase == "copying" or replay.revision > context.keys.revision:
-        raise CommandRefused(Status.FUTURE_REVISION, f"the store lacks revision {replay.revision - 1}")
+        raise CommandRefused(Status.FUTURE_REVISION, f"cannot replay etcd: missing revision {replay.revision - 1}")
     for each in replay.moved_keys() if replay.revision == context.keys.revision else ():
         old = context.buffer.get("kv", tkey := table_key(each.key))
         if each.value is None and old is not None:
@@ -95,7 +95,7 @@ def _replay(context: ApplyContext, replay: moves.MoveReplay) -> None:
             _adopt_lease(context, each.lease)
             context.keys.set(each.key, each.value, each.lease, None)
         else:
-            raise CommandRefused(Status.INVALID, f"revision {replay.revision} does not fit the keys here")
+            raise CommandRefused(Status.INVALID, f"etcd revision {replay.revision} conflicts with the copied keys")
 
 
 @applies(moves.MoveLeases)
@@ -113,7 +113,7 @@ def _end_move(context: ApplyContext, end: moves.MoveEnd) -> None:
     if context.identity.move == (ended := MoveState(end.source, "ended", end.revision)):
         return
     if current_move(context, end).phase == "copying" or end.revision != context.state.revision:
-        raise CommandRefused(Status.INVALID, f"the store does not stand at revision {end.revision}")
+        raise CommandRefused(Status.INVALID, f"cannot cut over: the store is not at revision {end.revision}")
     context.state.lease_grace_ms = context.state.clock_ms
     context.set_identity(replace(context.identity, move=ended))
 

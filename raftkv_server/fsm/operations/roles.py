@@ -24,7 +24,7 @@ def _create(context: ApplyContext, create: roles.RoleCreate) -> int:
 @applies(roles.RoleDelete)
 def _delete(context: ApplyContext, delete: roles.RoleDelete) -> int:
     if delete.role == ROOT_ROLE:
-        raise CommandRefused(Status.LAST_ADMIN, "the role root makes admins, and stays; revoke it from single users")
+        raise CommandRefused(Status.LAST_ADMIN, "the role root cannot be deleted; revoke it from individual users")
     context.users.existing_role(delete.role)
     return context.users.save({}, {delete.role: None})
 
@@ -92,5 +92,5 @@ def _with_permissions(role: Role, permissions: Iterable[Permission]) -> Role:
     """
     unique = dict.fromkeys(permissions)
     if len(unique) > RULES_MAX:
-        raise CommandRefused(Status.TOO_LARGE, f"a role has at most {RULES_MAX} rules; use prefixes, such as 'app/*'")
+        raise CommandRefused(Status.TOO_LARGE, f"a role may have up to {RULES_MAX} rules; use prefixes like 'app/*'")
     return role._replace(permissions=tuple(sorted(unique, key=lambda each: each.key)))

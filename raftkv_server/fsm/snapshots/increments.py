@@ -90,29 +90,29 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
     source = _Source(chunks)
     magic, format_version = _HEAD.unpack(source.take(_HEAD.size))
     if magic != _MAGIC:
-        raise StreamInvalid("this is no RaftKV increment: its first bytes are wrong")
+        raise StreamInvalid("not a RaftKV incremental backup: its first bytes are wrong")
     if format_version != INCREMENT_FORMAT:
         raise StreamInvalid(
-            f"it has format {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
+            f"the file has format {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
         )
     frame = None
     while not isinstance(frame, End):
         is_first, frame = frame is None, _read_frame(source)
         if isinstance(frame, Begin) != is_first:
-            raise StreamInvalid("it is damaged: its frames are out of order")
+            raise StreamInvalid("the file is damaged: its frames are out of order")
         yield frame
     if source.fill(1):
-        raise StreamInvalid("it is damaged: more bytes follow its end")
+        raise StreamInvalid("the file is damaged: more bytes follow its end")
 
 
 def _read_frame(source: _Source) -> Begin | Rows | End:
     length, checksum = _FRAME.unpack(source.take(_FRAME.size))
     if length > FRAME_BYTES_MAX or xxhash.xxh3_64_intdigest(content := source.take(length)) != checksum:
-        raise StreamInvalid("it is damaged: a checksum does not match")
+        raise StreamInvalid("the file is damaged: a checksum does not match")
     try:
         return _DECODER.decode(content)
     except msgspec.MsgspecError as error:
-        raise StreamInvalid("it has a frame that this release cannot read: upgrade raftkv") from error
+        raise StreamInvalid("the file has a frame that this release cannot read: upgrade raftkv") from error
 
 
 class _Source:
@@ -130,7 +130,7 @@ class _Source:
 
     def take(self, size: int) -> bytearray:
         if not self.fill(size):
-            raise StreamInvalid("it is cut short")
+            raise StreamInvalid("the file is truncated")
         taken = self._buffer[:size]
         del self._buffer[:size]
         return taken

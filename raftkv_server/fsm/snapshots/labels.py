@@ -65,11 +65,11 @@ class LabelWriter:
     def finish(self) -> bytes:
         """Return the last bytes to write. Raises StreamInvalid if the snapshot was corrupted in transit."""
         if len(self._rest) < END.size:
-            raise StreamInvalid("the stream is cut short")
+            raise StreamInvalid("the snapshot is truncated")
         last = self._pass(self._rest[: -END.size])
         mark, checksum = END.unpack(self._rest[-END.size :])
         if checksum != self._read.intdigest():
-            raise StreamInvalid("the stream's checksum does not match: it was damaged on its way")
+            raise StreamInvalid("the snapshot's checksum does not match: it was damaged in transit")
         return last + END.pack(mark, self._written.intdigest())
 
     def _pass(self, data: bytes) -> bytes:
@@ -108,7 +108,7 @@ def read_label(data: bytes) -> Label | None:
     try:
         history_id, made_s, complete_s = _LABEL.decode(row[2:])
     except msgspec.MsgspecError as error:
-        raise StreamInvalid("the stream is damaged: its label does not read") from error
+        raise StreamInvalid("the snapshot is damaged: its backup label cannot be decoded") from error
     return Label(made_s, complete_s) if history_id == read_header(data).history_id else None
 
 

@@ -136,7 +136,7 @@ class SnapshotSource:
         if difference := next(recount.differences(self._meta.state), None):
             raise StorageDamaged(f"the store is damaged: {difference}")
         if sent_bytes + size + END.size != self.length_bytes:
-            raise StorageDamaged("the store is damaged: its history does not have the length that its state says")
+            raise StorageDamaged("the store is damaged: its history size does not match its metadata")
         chunk = b"".join(piece)
         checksum.update(chunk)
         yield chunk + END.pack(END_MARK, checksum.intdigest())
@@ -169,12 +169,12 @@ def encode_header(meta: Meta, length_bytes: int) -> bytes:
 def read_header(data: bytes) -> SnapshotHeader:
     """Read the header from a snapshot's first bytes. Raises StreamInvalid."""
     if len(data) < HEAD.size or not data.startswith(_MAGIC):
-        raise StreamInvalid("this is no RaftKV stream: its first bytes are wrong")
+        raise StreamInvalid("not a RaftKV snapshot or backup: its first bytes are wrong")
     _magic, format_version, flags, cluster, history, index, term, revision, compacted, length = HEAD.unpack_from(data)
     if format_version != SNAPSHOT_FORMAT or flags:
         raise StreamInvalid(
-            f"this stream has format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: "
-            "upgrade raftkv"
+            f"snapshot format {format_version}, flags {flags:#x}; this release reads {SNAPSHOT_FORMAT}: upgrade "
+            "raftkv"
         )
     return SnapshotHeader(
         b"" if cluster == _NO_ID else cluster,
@@ -271,7 +271,7 @@ class SnapshotInstaller:
             header.length_bytes,
         )
         if stated != header:
-            raise StreamInvalid("the stream's header and its data name different histories or positions")
+            raise StreamInvalid("the snapshot's header and data differ in epoch or log position")
         return meta
 
     def close(self) -> None:
@@ -311,7 +311,7 @@ class SnapshotReader:
                 or not 1 <= key_length <= LONG_TABLE_KEY_BYTES_MAX
                 or row_length > LARGE_ROW_BYTES_MAX
             ):
-                raise self._damaged(at, "no row looks like that")
+                raise self._damaged(at, "invalid row header")
             if size < at + ROW.size + key_length + row_length:
                 break
             table, last_key = self._last
@@ -331,22 +331,22 @@ class SnapshotReader:
 
     def _end(self, _mark: int, checksum: int) -> None:
         if checksum != self._checksum.intdigest():
-            raise StreamInvalid("the stream's checksum does not match: it is damaged")
+            raise StreamInvalid("the snapshot's checksum does not match: it is damaged")
         self._ended = True
 
     def finish(self) -> SnapshotHeader:
         if self.header is None or not self._ended:
-            raise StreamInvalid(f"the stream is cut short after {self.fed_bytes} bytes")
+            raise StreamInvalid(f"the snapshot is truncated after {self.fed_bytes} bytes")
         if self._taken != self.header.length_bytes:
             raise self._wrong_length()
         return self.header
 
     def _damaged(self, at: int, why: str) -> StreamInvalid:
-        return StreamInvalid(f"the stream is damaged at byte {self._taken + at}: {why}")
+        return StreamInvalid(f"the snapshot is damaged at byte {self._taken + at}: {why}")
 
     def _wrong_length(self) -> StreamInvalid:
         stated = 0 if self.header is None else self.header.length_bytes
-        return StreamInvalid(f"the stream says it has {stated} bytes and has another number")
+        return StreamInvalid(f"the snapshot's length differs from the {stated} bytes in its header")
 
 
 def _split_rows(data: bytes, at: int, last_key: bytes) -> tuple[_Rows, int]:
@@ -455,7 +455,7 @@ class _RowWriter:
         meta = self._read_meta()
         self._txn.commit()
         if any(self._recount.differences(meta.state)):
-            raise StreamInvalid("the stream's rows do not add up to the digest and counts it carries")
+            raise StreamInvalid("the snapshot's rows do not match its digest and row counts")
         return meta
 
 
@@ -467,4 +467,4 @@ def _lease_expiry(row: bytes) -> bytes:
 
 
 def _unreadable(table: str) -> StreamInvalid:
-    return StreamInvalid(f"the stream has a row of {table} that this release cannot read: damage, or a newer format")
+    return StreamInvalid(f"the snapshot has an unreadable row in table {table}: damage, or a newer format")

@@ -46,4 +46,4 @@ def scan_changes(
 
 
 def history_gap(revision: int) -> StorageDamaged:
-    return StorageDamaged(f"the store contradicts itself: its history has a gap at revision {revision}")
+    return StorageDamaged(f"the store is inconsistent: its history has a gap at revision {revision}")

@@ -162,7 +162,7 @@ class _PartialRead(ReadTransaction):
 
     def _require_complete(self, table: str) -> None:
         if table in self._unreadable_tables:
-            raise StorageDamaged(f"damage hides rows of table {table}")
+            raise StorageDamaged(f"table {table} is damaged: some rows are unreadable")
 
     def close(self) -> None:
         self._txn.close()

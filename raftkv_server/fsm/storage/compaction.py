@@ -60,7 +60,7 @@ def total_before(get: Get, state: State, revision: int) -> int:
         return state.history_total
     row = get("changes", change_key(revision, 0))
     if row is None:
-        raise StorageDamaged(f"the store contradicts itself: change {revision}.0 is missing")
+        raise StorageDamaged(f"the store is inconsistent: change {revision}.0 is missing")
     return decode_change(row).total_before
 
 

@@ -90,7 +90,7 @@ def _walk_back(
     while at[0] > compacted:
         encoded = txn.get("changes", change_key(*at))
         if encoded is None:
-            raise StorageDamaged(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
         change = decode_change(encoded)
         yield at[0], row, change.writer
         row, at = change.preimage, change.prev
@@ -113,8 +113,8 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
     state = read_state(txn)
     if state.format_version < TIMES_FORMAT:
         raise Refused(
-            "this cluster does not record times yet; use a revision. Once every member runs this release, an admin "
-            "can turn them on with `raftkv finish-upgrade`",
+            "this cluster does not record revision times yet; use a revision. Once every member runs this release, "
+            "an admin can turn them on with `raftkv finish-upgrade`",
             code="no_times",
         )
     if time_ms >= now_ms and not _is_clock_behind(txn, time_ms, now_ms):
@@ -122,7 +122,7 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
     found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
     if found is None or found.position < state.compacted:
         raise _compacted(
-            "no revision that is kept has a time as early as that; give a later time, or a revision from "
+            "that time is before the oldest retained revision time; give a later time, or a revision from "
             f"{state.compacted} on. Older data is only in backups",
             state.compacted,
         )

@@ -253,14 +253,14 @@ def read_state(txn: ReadTransaction) -> State:
         return _read_format_1_state(row, txn)
     if format_version not in _ROWS or row[1] > (_SIZES_MAX if format_version >= _SIZES_FORMAT else 0):
         raise StorageError(
-            f"the store's state has format {format_version}, flags {row[1]:#x}, unknown to this release: "
-            "upgrade raftkv"
+            f"the store's metadata has format {format_version}, flags {row[1]:#x}, unknown to this release: upgrade "
+            "raftkv"
         )
     packed = _ROWS[format_version][0]
     if len(row) != packed.size:
         raise StorageError(
-            f"the store's state has {len(row)} bytes where this release has {packed.size}: an unreleased build "
-            "wrote it; begin with an empty data directory"
+            f"the store's metadata has {len(row)} bytes where this release expects {packed.size}: an unreleased "
+            "build wrote it; start with an empty data directory"
         )
     state = State(*packed.unpack(row)[2:])
     state.format_version, state.sizes = format_version, row[1]

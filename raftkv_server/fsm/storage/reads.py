@@ -285,7 +285,7 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
     elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
         row = _replaced_later(get_row, key, revision, sub)
     if row is None or change_that_made(row) != (revision, sub):
-        raise StorageDamaged(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
+        raise StorageDamaged(f"the store is inconsistent: the record of change {revision}.{sub} is missing")
     return decode_record(row)
 
 
@@ -340,7 +340,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     while at[0] > revision and at[0] > compacted:
         change_row = txn.get("changes", change_key(*at))
         if change_row is None:
-            raise StorageDamaged(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
         change = decode_change(change_row)
         row = change.preimage
         at = change.prev

@@ -68,7 +68,7 @@ class Recount:
         for name in _NUMBERS:
             stated, found = getattr(state, name), getattr(self.counted, name) & DIGEST_MASK
             if stated != found:
-                yield f"the state says {name} is {stated}, the rows say {found}"
+                yield f"the metadata has {name} = {stated}, but a recount finds {found}"
 
     def offsets(self, state: State) -> str:
         """Return how far each counter and hash in `state` is from its recomputed value.

@@ -214,8 +214,8 @@ class ConsensusParts:
         if await self.engine.ask_before_bootstrap(members):
             if not self._machine.revision and self._env.data.unrestored_file.exists():
                 raise DataDirectoryError(
-                    f"a restore into {self._env.data.path} was begun and not finished: run `raftkv restore` again, "
-                    "or begin with an empty directory"
+                    f"a restore into {self._env.data.path} was interrupted: run `raftkv restore` again, or start "
+                    "with an empty directory"
                 )
             self._env.data.end_joining()
             await self.engine.bootstrap(members, Position(0, 0))
@@ -247,7 +247,7 @@ class ConsensusParts:
         self._opened.callback(log.close)
         log.on_sync_time = partial(log_slow_sync, self._env.logger, "the log")
         for cut in log.cuts:
-            self._env.logger.info("the log was cut after a crash", what=cut)
+            self._env.logger.info("truncated an incomplete log write after a crash", what=cut)
         if self._env.free_bytes(data.log) < config.limits.space_low_bytes:
             log.release_reserve()
         if self._state.triage.is_repairing:
@@ -331,8 +331,8 @@ class ConsensusParts:
             known = self._log.history_id
             if known and known != history_id:
                 raise IdentityMismatch(
-                    f"the log is of history {known.hex()}, the data of {history_id.hex()}; replace this node"
+                    f"log epoch {known.hex()} does not match store epoch {history_id.hex()}; replace this node"
                 )
             self._log.set_history(history_id)
         self.engine.set_history(history_id)
-        self._env.logger.info("the store's history", cluster_id=cluster_id.hex(), history_id=history_id.hex())
+        self._env.logger.info("the store's epoch", cluster_id=cluster_id.hex(), history_id=history_id.hex())

@@ -115,8 +115,8 @@ class StateParts:
         known, stored = self.env.data.identity.cluster_id, self.machine.cluster_id.hex()
         if stored and known and stored != known:
             raise IdentityMismatch(
-                f"the store in {self.env.data.storage} is of cluster {stored}, the data directory of {known}; "
-                "put back the storage folder that belongs here, or replace this node"
+                f"the store in {self.env.data.storage} belongs to cluster {stored}, the data directory to {known}; "
+                "restore this node's own storage directory, or replace this node"
             )
 
     def _make_senders(self) -> BeginSnapshot:

@@ -121,7 +121,7 @@ async def query_health(engine: Consensus, node_id: str, timeout_s: float, via: s
 
 async def _exchange(engine: Consensus, node_id: str, request: _Request, timeout_s: float) -> _Answer:
     encoded = await engine.ask_member(node_id, msgspec.msgpack.encode(request), timeout_s)
-    answer = _Answer(refusal="it runs an older release")
+    answer = _Answer(refusal="the member runs an older release")
     with suppress(msgspec.DecodeError):
         answer = msgspec.msgpack.decode(encoded, type=_Answer)
     return answer
@@ -204,7 +204,7 @@ class MemberService:
             snapshot = await self._snapshot()
             self._copy = asked.copy_id, snapshot, snapshot.chunks()
         if self._copy is None or self._copy[0] != asked.copy_id:
-            raise Unavailable("it has dropped this copy")
+            raise Unavailable("the member has abandoned this snapshot transfer")
         self._pulled_at = self._now()
         if not (chunk := await anext(self._copy[2], b"")):
             await self.drop_snapshot()

@@ -63,7 +63,7 @@ class Repair:
         self._installing = asyncio.Lock()
         self._stand_in: PlaceholderMachine
         if self.damage:
-            self._announce("waiting", "it looks for a member that is whole", is_faulty=True)
+            self._announce("waiting", "looking for an intact member to repair from", is_faulty=True)
 
     @property
     def damage(self) -> str:
@@ -78,8 +78,8 @@ class Repair:
         if self.damage:
             yield Finding("damage", "critical", self._describe_damage(), f"{_CHECK_DISK}; {self._plan}".rstrip("; "))
         elif self._repaired_s is not None:
-            summary = "its store was damaged, and it has repaired itself from another member"
-            remedy = f"{_CHECK_DISK}. To end this finding, remove {self._files.repaired_file}"
+            summary = "the node's store was damaged, and was repaired from another member"
+            remedy = f"{_CHECK_DISK}. To clear this finding, remove {self._files.repaired_file}"
             yield Finding("disk", "warning" if self._repaired_today() else "note", summary, remedy)
 
     def poll(self) -> None:
@@ -137,7 +137,7 @@ class Repair:
         if not (sources := _sources(others)):
             plan = _why_no_source(others, self.damage)
         elif (lacking := self.lacking_bytes()) > 0:
-            plan = f"it repairs itself once its disk has {lacking:,} more bytes for a copy"
+            plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
         elif not (plan := self._repeat_repair_refusal()):
             return True
         serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
@@ -153,9 +153,7 @@ class Repair:
     def _repeat_repair_refusal(self) -> str:
         if not self._repaired_today():
             return ""
-        return (
-            f"it was repaired less than a day ago: {REPLACE}, or remove {self._files.repaired_file} to repair again"
-        )
+        return f"last repaired less than a day ago: {REPLACE}, or remove {self._files.repaired_file} to repair again"
 
     # ---------------------------------------------------------------- with an empty store
 
@@ -183,10 +181,10 @@ class Repair:
         It announces its intent before checking the others, so of two racing members at least one sees the other.
         """
         if not _is_any_copying(others):
-            self._announce("copying", "it repairs itself from another member", is_faulty=True)
+            self._announce("copying", "repairing the store from another member", is_faulty=True)
             if not _is_any_copying(await self._survey()):
                 return True
-        self._announce("waiting", "it repairs itself when another member has finished its repair", is_faulty=True)
+        self._announce("waiting", "repair starts when another member has finished its repair", is_faulty=True)
         return False
 
     async def _copy_from(self, source: str) -> bool:
@@ -196,14 +194,14 @@ class Repair:
                 await self._wait_for_log(read_header(first).position)
                 await self._install(_prepend(first, chunks))
         except (RaftkvError, OSError) as error:
-            self._announce("waiting", f"it tries again, as a copy from {source} failed: {error}", is_faulty=True)
+            self._announce("waiting", f"retrying, as the snapshot from {source} failed: {error}", is_faulty=True)
         return not self._files.is_set_aside
 
     async def _wait_for_log(self, label: Position) -> None:
         deadline = self.clock.monotonic() + PATIENCE_S
         while not self._stand_in.continues(label):
             if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
-                raise Unavailable("this member's log does not continue it yet")
+                raise Unavailable("this member's log does not line up with the snapshot yet")
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
@@ -236,7 +234,7 @@ class Repair:
         return await query_peer_statuses(self.engine, sorted({*known} - {self.config.node.id}))
 
     def _describe_damage(self) -> str:
-        return f"its store in {self._files.store} is damaged ({self.damage})"
+        return f"the store in {self._files.store} is damaged ({self.damage})"
 
     def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
         if state and (state != self._state or (state == "waiting" and plan != self._plan)):
@@ -270,10 +268,10 @@ def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
     """
     for name, status in others.items():
         if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
-            return f"it repairs itself once {name} has passed its scrub"
+            return f"repair starts once {name} has passed its scrub"
     if older := _older(others):
-        return f"older releases send no copy: upgrade {older[0]}, or {REPLACE}"
-    return f"no other member is known to be whole. Start those that are down. If none is whole, {last_resort(damage)}"
+        return f"older releases cannot serve a repair: upgrade {older[0]}, or {REPLACE}"
+    return f"no other member is known to be intact. Start those that are down. If none is, {last_resort(damage)}"
 
 
 def _is_any_copying(others: Mapping[str, Status]) -> bool:

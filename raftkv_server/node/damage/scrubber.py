@@ -131,12 +131,12 @@ class Scrubber:
     def findings(self) -> Iterator[Finding]:
         is_overdue = self._clock.monotonic() - self._ended_at > OVERDUE_S and not self._triage.is_repairing
         if is_overdue or self._failure:
-            summary = f"its scrub failed ({self._failure})" if self._failure else "no scrub has ended for two days"
+            summary = f"store scrub failed ({self._failure})" if self._failure else "no scrub completed in two days"
             remedy = "Damage in its store may go unnoticed. Check its disk and its log, then scrub again"
             yield Finding("scrub", "warning", summary, remedy, "raftkv doctor --scrub")
         if self._has_rewritten:
-            summary = "its snapshot file was damaged, and it has written a new one from memory"
-            yield Finding("disk", "warning", summary, "Check its disk. This finding ends with a restart")
+            summary = "the snapshot file was damaged, and was rewritten from memory"
+            yield Finding("disk", "warning", summary, "Check its disk. A restart clears this finding")
 
     async def run(self) -> None:
         while True:
@@ -146,7 +146,7 @@ class Scrubber:
             try:
                 await self._scrub()
             except (RaftkvError, OSError) as error:  # this error is no evidence of corrupt rows
-                self._logger.warning("the scrub failed", reason=str(error))
+                self._logger.warning("the store's integrity scrub failed", reason=str(error))
                 self._failure = str(error)
                 self._due_at = self._rested_at = self._clock.monotonic() + RETRY_INTERVAL_S
             self._is_running = False
@@ -158,7 +158,7 @@ class Scrubber:
             self._logger.warning("the store seems damaged, so the scrub reads it again", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
         # Anybody may read why a node is not ready, and only admins may see its digests.
-        self.damage = "its rows do not add up to its digests" if scrub.miscount else scrub.damage
+        self.damage = "its rows do not match its digests" if scrub.miscount else scrub.damage
         self.miscount = scrub.miscount
         if self.damage:
             self._logger.error("the store is damaged", folder=str(self._triage.files.store), damage=scrub.damage)

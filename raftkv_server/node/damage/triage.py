@@ -126,7 +126,7 @@ class Triage:
 
     def refusal(self, damage: str) -> StorageDamaged:
         """Build the error, with a remedy, for a node that cannot repair the corruption described by `damage`."""
-        remedy = f"If other members are whole, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
+        remedy = f"If another node is intact, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
         return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {last_resort(damage)}")
 
     def _can_repair(self) -> bool:

@@ -110,7 +110,7 @@ class WriteGate:
             if not self.can_read(rows):
                 batch.fail(damaged_store())
             elif member := next(objectors, ""):
-                why = f"this write would stop {member}, whose store is damaged too; run `raftkv doctor`"
+                why = f"this write would crash {member}, whose store is damaged too; run `raftkv doctor`"
                 batch.fail(Unavailable(why, code="faulty"))
             else:
                 forward()

@@ -58,7 +58,7 @@ class Impairment(NamedTuple):
     """The cause, for people."""
 
     def finding(self, prefix: str = "impaired, as") -> Finding:
-        remedy = _REMEDIES.get(self.reason, "Its log says more")
+        remedy = _REMEDIES.get(self.reason, "See the node's log")
         is_outage = self.reason == "cannot_commit"
         return Finding("impaired", "critical" if is_outage else "warning", f"{prefix} {self.detail}", remedy)
 
@@ -76,13 +76,13 @@ def judge(facts: Facts) -> Impairment | None:
             "the other members cannot connect to this leader, or keep losing their connections",
         )
     elif facts.no_entries_s >= STALL_S:
-        reason, detail = "no_entries", "it receives no log entries from the leader"
+        reason, detail = "no_entries", "the node receives no log entries from the leader"
     elif len(slow_s) >= SLOW_POLLS:
         reason, detail = "slow_disk", f"its disk is slow: an fsync of the log takes {1_000 * median(slow_s):,.0f} ms"
     elif facts.no_barrier_s >= STALL_S:
         reason, detail = "no_read_barrier", "the leader does not confirm its reads"
     elif facts.lagging_s >= STALL_S:
-        reason, detail = "lagging", "it applies writes several seconds late"
+        reason, detail = "lagging", "the node applies writes several seconds late"
     else:
         return None
     return Impairment(reason, detail)

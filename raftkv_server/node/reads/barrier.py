@@ -136,7 +136,7 @@ class ReadBarrier:
         try:
             await asyncio.wait_for(shown, max(0.001, begun.deadline - self._loop.time()))
         except asyncio.TimeoutError:
-            _fail(begun, Unavailable(f"storage did not show log index {index} in time; retry later"))
+            _fail(begun, Unavailable(f"storage did not reach log index {index} in time; retry later"))
         except StorageError as error:
             _fail(begun, Unavailable(str(error)))
         except asyncio.CancelledError:

@@ -201,7 +201,7 @@ class WatchRegistry:
                     self.raise_floor(changes[-1][0])
                 self._record_changes(spans, pages)
         except Exception:
-            _logger.exception("changes were not passed to watches, which read them from storage instead")
+            _logger.exception("failed to push changes to watches; they read them from storage instead")
             self._mark_all_changed(after, self._applied())
 
     def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
@@ -277,7 +277,7 @@ class WatchRegistry:
         try:
             watcher.changed(self._visible_revision, spans)
         except Exception:
-            _logger.exception("changes were not reported to watches; trying again")
+            _logger.exception("failed to notify watches of changes, retrying")
             for span in spans:
                 subscriber.due.add(span)
             self._notify_all_later()

@@ -101,7 +101,7 @@ def read_backup(source: Path) -> Backup:
     if size not in (header.length_bytes, _size_from_etcdctl(header.length_bytes)):
         raise StreamInvalid(f"{source} has {size} bytes but should have {header.length_bytes}: copy it again")
     if not header.history_id:
-        raise StreamInvalid(f"the store in {source} has no history: there is nothing to restore")
+        raise StreamInvalid(f"the store in {source} was never bootstrapped: there is nothing to restore")
     return Backup(header, read_label(begin))
 
 

@@ -80,7 +80,7 @@ def check_core_log(log: Log, directory: Path, store: Position, store_history: by
     """
     name = f"the log in {directory}"
     if store_history and not log.history_id:
-        raise _lost(name, "has no history", store)
+        raise _lost(name, "has no epoch id", store)
     check_log(describe_log(log), name, store, store_history)
     term = log.term_at(store.index)
     if term is None or term < store.term:  # a leader of a newer term has every committed entry
@@ -96,7 +96,7 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
     """
     if store_history and log.history_id and log.history_id != store_history:
         raise IdentityMismatch(
-            f"{name} is of history {log.history_id.hex()}, the store of {store_history.hex()}; {REPLACE}"
+            f"{name} has epoch {log.history_id.hex()}, but the store has {store_history.hex()}; {REPLACE}"
         )
     if store.index + 1 < log.first_index:
         raise (DataDirectoryError if store.index else StoreLost)(
@@ -115,7 +115,7 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
 
 def _lost(name: str, how: str, store: Position) -> DataDirectoryError:
     return DataDirectoryError(
-        f"{name} {how}, but the store holds data up to index {store.index}: what was acknowledged last is lost; "
+        f"{name} {how}, but the store holds data up to index {store.index}: the latest acknowledged writes are lost; "
         f"{REPLACE}"
     )
 
@@ -123,8 +123,8 @@ def _lost(name: str, how: str, store: Position) -> DataDirectoryError:
 def _check_term(name: str, term: int | None, store: Position) -> None:
     if term != store.term:
         raise DataDirectoryError(
-            f"at index {store.index} the store has term {store.term} and {name} has {term}: they are not of one "
-            f"node; {REPLACE}"
+            f"at index {store.index} the store has term {store.term} and {name} has {term}: they come from different "
+            f"nodes; {REPLACE}"
         )
 
 

@@ -98,7 +98,7 @@ class DigestCheck:
         Call this once the engine has started.
         """
         if self.faulty:
-            self._logger.error("this node is faulty", reason=self.faulty)
+            self._logger.error("this node is marked faulty: its data is corrupt or has diverged", reason=self.faulty)
             self._on_faulty(self.faulty)
 
     def set_damaged(self, reason: str) -> None:
@@ -112,7 +112,7 @@ class DigestCheck:
 
     def refusal(self) -> Unavailable:
         """Return the error with which a node rejects requests while its data is corrupt or has diverged."""
-        return Unavailable(f"{self.faulty}; ask another node", code="faulty")
+        return Unavailable(f"{self.faulty}; use another node", code="faulty")
 
     def findings(self) -> Iterator[Finding]:
         """Yield an alarm while a node whose data hash differs from the others' is still a member."""
@@ -219,7 +219,7 @@ class DigestCheck:
         if self._node_id not in voters and not self._differs:
             for commonest, count in Counter(heard.values()).most_common(1):
                 if count > len(voters) // 2 and commonest != own:
-                    self._logger.error("this node holds other data than the voters", index=index)
+                    self._logger.error("this observer's data differs from the voters'", index=index)
                     self._become_faulty(index)
 
     def _compare(self, index: int, reported: Mapping[str, Digests], members: int) -> None:
@@ -262,5 +262,5 @@ class DigestCheck:
         try:
             self._mark_faulty(self.faulty)
         except OSError as error:
-            self._logger.error("that this node is faulty could not be written down", error=str(error))
+            self._logger.error("could not write the marker file that flags this node as faulty", error=str(error))
         self._on_faulty(self.faulty)

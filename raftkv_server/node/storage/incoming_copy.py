@@ -112,7 +112,7 @@ class SnapshotReceiver:
         else:
             self._failures += 1
             reason = "" if isinstance(error, (EOFError, ConnectionError)) else str(error)
-            self._failure, self._failed_at = reason or "the stream broke off", self._now()
+            self._failure, self._failed_at = reason or "the snapshot transfer was interrupted", self._now()
 
     @property
     def _is_failing(self) -> bool:
@@ -137,7 +137,7 @@ class SnapshotReceiver:
         self._lacking_bytes, self._refused_at = lacking_bytes, self._now()
         if is_news:
             self._logger.warning(
-                "no room for a copy of the store", copy_bytes=self._total_bytes, lacking_bytes=lacking_bytes
+                "no disk space to receive a snapshot", copy_bytes=self._total_bytes, lacking_bytes=lacking_bytes
             )
         return StorageFull(f"{self._refusal()}; give it more space")
 
@@ -147,7 +147,7 @@ class SnapshotReceiver:
 
     def _refusal(self) -> str:
         return (
-            f"it cannot catch up: its disk lacks {self._lacking_bytes:,} bytes for a copy of the store "
+            f"the node cannot catch up: its disk lacks {self._lacking_bytes:,} bytes for a snapshot "
             f"({self._total_bytes:,} bytes)"
         )
 
@@ -173,9 +173,7 @@ class SnapshotReceiver:
             return ""
         if copy["lacking_bytes"]:
             return f"{self._refusal()}; give it more space"
-        text = (
-            f"receiving a copy of the store: {copy['done_bytes'] / _MIB:,.0f} of {self._total_bytes / _MIB:,.0f} MiB"
-        )
+        text = f"receiving a snapshot: {copy['done_bytes'] / _MIB:,.0f} of {self._total_bytes / _MIB:,.0f} MiB"
         if copy["left_s"] is None:
             return text
         return f"{text}, {copy['rate_bytes'] / _MIB:,.1f} MiB/s, {copy['left_s']:,} s left"
@@ -189,18 +187,18 @@ class SnapshotReceiver:
             yield Finding(
                 "copy_failed",
                 "warning",
-                f"{self._failures} copies of the store to it have failed in a row; the last: {self._failure}",
-                "Each begins anew. If they break off, the leader's log says why: check its free space, and the link",
+                f"{self._failures} snapshot transfers to the node have failed in a row; the last: {self._failure}",
+                "Each restarts from zero. The leader's log says why: check its free space, and the link",
             )
-        remedy = "A member keeps its old store until a copy is complete. Give it more space; no restart is needed"
+        remedy = "A member keeps its old store until a snapshot is complete. Give it more space; no restart is needed"
         if self._is_refusing:
             yield Finding("copy_room", "critical", self._refusal(), remedy)
         elif store_bytes and not self._samples:
             spare = self._free() - self._low_bytes  # below 0, there is an alarm already
             if 0 <= spare < store_bytes:
                 summary = (
-                    f"its disk lacks about {(store_bytes - spare) / _MIB:,.0f} MiB for a second copy of the store, "
-                    "so it could not catch up after a long absence"
+                    f"its disk lacks about {(store_bytes - spare) / _MIB:,.0f} MiB to receive a snapshot, so it "
+                    "could not catch up after a long outage"
                 )
                 yield Finding("copy_room", "warning", summary, remedy)
 

@@ -23,7 +23,7 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 
 __all__ = ["DiskFullEngine"]
 
-_REASON: Final = "no space is left to replay its log; free some"
+_REASON: Final = "no disk space is left to replay the log; free some"
 _REMEDY: Final = "this node has no space left to replay its log and serves only stale reads; free some space"
 
 

@@ -97,7 +97,7 @@ class SnapshotSender:
         Raises StorageError, or Overloaded if too many snapshots are being sent.
         """
         if len(limits.senders) >= SENDERS_MAX:
-            raise Overloaded(f"this node is sending its store {SENDERS_MAX} times already; retry when one has ended")
+            raise Overloaded(f"this node is already sending {SENDERS_MAX} snapshots; retry when one has finished")
         sender = cls(asyncio.get_running_loop(), limits)
         limits.senders.add(sender)
         threading.Thread(target=sender._run, args=(read,), name="raftkv-stream", daemon=True).start()
@@ -190,16 +190,16 @@ class SnapshotSender:
         if now - since >= RATE_WINDOW_S:
             if self._sent_bytes - sent_bytes < RATE_BYTES_MIN * RATE_WINDOW_S:
                 raise StorageError(
-                    f"the receiver took less than {RATE_BYTES_MIN >> 10} KiB a second for {RATE_WINDOW_S:g} s; use a "
-                    "faster link or destination"
+                    f"the snapshot receiver read less than {RATE_BYTES_MIN >> 10} KiB a second for {RATE_WINDOW_S:g} "
+                    "s; use a faster link or destination"
                 )
             self._window = now, self._sent_bytes
         if (self.spooled and free_bytes(limits.spool_directory) < limits.keep_free_bytes) or (
             self._pin is not None and self._pin.endangers_writes(is_spooled=self.spooled)
         ):
             raise StorageFull(
-                "it would take space that writes need (twice limits.space_low_bytes); give this node room for "
-                f"{self.length_bytes - self._sent_bytes} more bytes, or use a faster destination"
+                "the snapshot would use disk space that writes need (twice limits.space_low_bytes); give this node "
+                f"space for {self.length_bytes - self._sent_bytes} more bytes, or use a faster destination"
             )
 
     def _take_slot(self, wait_s: float) -> bool:

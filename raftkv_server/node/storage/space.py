@@ -339,12 +339,12 @@ class SpaceMonitor:
         self._machine.trims_first = self.low and self._is_critical(self._own_budget)
         if self.low and not was:
             self._logger.warning(
-                "space is low: nothing that grows the store is admitted until there is more",
+                "disk space is low: rejecting writes that grow the store until space is freed",
                 free_bytes=self.free_bytes,
                 lacking_bytes=self._lacking_bytes,
             )
         elif was and not self.low:
-            self._logger.info("there is enough space again", free_bytes=self.free_bytes)
+            self._logger.info("there is enough disk space again", free_bytes=self.free_bytes)
         self._update_limits()
 
     def _update_limits(self) -> None:
@@ -421,7 +421,7 @@ class SpaceMonitor:
         for node_id, polls in self._missed.items():
             if polls % UNREACHABLE_POLLS == 0:  # repeated in case it fails
                 self._logger.warning(
-                    "a member that was low on space is unreachable; the store may grow", member=node_id
+                    "a member that was low on space is unreachable; ignoring its space alarm", member=node_id
                 )
                 formats = without_budget(self._machine.members[node_id].formats)
                 self._withdrawals.send(commands.report(node_id, formats, low_space=False))

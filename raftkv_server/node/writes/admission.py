@@ -254,7 +254,7 @@ class Admission:
     def _refusal_for(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
             return error
-        self._logger.error("the check of a command failed", exc_info=error)
+        self._logger.error("unexpected error while validating a command", exc_info=error)
         return NotApplied("the node failed to check this command; its log has the traceback", retryable=False)
 
     def _queue_alone(self, operation: TypedOperation, principal_id: bytes, lacking: int, batch: Batch) -> None:
@@ -299,7 +299,7 @@ class Admission:
         operation, key = decoded.operation, decoded.idempotency_key
         self._checked_parts += operation.count_parts()
         if decoded.data[1] != operation.op:  # members check this byte to see whether they know the command
-            raise BadCommand("its operation must be encoded as one byte")
+            raise BadCommand("the command's operation code must be encoded as one byte")
         if operation.sender is Sender.NODE:
             raise InvalidRequest(
                 "this command is reserved for nodes; use put, delete, txn, compact or settings",
@@ -311,7 +311,7 @@ class Admission:
             self.refuse_if_sealed()
         if len(command) > self._value_bytes and (largest := largest_value(operation)) > self._value_bytes:
             raise InvalidRequest(
-                f"the value has {largest} bytes; this node takes at most {self._value_bytes} (limits.value_bytes)",
+                f"the value has {largest} bytes; this node accepts at most {self._value_bytes} (limits.value_bytes)",
                 code="value_too_large",
             )
         if (

@@ -137,7 +137,7 @@ class CostEstimator:
         except Exception as error:
             if type(error) not in self._logged_faults:  # every later transaction may repeat it
                 self._logged_faults.add(type(error))
-                self._logger.exception("a range could not be read, so it counts as the whole store")
+                self._logger.exception("cannot read a key range to estimate its cost; assuming the whole store")
             return None
         return keys
 

@@ -41,7 +41,7 @@ def check_format(
         check_reports(machine, members, format_version)
         if format_version >= _FINISHED_FORMAT and machine.new_cluster_format < format_version and not is_finishing:
             raise Refused(
-                f"this request needs format {format_version}, and the store has format "
+                f"this request needs data format {format_version}, and the store has format "
                 f"{machine.state.format_version}: once you are sure that you will not go back to an older release, "
                 "run `raftkv finish-upgrade`",
                 code="upgrade_first",

@@ -99,7 +99,7 @@ class Genesis:
         """
         self._in_flight = False
         if not outcome.cancelled() and (error := outcome.exception()) is not None:
-            self._logger.warning("the first entry was not applied, trying again", error=str(error))
+            self._logger.warning("the bootstrap entry was not applied, retrying", error=str(error))
 
 
 class Ticker:

@@ -271,7 +271,7 @@ class RemovalGate:
 
 
 def _deadline_error() -> Unavailable:
-    return Unavailable("the deadline passed before the removal could be checked against the free space; retry later")
+    return Unavailable("the deadline passed before the delete could be checked against the free space; retry later")
 
 
 def _too_large(operation: TypedOperation, fit: _Fit, budget: int) -> InvalidRequest:

@@ -91,7 +91,7 @@ class SizeGate:
             self._proposer.add(batch)
         else:  # whatever became of `raise_limits`, the command itself was not proposed
             why = failure or raising.result().payload
-            batch.fail(Unavailable(f"the store does not take {describe(sizes)} yet; retry ({why})"))
+            batch.fail(Unavailable(f"the store does not accept {describe(sizes)} yet; retry ({why})"))
 
 
 def has_short_key(put: bytes) -> bool:

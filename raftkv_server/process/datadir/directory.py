@@ -75,8 +75,8 @@ class DataDirectory(Layout):
             layout.refuse_if_overtaken()
             if not migrating and (begun := read_migration(layout)):
                 raise DataDirectoryError(
-                    f"the change of engine in data directory {layout.path} was interrupted; complete it with: "
-                    f"raftkv migrate --config CONFIG --to {begun.to}"
+                    f"the engine migration in data directory {layout.path} was interrupted; complete it with: raftkv "
+                    f"migrate --config CONFIG --to {begun.to}"
                 )
             for folder in (layout.log, layout.storage, layout.consensus, layout.streams, layout.run):
                 folder.mkdir(mode=0o700, exist_ok=True)

@@ -135,7 +135,7 @@ class Layout:
         if self.overtaken_file.exists():
             address = self.overtaken_file.read_text("utf-8", "replace").strip()
             raise DataDirectoryError(
-                f"a member of a cluster has answered at {address}, so this restored node begins no second one. To "
+                f"a running cluster was found at {address}, so this restored node will not bootstrap another. To "
                 f"join that cluster, move {self.path} away. To keep the restored data, empty the other nodes, and "
                 f"then delete {self.overtaken_file}, or restore again into an empty directory"
             )

@@ -106,6 +106,6 @@ class DirectoryLock:
             owner.restore_ownership()
         except OSError as error:
             raise DataDirectoryError(
-                f"{owner.top} belongs to user {owner.uid}, and root cannot leave its files to that user: "
+                f"{owner.top} belongs to user {owner.uid}, and root cannot chown its files to that user: "
                 f"{error.strerror}; run this as the owner"
             ) from error

@@ -96,7 +96,7 @@ def test_a_restore_says_if_its_members_are_not_the_backups(cluster: Cluster, tmp
         restored = said_here("restore", tmp_path / "backup", "--config", config)
         assert restored.returncode == 0, restored.stderr
         said[numbers] = restored.stderr
-    assert "begins only when node3 answers" in said["123"]
+    assert "starts only when node3 responds" in said["123"]
     assert "had 3 members (node1, node2, node4), but the restored one will have only 1" in said["4"]
     assert "will have only 2" in said["56"]
     assert said["124"] == said["567"] == ""

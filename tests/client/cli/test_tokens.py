@@ -230,7 +230,7 @@ def test_the_tokens_of_an_issuer_or_a_person_are_revoked(
         cluster.served.call(partial(cluster.served.store.apply, commands.name_add_exchanged(name, **token)))
     assert "issuer ci, person 'ada l'" in cluster.run("token", "list")[1]
     assert cluster.run("token", "revoke")[0] == cluster.run("token", "revoke", "--issuer=ci", "--person=")[0] == 2
-    assert "no token fits" in cluster.run("token", "revoke", "--person=ad")[2]
+    assert "no such token" in cluster.run("token", "revoke", "--person=ad")[2]
     assert cluster.run("token", "revoke", *options)[0] == 0
     names = json.loads(cluster.run("token", "list", "--json")[1])
     assert [token["id"] for name in names for token in name["tokens"]] == [*(4 * each for each in left), own]

@@ -27,7 +27,7 @@ def test_the_same_text_is_read_whatever_the_editor(tmp_path: Path, content: byte
     [
         ("token".encode("utf-16"), "is UTF-16, not UTF-8 text; save it as UTF-8"),
         ("token".encode("utf-32"), "is UTF-32, not"),
-        ("token".encode("utf-16-be"), "UTF-16 without its mark; save it as UTF-8"),
+        ("token".encode("utf-16-be"), "UTF-16 without a BOM; save it as UTF-8"),
         ("jetón".encode("latin-1"), "is not UTF-8 text: byte 3 cannot be decoded; save it as UTF-8"),
         (None, "cannot be read: No such file"),
     ],

@@ -153,7 +153,7 @@ def test_apply_takes_whatever_decodes(storages: Storages, batch: list[bytes]) ->
             sealed = sealed or (bad.status == Status.OK and decode_command(data).operation.op == Op.SEAL)
             assert fine.status == (Status.SEALED if sealed else Status.OK)
             with contextlib.suppress(BadCommand):
-                is_of_no_member = decode_command(data).operation.op == Op.ADVERTISE and "not reported" in str(
+                is_of_no_member = decode_command(data).operation.op == Op.ADVERTISE and "not registered" in str(
                     bad.payload
                 )
                 assert bad.status != Status.INVALID or is_of_no_member

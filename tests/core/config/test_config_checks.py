@@ -118,7 +118,7 @@ def test_member_addresses_are_validated(tmp_path: Path) -> None:
 def test_first_values_of_replicated_settings_are_checked(tmp_path: Path) -> None:
     """They would fail in the log of every node."""
     assert "there is no setting 'history'" in refusal(tmp_path, "cluster.settings.history = 1")
-    assert "tick_ms is an integer from 100" in refusal(tmp_path, "cluster.settings.tick_ms = 1")
+    assert "tick_ms must be an integer from 100" in refusal(tmp_path, "cluster.settings.tick_ms = 1")
 
 
 @pytest.mark.parametrize(
@@ -263,7 +263,7 @@ def test_open_listener_beside_a_protected_one_causes_a_warning(
     options = {"transport.use": ["http", "etcd"], **options}
     warnings = load_config(None, environ={}, options=options, registry=Registry.discover([])).warnings
     for table, warning in zip(open_tables, warnings, strict=True):
-        assert re.fullmatch(rf"{table} lets EVERYBODY in as an admin at 127.*; set {table}.token_file, .*", warning)
+        assert re.fullmatch(rf"{table} gives EVERYBODY admin access at 127.*; set {table}.token_file, .*", warning)
 
 
 def test_a_transport_with_settings_of_its_own_is_judged_by_its_listeners() -> None:
@@ -277,7 +277,7 @@ def test_a_transport_with_settings_of_its_own_is_judged_by_its_listeners() -> No
     known = registry_of(transport("a", "127.0.0.1:1", protected=True), transport("b", "127.0.0.1:2", protected=False))
     options = {"transport.use": ["a", "b"], "storage.use": "memory"}
     assert load_config(None, environ={}, options=options, registry=known).warnings == [
-        "transport.b lets EVERYBODY in as an admin at 127.0.0.1:2, although transport.a asks for a credential; "
+        "transport.b gives EVERYBODY admin access at 127.0.0.1:2, although transport.a requires a credential; "
         "protect it too, or turn it off"
     ]
 

@@ -95,8 +95,8 @@ def test_cli_finds_a_plugin_file(
         ("my_plugin.py", "\n1 / 0", "ZeroDivisionError: division by zero (line 2)"),
         ("my_plugin.py", "\n\ndef", "SyntaxError: invalid syntax (my_plugin.py, line 3)"),
         ("my_plugin.py", "import not_installed", "module 'not_installed' is missing; install it"),
-        ("my_plugin.py", "", "it implements no hook; mark one with @hookimpl of raftkv_core.hookspecs"),
-        ("json.py", PLUGIN, "it would hide the module 'json'"),
+        ("my_plugin.py", "", "the plugin implements no hook; mark one with @hookimpl of raftkv_core.hookspecs"),
+        ("json.py", PLUGIN, "the file would shadow the module 'json'"),
         ("my-plugin.py", PLUGIN, "name it like a Python module"),
         ("my_plugin.txt", PLUGIN, "name it like a Python module"),
     ],
@@ -142,7 +142,9 @@ def test_every_process_of_a_node_loads_the_plugin_file(tmp_path: Path) -> None:
         assert node.stop() == 0
 
 
-@pytest.mark.parametrize(("named", "message"), [("my_plugin.py", "beside it.*PYTHONPATH"), (".", "it is a folder")])
+@pytest.mark.parametrize(
+    ("named", "message"), [("my_plugin.py", "next to the plugin.*PYTHONPATH"), (".", "is a directory")]
+)
 def test_errors_explain_a_sibling_module_and_a_directory(tmp_path: Path, named: str, message: str) -> None:
     """Neither is reported as missing."""
     (tmp_path / "my_plugin.py").write_text("import my_helpers\n" + PLUGIN)

@@ -177,7 +177,7 @@ def test_hook_without_hookimpl_is_reported() -> None:
         "raftkv_register_storage is not marked"
         in only_row(module(raftkv_register_storage=raftkv_register_storage)).reason
     )
-    assert "it implements no hook" in only_row(module()).reason
+    assert "the plugin implements no hook" in only_row(module()).reason
 
 
 def test_hook_that_registers_nothing_is_reported() -> None:
@@ -186,7 +186,10 @@ def test_hook_that_registers_nothing_is_reported() -> None:
     @hookimpl
     def raftkv_register_storage(register: Any) -> None: ...
 
-    assert only_row(module(raftkv_register_storage=raftkv_register_storage)).reason == "its hooks registered nothing"
+    assert (
+        only_row(module(raftkv_register_storage=raftkv_register_storage)).reason
+        == "the plugin's hooks registered nothing"
+    )
 
 
 def test_wrong_descriptor_type_is_reported() -> None:
@@ -365,7 +368,7 @@ def test_load_imports_what_the_descriptor_names() -> None:
         ("raftkv_fake_that_needs:Engine", r"module 'quite_another' is missing; `pip install raftkv-fake`"),
         (
             "raftkv_storage_memory.memry_storage:MemoryStorage",
-            r"its load is 'raftkv_storage_memory.memry_storage:MemoryStorage', and there is no module "
+            r"its `load` is 'raftkv_storage_memory.memry_storage:MemoryStorage', and there is no module "
             r"'raftkv_storage_memory.memry_storage'\. Did you mean 'raftkv_storage_memory.memory_storage'\?",
         ),
         (

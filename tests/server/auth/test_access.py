@@ -55,7 +55,7 @@ async def test_a_certificate_counts_only_without_a_token(teams):
     for token, said in ((b"rkv_wrong", subject), (b"red.example", ""), (b"", "red"), (b"", "")):
         with pytest.raises(Unauthorized):
             teams.door.enter(token, said)
-    with pytest.raises(Refused, match="leads to red"):
+    with pytest.raises(Refused, match="belongs to red"):
         await teams.names.add("blue", subject=subject)
     await teams.names.remove("red", subject=True)
     with pytest.raises(Unauthorized):

@@ -413,7 +413,7 @@ async def test_watch_limit_counts_open_watches_of_all_workers(teams):
     opened = await asyncio.gather(*(teams.red.open_watch() for _ in range(9)), return_exceptions=True)
     assert [getattr(each, "code", "") for each in opened] == [""] * 2 + ["too_many_watches"] * 7
     watch = teams.red.watch(0, start=b"red/", end=b"red0")
-    with pytest.raises(Overloaded, match="red may have 3 watches"):
+    with pytest.raises(Overloaded, match="red is at its limit of 3 watches"):
         await anext(watch)
     opened[0]()
     await teams.red.open_watch()

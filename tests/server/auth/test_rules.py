@@ -56,7 +56,7 @@ def test_suggested_permission_is_the_narrowest(start, end, rule):
 @pytest.mark.parametrize("rule", ["", "a*b", "**", "*a", "a\n", "\x1b[0m", "\udcff", "a" * 481, b"a", None])
 def test_invalid_permissions_are_refused(rule):
     """A star in the middle would look like a pattern and match nothing."""
-    with pytest.raises(InvalidRequest, match="a rule is a key, or a prefix"):
+    with pytest.raises(InvalidRequest, match="rule must be a key, or a prefix"):
         check_rules([rule])
 
 

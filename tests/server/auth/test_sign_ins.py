@@ -107,11 +107,11 @@ async def test_no_sign_in_has_to_parse_megabytes(teams):
 @pytest.mark.parametrize(
     ("answer", "error", "text"),
     [
-        (None, Unauthorized, "unknown token, also to the sign-in mine"),
+        (None, Unauthorized, "unknown token, also to sign-in plugin mine"),
         (InvalidRequest("wrong audience"), Unauthorized, "wrong audience"),
         (Unavailable("no keys yet"), Unavailable, "no keys yet"),
-        (KeyError("secret"), Unauthorized, "^the sign-in mine failed; the node's log has the cause$"),
-        ("red", Unauthorized, "the sign-in mine failed"),
+        (KeyError("secret"), Unauthorized, "^sign-in plugin mine failed; the node's log has the cause$"),
+        ("red", Unauthorized, "sign-in plugin mine failed"),
         (SignedIn("red", 0), Unauthorized, "expired"),
         (SignedIn("red", float("nan")), Unauthorized, "expired"),
         (later(""), Unauthorized, "does not exist"),
@@ -147,4 +147,4 @@ async def test_failed_background_work_is_a_finding_until_it_runs_again(teams, mo
     mine.failures = [ConfigError("no issuer"), OSError("password")]
     async with access_with(teams, mine=mine):
         await until(lambda: len(told) == 3)
-    assert told == [["the sign-in mine failed: no issuer"], ["the sign-in mine failed: OSError"], []]
+    assert told == [["sign-in plugin mine failed: no issuer"], ["sign-in plugin mine failed: OSError"], []]

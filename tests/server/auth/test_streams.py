@@ -63,6 +63,6 @@ def test_transport_without_user_support_refuses_user_access():
 def test_open_transport_beside_user_access_is_refused():
     """A configuration is refused if one transport requires names and another is open."""
     options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}
-    with pytest.raises(ConfigError, match=r"transport\.etcd lets everybody in"):
+    with pytest.raises(ConfigError, match=r"transport\.etcd gives every client admin access"):
         load_config(None, environ={}, options=options, registry=Registry.discover())
     load_config(None, environ={}, options={**options, "transport.etcd.access": "names"}, registry=Registry.discover())

@@ -61,7 +61,7 @@ async def test_unknown_tokens_do_not_block_known_tokens(issuer, monkeypatch):
     identity = await issuer.answer(b"good")
     with monkeypatch.context() as hurried:
         hurried.setattr(waiting_sign_in, "TIMEOUT_S", 0.001)
-        with pytest.raises(Unavailable, match="did not answer"):
+        with pytest.raises(Unavailable, match="timed out"):
             await issuer.answer(b"slow")
     for number in range(2 * PENDING_QUERIES_MAX):
         with pytest.raises(Unavailable):

@@ -183,7 +183,7 @@ async def test_half_a_copy_from_etcd_is_not_backed_up(node, store):
     """A restore could not tell that keys are missing; a stale backup says so. The gap names its cause."""
     follower, _full = await begin(store)
     do(node, c.format_8(), c.move_copy("etcd", 5, [c.MovedKey(b"a", b"", 0, 2, 2, 1)], is_last=False))
-    with pytest.raises(BackupGap, match="etcd move` has copied"):
+    with pytest.raises(BackupGap, match="etcd move` has imported"):
         await take_increment(follower)
     with pytest.raises(Unavailable, match=r"only a part.*--stale"):
         await take_full(Follower(store))
@@ -234,15 +234,15 @@ async def test_a_merge_names_what_is_wrong_and_writes_nothing(node, store, tmp_p
         ((full, one, three), "increment 2: .* an increment is missing"),
         ((full, two, three), "missing between the full backup"),
         ((full, one, two, one), "increment 3: it is older"),
-        ((full, one, two[:-1]), "increment 2: it is cut short"),
+        ((full, one, two[:-1]), "increment 2: the file is truncated"),
         ((full, one + two), "increment 1: .* more bytes follow"),
         ((full, one[:-1] + bytes([one[-1] ^ 1])), "increment 1: .* checksum"),
-        ((full, full), "increment 1: this is no RaftKV increment"),
-        ((full, one[:9] + b"\x02" + one[10:]), "increment 1: it has format 2"),
-        ((full[:-1], one), "the full backup: .* cut short"),
+        ((full, full), "increment 1: not a RaftKV incremental backup"),
+        ((full, one[:9] + b"\x02" + one[10:]), "increment 1: the file has format 2"),
+        ((full[:-1], one), "the full backup: .* truncated"),
         ((full.replace(b"in the", b"IN THE"), one), "the full backup: .* checksum"),
         ((full.replace(b"in the", b"IN THE"),), "the full backup: .* checksum"),
-        ((foreign, one), "different epochs"),
+        ((foreign, one), "different cluster epochs"),
     ]:
         with pytest.raises(StreamInvalid, match=said):
             merged(folder, *given)
@@ -258,7 +258,7 @@ async def test_a_merge_checks_its_result(node, store, tmp_path):
     do(node, c.put(b"a", b"1"))
     follower, _full = await begin(store)
     do(node, c.put(b"b", b""))
-    with pytest.raises(StreamInvalid, match="not those that the store had at revision 2"):
+    with pytest.raises(StreamInvalid, match="does not match the store at revision 2"):
         merged(tmp_path, other, await take_increment(follower))
 
 

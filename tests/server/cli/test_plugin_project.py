@@ -103,8 +103,8 @@ def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
         ("service", "class", "a keyword of Python; choose another name"),
         ("storage", "memory", "raftkv has a plugin of that name"),
         ("service", "core", "the module raftkv_core exists already"),
-        ("transport", "stream", "StreamTransport means something else"),
-        ("write_check", "none", "None means something else"),
+        ("transport", "stream", "StreamTransport is already a name"),
+        ("write_check", "none", "None is already a name"),
     ],
     ids=lambda value: value[:12],
 )

@@ -36,7 +36,7 @@ def test_connections_fit_below_the_limit_of_open_files(
     monkeypatch.setattr(resource, "setrlimit", lambda _, new: limits.__setitem__(slice(None), new))
     assert allow_files(connections) == fitting
     assert limits[0] == (soft if raised is None else raised)
-    assert ("connections_max is" in caplog.text) == (fitting < connections)
+    assert ("connections_max lowered" in caplog.text) == (fitting < connections)
 
 
 def test_sockets_share_a_port_with_each_other_alone() -> None:

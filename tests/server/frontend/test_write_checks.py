@@ -201,7 +201,7 @@ async def test_a_check_that_fails_refuses(value: bytes, caplog: pytest.LogCaptur
     ).propose
     error = await worker.refusal(put(b"flags/a", value), timeout_s=0.01 if value == b"hang" else None)
     assert (error.code, error.retryable) == (("check_late", True) if value == b"hang" else ("check_failed", False))
-    assert "the check 'words'" in caplog.text
+    assert "write check 'words'" in caplog.text
     await worker.applies(put(b"flags/a", b"good"))
 
 
@@ -407,7 +407,7 @@ WORDS = WriteCheckPlugin("words", f"{__name__}:Words")
     ("options", "message"),
     [
         ({"transport.use": "inside"}, "transport 'inside' runs in the node's process"),
-        ({"consensus.use": "open"}, "consensus.open takes unchecked writes at 127.0.0.1:50052"),
+        ({"consensus.use": "open"}, "consensus.open accepts unchecked writes at 127.0.0.1:50052"),
     ],
 )
 def test_a_way_in_without_checks_is_refused(options: dict[str, str], message: str) -> None:

@@ -100,7 +100,7 @@ def test_snapshot_with_different_quota_usage_is_refused(begun: Node) -> None:
     with begun.storage.write() as txn:
         txn.put("meta", USAGE_KEY, txn.get("meta", USAGE_KEY)[:-1] + b"\x09")
         txn.commit()
-    with pytest.raises(StreamInvalid, match="do not add up"):
+    with pytest.raises(StreamInvalid, match="do not match its digest"):
         begun.install(begun.unchecked_stream())
 
 

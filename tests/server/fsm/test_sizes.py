@@ -179,7 +179,7 @@ def test_a_missing_long_key_is_no_error_on_any_storage(storages: Storages) -> No
 def test_a_storage_that_cannot_hold_the_store_stops_its_node(begun: Node, storages: Storages) -> None:
     """At the entry that raises the limits, at a snapshot of the store, and at a start with another storage."""
     begun.do(c.raise_limits(LONG_KEYS))
-    refusal = "the store takes keys of more than 480 bytes, which this node's storage cannot hold"
+    refusal = "the cluster allows keys of more than 480 bytes, which this node's storage cannot hold"
     with Node(storages, UsualStorage()) as usual:
         usual.apply(begun.log[0])
         with pytest.raises(StorageTooSmall, match=refusal):

@@ -289,7 +289,7 @@ def test_a_key_that_is_no_claim_is_named() -> None:
     async def work(store: MachineStore, claims: Claims) -> None:
         held = await claim(claims)
         store.put(held.key, b"mine now")
-        with pytest.raises(Refused, match="is among the claims") as raised:
+        with pytest.raises(Refused, match="is not a lock key") as raised:
             await claim(claims, wait_s=0)
         assert raised.value.code == "foreign_key"
         assert held.key.decode() in str(raised.value)
@@ -304,9 +304,9 @@ def test_a_semaphore_has_as_many_holders_as_everybody_says() -> None:
         first, second = [await claim(claims, holders=2, wait_s=0) for _ in range(2)]
         with pytest.raises(Held):
             await claim(claims, holders=2, wait_s=0)
-        with pytest.raises(Held, match="existing claims allow 2 holders, not 3"):
+        with pytest.raises(Held, match="lock currently allows 2 holders, not 3"):
             await claim(claims, holders=3, wait_s=0)
-        with pytest.raises(Held, match="existing claims allow 2 holders, not 3"):
+        with pytest.raises(Held, match="lock currently allows 2 holders, not 3"):
             await claim(claims, holders=3, wait_s=9)
         waiting = asyncio.ensure_future(claim(claims, holders=2))
         await asyncio.sleep(1)

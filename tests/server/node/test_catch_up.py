@@ -64,7 +64,7 @@ class Leader:
         return found
 
 
-HALF = "node2 takes data at 50% of the rate at which clients write, so it cannot catch up"
+HALF = "node2 replicates at 50% of the rate at which clients write, so it cannot catch up"
 
 
 @pytest.mark.parametrize(

@@ -150,7 +150,7 @@ def test_an_engine_that_breaks_at_the_start_is_refused_by_name(
     text = {"NoSpace": '{}["free"]'}.get(engine, f'raise {raised.partition(":")[0]}("{raised.partition(": ")[2]}')
     where = where.format(line_of(text) if "{}" in where else "")
     assert message.startswith(f"{kind} 'journal' (raftkv-fake): {raised}")
-    assert message.endswith(f" in {where}: a fault of the plugin")
+    assert message.endswith(f" in {where}: a bug in the plugin")
     assert "\n" not in message
 
 
@@ -189,7 +189,7 @@ def test_a_commit_that_breaks_names_engine_type_and_place(
     place = f"journal_engines.py:{line_of('raise KeyError(name)')}"
     assert message == (
         "a storage commit failed: "
-        f"storage 'journal' (raftkv-fake): KeyError: 'nothing' in write ({place}): a fault of the plugin"
+        f"storage 'journal' (raftkv-fake): KeyError: 'nothing' in write ({place}): a bug in the plugin"
     )
     tracebacks = [fields["exc_info"] for _level, _event, fields in logger.lines if "exc_info" in fields]
     assert [type(error) for error in tracebacks] == [KeyError]
@@ -295,4 +295,4 @@ def test_a_plugin_is_not_blamed_for_our_code_that_it_calls(load: str, frames: li
         call()
     line = Blame.of(plugin, registry_of(plugin), None).line(raised.value, "commit")
     assert line.startswith("storage 'journal' (raftkv-fake): KeyError")
-    assert line.endswith(": a fault of the plugin") == is_at_fault
+    assert line.endswith(": a bug in the plugin") == is_at_fault

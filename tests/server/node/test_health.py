@@ -261,7 +261,7 @@ def test_recent_syncs_forget_a_fast_past_and_an_earlier_sidecar() -> None:
 def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
     """An engine stops its node for an exception, so the error is logged and the other member gets no status."""
     assert describe(lambda: {}["bug"], logger) == b""
-    assert logger.said("could not be made")
+    assert logger.said("failed to build the")
 
 
 @pytest.mark.parametrize(

@@ -161,7 +161,7 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
         asked = len(member.requests)
         logger.lines.clear()
         async with started(config):
-            assert not logger.said("asking a member to be let in")
+            assert not logger.said("requesting to join the cluster")
         assert len(member.requests) == asked
         await member.close()
 
@@ -406,7 +406,7 @@ def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Pa
         config = joining(config_of(tmp_path), address)
         with DataDirectory.open(config, environ={}) as data:
             asking = asyncio.ensure_future(Joiner(config, data, logger).run())
-            await until(lambda: logger.said("not let in yet"))
+            await until(lambda: logger.said("join request failed"))
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 

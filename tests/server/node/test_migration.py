@@ -251,7 +251,7 @@ def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage
         assert find_damage(txn) != ""
         txn.commit()
     opened.close()
-    with pytest.raises(DataDirectoryError, match=r"contradicts itself .*kv_digest"):
+    with pytest.raises(DataDirectoryError, match=r"is inconsistent .*kv_digest"):
         do_migrate(config, "solo")
 
 

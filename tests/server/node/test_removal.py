@@ -18,7 +18,7 @@ LAST_INDEX = 10
 @pytest.mark.parametrize(
     ("applied_index", "members", "said"),
     [
-        (LAST_INDEX, "b c", ["it was removed; the members are b, c"]),
+        (LAST_INDEX, "b c", ["the node was removed; the members are b, c"]),
         (LAST_INDEX - 1, "b c", []),
         (LAST_INDEX + 1, "a b c", []),
     ],

@@ -333,7 +333,7 @@ def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
             stream = await node.parts.node_machine.snapshot()
             await node.store.propose(commands.put(b"meanwhile", b"v"))
             await until(lambda: node.parts.state.storage.figures()["snapshots_open"] == open_before)
-            with pytest.raises(StorageError, match="it would take space that writes need"):
+            with pytest.raises(StorageError, match="would use disk space that writes need"):
                 [chunk async for chunk in stream.chunks()]
             await stream.close()
 
@@ -492,7 +492,7 @@ def test_a_log_of_another_node_is_refused(run: Run, start_node: Any, tmp_path: P
             await put(node, b"a")
         shutil.rmtree(tmp_path / "data" / "log")
         shutil.copytree(tmp_path / "first" / "log", tmp_path / "data" / "log")
-        with pytest.raises(DataDirectoryError, match="history"):
+        with pytest.raises(DataDirectoryError, match="epoch"):
             async with start_node():
                 pass
 

@@ -340,7 +340,7 @@ def test_a_stranger_gets_nowhere(run: Run, start_node: Any, layout: Layout, logg
             assert await speak(layout, [1, 1, 1_000, [commands.put(b"a", b"1")]]) == []
             assert await speak(layout, "GET / HTTP/1.1") == []
             assert node.parts.machine.state.keys == 0
-            assert logger.said("was ended")
+            assert logger.said("closed a connection")
 
     run(work())
 
@@ -725,7 +725,7 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
         async with connected() as (_node, store):
             detector = store._client._pause_detector
             detector._checked_at -= 3_600
-            with pytest.raises(Unavailable, match="stood still"):
+            with pytest.raises(Unavailable, match="was paused"):
                 await store.propose(commands.put(b"a", b"old"))
             detector.distrusted_until = 0.0
             detector.check = lambda: boottime() - 60

@@ -289,7 +289,7 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
     first = supervised.node_pid
     fakes.kill_node(supervised)
     fakes.reach(supervised, Phase.RESTARTING)
-    assert "error node ended, starting it again ended=SIGKILL delay_s=0.1" in fakes.said
+    assert "error node exited, restarting it ended=SIGKILL delay_s=0.1" in fakes.said
     supervised.step()
     assert supervised.pids == fakes.pids("t0"), "it waits"
     fakes.time += 0.1
@@ -380,7 +380,7 @@ def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
         supervised.step()
         wait_for(lambda times=times: len(fakes.pids("t0")) == times + 1)
     assert delays == pytest.approx([0.1, 0.2, 0.4])
-    assert "error transport ended, starting it again transport=t0 ended=SIGKILL delay_s=0.1" in fakes.said
+    assert "error transport exited, restarting it transport=t0 ended=SIGKILL delay_s=0.1" in fakes.said
     assert (len(fakes.pids("node")), len(fakes.pids("t1")), fakes.notes("term")) == (1, 1, [])
 
 
@@ -398,7 +398,7 @@ def test_a_service_that_never_works_is_retried_with_back_off(fakes: Fakes, resta
         fakes.time += delay
         supervised.step()
     assert (supervised.state, supervised.exit_code) == (Phase.RUNNING, 0)
-    assert "error service ended, starting it again service=job ended=exit status 2 delay_s=0.1" in fakes.said
+    assert "error service exited, restarting it service=job ended=exit status 2 delay_s=0.1" in fakes.said
     assert "job start exit status 2" in fakes.notes_file.read_text()
 
 
@@ -448,7 +448,7 @@ def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fak
     fakes.reach(supervised, Phase.ENDED)
     assert supervised.exit_code == 1
     assert fakes.notes("term") == ["t1 term", "node term"]
-    assert "error transport ended, so everything ends transport=t0 ended=SIGKILL" in fakes.said
+    assert "error transport exited, stopping the node transport=t0 ended=SIGKILL" in fakes.said
 
 
 def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> None:
@@ -483,7 +483,7 @@ def test_no_process_is_restarted_from_the_files_of_an_upgrade(
     fakes.time += 0.1
     fakes.reach(supervised, Phase.ENDED)
     assert (supervised.exit_code, len(fakes.pids(who))) == (1, 1)
-    assert "error raftkv was upgraded while it ran, so everything ends; start it again " in fakes.said
+    assert "error raftkv was upgraded while running, so the node stops; start it again " in fakes.said
 
 
 def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:

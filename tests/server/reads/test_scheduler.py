@@ -622,7 +622,7 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
                         store.leases(level="stale"),
                         store.changes(0),
                     ):
-                        with pytest.raises(Unavailable, match="ask another node") as failed:
+                        with pytest.raises(Unavailable, match="use another node") as failed:
                             await read
                         assert (failed.value.code, failed.value.retryable) == ("no_data", True)
             finally:
@@ -658,7 +658,7 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
             node.parts.reads.lag_monitor._in_step = lacks != "its report"
             try:
                 for store in stores:
-                    with pytest.raises(Unavailable, match="ask another node"):
+                    with pytest.raises(Unavailable, match="use another node"):
                         await store.get(b"new", level="stale")
                 node.parts.consensus.started = node.parts.reads.lag_monitor._in_step = True
                 for store in stores:

@@ -38,5 +38,5 @@ def test_a_field_without_an_audience_is_refused():
     class More(TypedDict):
         secret: str
 
-    with pytest.raises(TypeError, match="say who may see the status' field 'secret'"):
+    with pytest.raises(TypeError, match="status field 'secret' needs an annotation"):
         status._fields_of(More)

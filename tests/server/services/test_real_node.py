@@ -52,7 +52,7 @@ def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
         assert b"raftkv_node_figures_services_counts_runs_total 1" in node.request("GET", "/metrics").body
         node.kill("service")
         wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"2", "the second run")
-        assert {"it counts", "the service counts ended with SIGKILL"} <= summaries(node)
+        assert {"it counts", "the service counts exited with SIGKILL"} <= summaries(node)
         assert node.stop() == 0
 
 
@@ -78,7 +78,7 @@ def test_leader_only_moves_with_the_leadership(tmp_path, engine):
             return running_at() not in ("", first)
 
         wait_for(moved, "the service at the next leader")
-        assert not [node for node in three if "the service counts ended" in str(summaries(node))]
+        assert not [node for node in three if "the service counts exited" in str(summaries(node))]
         assert "no longer the leader, so the service stops" in nodes.all[first].output()
 
 

@@ -90,7 +90,7 @@ def test_leader_only_follows_the_leadership(loss):
     [
         (ConfigError("no bucket"), "failed: no bucket"),
         (OSError("https://user:password@host"), "failed with OSError"),
-        (None, "ended by itself"),
+        (None, "exited unexpectedly"),
     ],
 )
 def test_a_failure_is_a_finding(error, how):

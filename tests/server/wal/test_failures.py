@@ -203,7 +203,7 @@ def test_a_disk_that_hangs_is_noticed() -> None:
     sim.executor.advance(9)
     assert sim.failures == []
     sim.executor.advance(1)
-    assert sim.failures == ["the log's disk has not answered for 30.0 s"]
+    assert sim.failures == ["log write blocked on disk I/O for 30.0 s"]
     sim.executor.stalled = False
     sim.executor.run()
     assert (sim.synced, len(sim.failures)) == ([1], 1)
@@ -250,11 +250,11 @@ def test_a_history_that_cannot_be_written_is_a_failure() -> None:
     sim = SimulatedLog()
     sim.executor.run()
     sim.disk.fail("sync")
-    with pytest.raises(DataDirectoryError, match="history cannot be written"):
+    with pytest.raises(DataDirectoryError, match="epoch id cannot be written"):
         sim.log.set_history(b"h" * 16)
     assert len(sim.failures) == 1
     assert sim.log.history_id == b""
-    with pytest.raises(DataDirectoryError, match="history cannot be written"):
+    with pytest.raises(DataDirectoryError, match="epoch id cannot be written"):
         sim.log.set_history(b"h" * 16)
     sim.power_loss()
     assert sim.log.history_id == b""

@@ -188,7 +188,7 @@ def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
     assert sim.log.term_at(base.index) == base.term
     assert sim.log.term_at(base.index - 1) is None
     assert sim.all_entries() == new[base.index :]
-    with pytest.raises(LookupError, match="trimmed"):
+    with pytest.raises(LookupError, match="compacted"):
         sim.log.read(base.index, 100)
     sim.executor.run()
     assert len(sim.segment_paths()) <= files

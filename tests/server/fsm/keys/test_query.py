@@ -83,7 +83,7 @@ def test_limits_are_those_of_the_command(storages: Storages) -> None:
 def test_a_write_in_any_branch_is_no_query(command: bytes) -> None:
     """It does not matter whether the branch would run."""
     assert not only_reads(command)
-    with pytest.raises(InvalidRequest, match="without writes"):
+    with pytest.raises(InvalidRequest, match="read-only transaction"):
         Query(command)
 
 

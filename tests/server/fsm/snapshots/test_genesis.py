@@ -65,9 +65,9 @@ def test_a_second_genesis_with_an_id_of_its_own_is_refused_and_stops_nobody(begu
 
 def test_nothing_hides_behind_a_second_genesis(begun: Node) -> None:
     """Other commands of a foreign history are still a fault, even in the same entry as its genesis."""
-    with pytest.raises(MachineFault, match="history"):
+    with pytest.raises(MachineFault, match="epoch"):
         begun.do(genesis(history=OTHER), commands.put(b"a", b"1"), history=OTHER)
-    with pytest.raises(MachineFault, match="history"):
+    with pytest.raises(MachineFault, match="epoch"):
         begun.do(commands.put(b"a", b"1"), history=OTHER)
 
 
@@ -201,7 +201,7 @@ def test_an_empty_store_says_that_it_needs_a_stream(storages: Storages, node: No
         source.do(opening, history=OTHER)
         source.do(commands.put(b"b", b"new"), history=OTHER)
         before = dump(Pending(node.machine))
-        with pytest.raises(StreamNeeded, match="needs a stream"):
+        with pytest.raises(StreamNeeded, match="needs a snapshot"):
             node.machine.apply(0, source.log)
         assert dump(Pending(node.machine)) == before
         assert node.machine.applied == (0, 0)

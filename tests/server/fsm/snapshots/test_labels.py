@@ -42,7 +42,7 @@ def test_a_damaged_label_is_refused_by_name(begun: Node) -> None:
     """A damaged label raises the documented error, not an unexpected one."""
     backup = bytearray(labelled(begun.stream(), Label(1_000, 1_000)))
     backup[backup.index(b"backup") + len(b"backup") + 2] ^= 0xFF
-    with pytest.raises(StreamInvalid, match="its label does not read"):
+    with pytest.raises(StreamInvalid, match="label cannot be decoded"):
         read_label(bytes(backup))
 
 
@@ -52,5 +52,5 @@ def test_damage_on_the_way_is_noticed(begun: Node, at: int) -> None:
     begun.do(commands.put(b"key", b"value" * 100))
     stream = bytearray(begun.stream())
     stream[at] ^= 1
-    with pytest.raises(StreamInvalid, match="damaged on its way"):
+    with pytest.raises(StreamInvalid, match="damaged in transit"):
         labelled(bytes(stream), Label(1_000, 1_000))

@@ -229,7 +229,7 @@ def test_an_unknown_format_is_refused_by_name(
 
 def test_something_else_is_no_stream(storages: Storages) -> None:
     """Any other file is recognised by its first bytes."""
-    with pytest.raises(StreamInvalid, match="no RaftKV stream"):
+    with pytest.raises(StreamInvalid, match="not a RaftKV snapshot"):
         receive(storages, b"SQLite format 3\x00" + bytes(200))
 
 

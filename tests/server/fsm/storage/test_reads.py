@@ -139,9 +139,9 @@ def test_a_store_that_contradicts_itself_is_named_as_such(begun: Node) -> None:
         txn.commit()
     with begun.storage.read() as txn:
         assert reads.get(txn, b"a") is not None
-        with pytest.raises(StorageError, match="contradicts itself"):
+        with pytest.raises(StorageError, match="is inconsistent"):
             reads.get(txn, b"a", 1)
-        with pytest.raises(StorageError, match="contradicts itself"):
+        with pytest.raises(StorageError, match="is inconsistent"):
             reads.changes(txn, 0)
 
 

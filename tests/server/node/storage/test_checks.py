@@ -68,7 +68,7 @@ def test_a_store_may_be_ahead_of_its_log_in_the_same_history() -> None:
 
 def test_a_lost_log_is_refused(tmp_path: Path) -> None:
     """The last acknowledged writes are lost with the log, and the error names the remedy."""
-    with pytest.raises(DataDirectoryError, match=r"data/log has no history.*replace this node"):
+    with pytest.raises(DataDirectoryError, match=r"data/log has no epoch id.*replace this node"):
         check(Log(last_index=0, history_id=b""), 7)
     check_log_exists(RealDisk(), tmp_path, NOTHING)
     with pytest.raises(DataDirectoryError, match=r"is missing.*replace this node"):
@@ -96,7 +96,7 @@ def test_a_store_may_have_come_over_entries_of_an_older_term() -> None:
 
 def test_a_store_of_an_older_term_at_that_index_is_refused() -> None:
     """This means that folders of two nodes were mixed, because no leader replaces committed entries."""
-    with pytest.raises(DataDirectoryError, match="not of one node"):
+    with pytest.raises(DataDirectoryError, match="from different nodes"):
         check(Log(last_index=9, history_id=OURS, term=2), 5, term=1)
 
 

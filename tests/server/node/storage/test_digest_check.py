@@ -158,7 +158,7 @@ def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
     assert summaries(bench.check.findings(), "alarms") == ["the data of node1 differs at index 1024"]
     assert bench.told == [bench.check.faulty]
     assert bench.logger.said("members hold different data")
-    with pytest.raises(Unavailable, match="ask another node") as caught:
+    with pytest.raises(Unavailable, match="use another node") as caught:
         bench.check.refuse()
     assert (caught.value.code, caught.value.outcome) == ("faulty", "not_applied")
     bench.collect_digests(2_048, SOUND, SOUND, SOUND)
@@ -241,7 +241,7 @@ def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
     bench.full = True
     bench.collect_digests(1_024, OTHER, SOUND, SOUND)
     assert bench.told == [bench.check.faulty]
-    assert bench.logger.said("could not be written down")
+    assert bench.logger.said("could not write the marker file")
 
 
 def test_what_was_heard_is_bounded(bench: Bench) -> None:

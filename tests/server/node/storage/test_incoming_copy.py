@@ -45,7 +45,7 @@ class Member:
                 self.now += 1
                 yield chunk
             if breaks:
-                raise StreamInvalid("the stream broke off")
+                raise StreamInvalid("the snapshot transfer was interrupted")
 
         self.most_used = 0
         try:
@@ -69,7 +69,7 @@ def test_a_copy_shows_bytes_rate_and_time_left(run: Run) -> None:
     """Afterwards there is nothing to show."""
     member = Member(2_000 * MIB)
     run(member.receive())
-    assert member.reasons[50] == "receiving a copy of the store: 400 of 800 MiB, 8.0 MiB/s, 49 s left"
+    assert member.reasons[50] == "receiving a snapshot: 400 of 800 MiB, 8.0 MiB/s, 49 s left"
     assert (member.incoming.status(), member.incoming.reason(), member.findings(800 * MIB)) == (None, "", [])
 
 
@@ -104,7 +104,12 @@ def test_a_copy_that_takes_more_than_usual_never_makes_space_low(run: Run) -> No
 def test_copies_that_fail_in_a_row_are_a_finding(run: Run) -> None:
     """It lasts through the next copy, however long that takes, and ends when one succeeds or none follows."""
     member = Member(2_000 * MIB)
-    twice = [("warning", "2 copies of the store to it have failed in a row; the last: the stream broke off")]
+    twice = [
+        (
+            "warning",
+            "2 snapshot transfers to the node have failed in a row; the last: the snapshot transfer was interrupted",
+        )
+    ]
 
     def fail() -> list[tuple[str, str]]:
         with pytest.raises(StreamInvalid):
@@ -125,4 +130,4 @@ def test_the_doctor_warns_before_a_copy_is_needed() -> None:
     assert member.findings(300 * MIB) == member.findings(0) == []
     [(severity, summary)] = member.findings(700 * MIB)
     assert severity == "warning"
-    assert "lacks about 300 MiB for a second copy" in summary
+    assert "lacks about 300 MiB to receive a snapshot" in summary

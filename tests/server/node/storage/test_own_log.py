@@ -71,7 +71,7 @@ def test_a_whole_journal_goes_on(run: Any, start: Start) -> None:
     [
         ("deleted", DataDirectoryError, "is missing or empty, but the store holds data"),
         ("shortened", DataDirectoryError, "ends at 1, but the store holds data"),
-        ("foreign", IdentityMismatch, f"is of history {'78' * 16}"),
+        ("foreign", IdentityMismatch, f"has epoch {'78' * 16}"),
         ("later", DataDirectoryError, "begins after 100"),
     ],
 )
@@ -103,10 +103,10 @@ def test_an_engine_that_does_not_show_its_log_goes_on(run: Any, start: Start, lo
 
     async def work() -> None:
         await fill(start)
-        assert not logger.said("does not show its log")
+        assert not logger.said("does not expose its log")
         async with start("SilentJournal") as node:
             await node.store.propose(commands.put(b"d", b"1"))
-        assert logger.said("does not show its log")
+        assert logger.said("does not expose its log")
 
     run(work())
 

@@ -112,14 +112,14 @@ def test_without_any_room_a_node_starts_read_only(
             await node.start()
             status = await node.store.status()
             assert (status["ready"], status["role"]) == (False, "stopped")
-            assert any("no space is left" in reason for reason in status["reasons"])
+            assert any("no disk space is left" in reason for reason in status["reasons"])
             assert (await node.store.get(b"stored", level="stale"))[0].value == b"0"
             with pytest.raises(Unavailable, match="stale reads"):
                 await node.store.get(b"a", timeout_s=1.0)
             with pytest.raises(NoSpace):
                 await node.store.propose(commands.put(b"b", b"2"))
             disk.free = 1 << 30
-            with pytest.raises(NodeFailed, match="space again"):
+            with pytest.raises(NodeFailed, match="space is available again"):
                 await node.serve_until_stopped(asyncio.Event())
         async with start_node() as node:
             record, _info = await node.store.get(b"a")
@@ -170,7 +170,7 @@ def test_a_log_that_cannot_be_opened_for_want_of_room_is_a_node_that_only_reads(
             await node.store.propose(commands.put(b"a", b"1"))
         with monkeypatch.context() as patch:
             patch.setattr(RealDisk, "open", no_room)
-            with pytest.raises(NodeFailed, match="space again"):
+            with pytest.raises(NodeFailed, match="space is available again"):
                 await look()
         async with start_node() as node:
             record, _info = await node.store.get(b"a")

@@ -289,7 +289,7 @@ def test_a_slow_receiver_takes_no_room_that_is_needed(
             (tmp_path / "data").write_bytes(os.urandom(2 << 20))
             free.return_value = {"size limit": keep}.get(threat, keep - 1)
             await until(stream._ended.is_set)
-            with pytest.raises(StorageError, match="it would take space that writes need"):
+            with pytest.raises(StorageError, match="would use disk space that writes need"):
                 await collect(stream)
         await stream.close()
         assert pins.open == before
@@ -306,12 +306,12 @@ def test_few_streams_run_at_once_and_none_stalls_for_ever(
         monkeypatch.setattr(snapshot_sender, "SENDERS_MAX", 1)
         limits = SenderLimits(tmp_path, tmp_path, 3_600.0)
         stalled = await SnapshotSender.begin(storage.read, limits)
-        with pytest.raises(Overloaded, match="retry when one has ended"):
+        with pytest.raises(Overloaded, match="retry when one has finished"):
             await SnapshotSender.begin(storage.read, limits)
         monkeypatch.setattr(snapshot_sender, "RATE_WINDOW_S", 0.01)
         await until(stalled._ended.is_set)
         await (await SnapshotSender.begin(storage.read, limits)).close()
-        with pytest.raises(StorageError, match="took less than 16 KiB a second"):
+        with pytest.raises(StorageError, match="read less than 16 KiB a second"):
             await collect(stalled)
 
     run(work())

@@ -96,7 +96,7 @@ def test_a_command_is_not_applied_if_the_limits_are_in_doubt(machine: StateMachi
         gate = SizeGate(machine, SimpleNamespace(propose=lambda *_: raising), members=list, now=loop.time)
         gate.add(Batch(sink, 0, [c.put(LONG, b"")], loop.time() + 5), LONG_KEYS, b"")
         raising.set_exception(OutcomeUnknown("the deadline passed"))
-        with pytest.raises(RequestError, match="does not take keys of more than 480 bytes yet; retry") as raised:
+        with pytest.raises(RequestError, match="does not accept keys of more than 480 bytes yet; retry") as raised:
             await sink.future
         assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
