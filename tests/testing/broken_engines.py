@@ -83,9 +83,9 @@ class KeepsNothing(Consensus):
 
 
 class TurnsRunsRound(SoloConsensus):
-    def _synced(self, index: int) -> None:
+    def _on_synced(self, index: int) -> None:
         self._unapplied = deque(sorted(self._unapplied, reverse=True))
-        super()._synced(index)
+        super()._on_synced(index)
 
 
 class AppendsTwice(SoloConsensus):
@@ -125,14 +125,14 @@ class LeadsInItsOldTerm(SoloConsensus):
     async def start(self, machine: Machine) -> None:
         self._machine = machine
         await self._replay(machine)
-        self._log.on_synced = self._synced
+        self._log.on_synced = self._on_synced
         self._role = "leader"
         machine.on_role(self._role, self._log.term, self._node_id)
 
 
 class TrimsWhatIsApplied(SoloConsensus):
-    def _synced(self, index: int) -> None:
-        super()._synced(index)
+    def _on_synced(self, index: int) -> None:
+        super()._on_synced(index)
         self._log.trim(self._machine.applied.index)
 
 

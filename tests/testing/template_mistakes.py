@@ -357,13 +357,13 @@ CONSENSUS = [
         [("if not machine.room", "if not index and not machine.room")],
     ),
     Mistake(
-        "forgets_rest_of_backlog", BACKLOG, "never applied", [("if unapplied and", "if not run and unapplied and")]
+        "forgets_rest_of_backlog", BACKLOG, "never applied", [("if unapplied and", "if not batch and unapplied and")]
     ),
     Mistake(
         "applies_unsynced_backlog",
         "test_backlog_excludes_unsynced_entries",
         "when its log had synced up to",
-        [("self._synced(self._log.synced_index)", "self._synced(self._log.last_index)")],
+        [("self._on_synced(self._log.synced_index)", "self._on_synced(self._log.last_index)")],
     ),
     Mistake(
         "unsynced_term",
