@@ -1,7 +1,8 @@
 """Serves a disk image in memory through FUSE, with a delay for each write: `python fuse_image.py FILE WRITE_MS`.
 
-The simulator shares its cores with the servers under test. nbdkit and libfuse pass each request between threads, which
-distorts their latency, so this program speaks the kernel's protocol, fuse(4), in one thread. It exits at the unmount.
+The simulator shares its cores with the servers under test. nbdkit and libfuse pass each request between threads,
+which distorts their latency, so this program speaks the kernel's protocol, fuse(4), in one thread.
+It exits when the file is unmounted.
 """
 
 from __future__ import annotations

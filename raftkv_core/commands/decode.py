@@ -45,7 +45,7 @@ class DecodedCommand(Struct, gc=False):
     """The encoded command, without `SEQUENCED_HEAD`."""
     sequence: int
     """The client's sequence number; 0 if the command has none."""
-    form: int
+    format_version: int
     """The minimum log entry format that can carry the command."""
 
 
@@ -62,9 +62,9 @@ def decode_command(data: bytes, amend: Amend | None = None) -> DecodedCommand:
     except InvalidRequest as error:
         raise BadCommand(str(error)) from error
     if len(inner) == len(data):
-        return DecodedCommand(operation, key, data, 0, operation.form)
+        return DecodedCommand(operation, key, data, 0, operation.format_version)
     sequence = split_sequence_number(key or b"")[1]
-    return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.form))
+    return DecodedCommand(operation, key, inner, sequence, max(_SEQUENCES_FORMAT, operation.format_version))
 
 
 def parse_command(data: bytes) -> tuple[TypedOperation, bytes | None]:
@@ -81,12 +81,12 @@ def _parse(data: bytes, amend: Amend | None) -> tuple[TypedOperation, bytes | No
     except (ValueError, TypeError, RecursionError, msgpack.exceptions.UnpackException) as error:
         raise BadCommand("the command is not well-formed msgpack") from error
     if type(array) is not tuple or len(array) < 2:
-        raise BadCommand("a command is an array of an operation, an idempotency key and arguments")
+        raise BadCommand("a command must be an array of operation, idempotency key and arguments")
     op, key, *arguments = array if amend is None else amend(array)
     if type(op) is not int:
-        raise BadCommand("an operation is an integer")
+        raise BadCommand("an operation code must be an integer")
     if (kind := COMMANDS.get(op)) is None:
-        raise BadCommand(f"there is no operation {safe_repr(op)}")
+        raise BadCommand(f"unknown operation {safe_repr(op)}")
     try:
         return kind.parse(arguments), key
     except InvalidRequest as error:

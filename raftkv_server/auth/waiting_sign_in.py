@@ -16,14 +16,14 @@ from raftkv_server.auth.tokens import digest_of
 __all__ = ["WaitingSignIn"]
 
 TIMEOUT_S: Final = 5.0
-ASKING_MAX: Final = 64
+PENDING_QUERIES_MAX: Final = 64
 """Maximum concurrent checks of new credentials.
 
 Accepted credentials get as many again, so that unauthenticated clients cannot delay them.
 """
-ANSWERS_MAX: Final = 10_000
+CACHED_RESULTS_MAX: Final = 10_000
 """Cache size for accepted credentials, and separately for all others."""
-ASK_AGAIN_S: Final = 10.0
+REVALIDATE_S: Final = 10.0
 KEEP_S: Final = 30.0
 """How long a cached result stays valid, so that no caller waits while it is refreshed."""
 FAILURE_KEEP_S: Final = 1.0
@@ -58,7 +58,7 @@ class WaitingSignIn:
         """
         digest, now = digest_of(credential), boottime()
         result = self._accepted.get(digest) or self._others.get(digest) or _CachedResult()
-        has_capacity = len(self.asking) < ASKING_MAX * (2 if result.identity else 1)
+        has_capacity = len(self.asking) < PENDING_QUERIES_MAX * (2 if result.identity else 1)
         if now >= result.ask_at and digest not in self.asking and has_capacity:
             self.asking[digest] = asyncio.ensure_future(self._query_plugin(credential, digest))
         if now < result.until:
@@ -66,20 +66,20 @@ class WaitingSignIn:
                 raise result.error[0](result.error[1])
             return result.identity
         if digest not in self.asking:
-            raise Unavailable(f"the sign-in {self._name} is checking too many tokens; retry")
-        pending = SignInPending(f"the sign-in {self._name} is checking the token; retry")
+            raise Unavailable(f"sign-in plugin {self._name} is checking too many tokens; retry")
+        pending = SignInPending(f"sign-in plugin {self._name} is checking the token; retry")
         pending.answered = self.asking[digest]
         raise pending
 
     async def _query_plugin(self, credential: bytes, digest: bytes) -> None:
         began = boottime()
-        result = _CachedResult(began + ASK_AGAIN_S, began + KEEP_S)
+        result = _CachedResult(began + REVALIDATE_S, began + KEEP_S)
         try:
             result = result._replace(identity=await asyncio.wait_for(self._identify(credential), TIMEOUT_S))
         except InvalidRequest as error:
             result = result._replace(error=(InvalidRequest, str(error)))
         except asyncio.TimeoutError:
-            result = self._failure(digest, f"the sign-in {self._name} did not answer within {TIMEOUT_S:g} s; retry")
+            result = self._failure(digest, f"sign-in plugin {self._name} timed out after {TIMEOUT_S:g} s; retry")
         except Exception as error:  # noqa: BLE001 - the issuer may be down; the credential may be valid
             why = str(error) if isinstance(error, Unavailable) else self._log_fault(self._name)
             result = self._failure(digest, why)
@@ -88,7 +88,7 @@ class WaitingSignIn:
         self._accepted.pop(digest, None)
         self._others.pop(digest, None)
         kept = self._accepted if result.identity else self._others
-        if len(kept) >= ANSWERS_MAX:
+        if len(kept) >= CACHED_RESULTS_MAX:
             del kept[next(iter(kept))]
         kept[digest] = result
 

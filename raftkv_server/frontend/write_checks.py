@@ -31,7 +31,7 @@ from raftkv_server.auth import Forbidden
 from raftkv_server.auth.checks import MakeChecks, NoChecks, Propose
 from raftkv_server.auth.required_rights import key_of_put
 from raftkv_server.frontend.check_rules import CheckRules
-from raftkv_server.fsm.parts import Command, leaves_nothing
+from raftkv_server.fsm.parts import Command, is_put_then_delete
 from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 
@@ -117,7 +117,7 @@ class WriteChecks:
                 refusal, changes_rules = await self._refuse_rules(name, its_writes), True
         if writes and refusal is None:
             refusal = await self._refuse_writes(user, writes, began, timeout_s)
-        if refusal is not None and not (leaves_nothing(command.operation) and await self._is_empty()):
+        if refusal is not None and not (is_put_then_delete(command.operation) and await self._is_empty()):
             return await self._refuse(refusal, sent, command.idempotency_key, timeout_s)
         spent_s = int((boottime() - began) * 10) / 10  # only commands with equal timeouts are sent together
         outcome = await self._send(sent, timeout_s=timeout_s - spent_s)
@@ -211,7 +211,7 @@ class WriteChecks:
         statuses = await self._store.statuses()
         members = {member["node_id"]: member.get("role") for member in next(iter(statuses.values()))["members"]}
         if not members:
-            return Unavailable("this node does not know the members yet, which must all run the check; retry")
+            return Unavailable("cannot confirm yet that all members run the write check; retry")
         voters = [each for each, role in members.items() if role not in ("observer", "learner")]
         asked = [each for each in members if (puts and each in voters) or statuses.get(each)]
         if lacking := [each for each in asked if name not in statuses.get(each, {}).get("write_checks", ())]:
@@ -290,20 +290,20 @@ class WriteChecks:
     ) -> RequestError | None:
         if name in self._rules.broken:
             return Refused(
-                f"the check {name!r} cannot use its rules, so nothing was written; an admin must correct those under "
-                f"{_quoted(self._rule_prefixes[name])}",
+                f"write check {name!r} cannot load its rules, so nothing was written; an admin must correct those "
+                f"under {_quoted(self._rule_prefixes[name])}",
                 code="check_failed",
             )
         try:
             reason = await asyncio.wait_for(validate(), deadline - boottime())
             if not isinstance(reason, str):
-                raise TypeError(f'a check must return a reason or "", not {reason!r}')
+                raise TypeError(f'a write check must return a reason or "", not {reason!r}')
         except asyncio.TimeoutError:  # perhaps because of other callers' values
-            what = f"the check {name!r} did not answer in time for {_quoted(key)}"
+            what = f"write check {name!r} timed out for {_quoted(key)}"
             _logger.warning("%s", what)
             return Unavailable(f"{what}, so nothing was written; retry", code="check_late")
         except Exception:
-            what = f"the check {name!r} failed for {_quoted(key)}"
+            what = f"write check {name!r} failed for {_quoted(key)}"
             _logger.exception("%s", what)
             return Refused(f"{what}, so nothing was written; see the node's log", code="check_failed")
         return _refusal(name, key, reason) if reason else None

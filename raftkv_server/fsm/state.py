@@ -159,7 +159,7 @@ class StateMachine(Applier):
     def remembers(self, idempotency_key: bytes, sequence: int) -> bool:
         """Return whether the command with this idempotency key was applied, so a retry only replays it."""
         self.idempotency.write_sequences()
-        return self.idempotency.knows(idempotency_key, sequence)
+        return self.idempotency.was_applied(idempotency_key, sequence)
 
     @property
     def cluster_id(self) -> bytes:
@@ -260,7 +260,7 @@ class StateMachine(Applier):
             return None
         return (self.digest, self.digest_local) if history_id else None  # before genesis, some may await a restore
 
-    def take_checks(self) -> Sequence[Check]:
+    def take_digest_reports(self) -> Sequence[Check]:
         """Return and clear the state hashes that members have reported in applied entries."""
         checks = self.checks
         if checks:
@@ -301,21 +301,23 @@ class StateMachine(Applier):
         self.work = self.wide.work = 0
         done = self.applied.index
         if prev_index > done:
-            raise MachineFault(f"entries after {prev_index} were handed over, but only {done} is applied: a gap")
+            raise MachineFault(f"log gap: got entries after index {prev_index}, but the applied index is {done}")
         results: list[AppliedEntry] = []
         for entry in entries:
             if entry.index <= done:
                 continue
             if entry.index != done + 1:
-                raise MachineFault(f"entry {entry.index} was handed over after {done}: a gap")
+                raise MachineFault(f"log gap: got entry {entry.index} after entry {done}")
             at = new(Position, (entry.index, entry.term))
             proposal = None
             outcomes: list[Outcome] = []
             if entry.kind == EntryKind.COMMAND:
-                form, history_id, proposal, commands = decoded = decode_entry(entry.data)
+                format_version, history_id, proposal, commands = decoded = decode_entry(entry.data)
                 if history_id != self.history_id:
                     self._check_epoch(history_id, commands)
-                is_reported = form > self.state.form or (self.on_executed is not None and self.is_reported(commands))
+                is_reported = format_version > self.state.format_version or (
+                    self.on_executed is not None and self.is_reported(commands)
+                )
                 if is_reported or not _PUTS.issuperset(map(_KIND, commands)):
                     self.steps = self._apply_in_steps(decoded, at, is_reported)
                     while (applied := self.resume()) is None:
@@ -325,12 +327,12 @@ class StateMachine(Applier):
                     done = at.index
                     continue
                 try:
-                    while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+                    while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                         outcomes.append(_finish(steps))
                 except Exception as error:  # noqa: BLE001 - raised again
                     self._abort_entry(at, error)
             elif entry.kind not in (EntryKind.CONFIG, EntryKind.NOOP):
-                raise MachineFault(f"entry {entry.index} is of kind {entry.kind}, unknown here; upgrade raftkv")
+                raise MachineFault(f"log entry {entry.index} has the unknown type {entry.kind}; upgrade raftkv")
             self._set_applied(at)
             results.append(new(AppliedEntry, (proposal, outcomes)))
             done = at.index
@@ -353,15 +355,15 @@ class StateMachine(Applier):
         return None
 
     def _apply_in_steps(self, entry: DecodedEntry, at: Position, is_reported: bool) -> Steps[AppliedEntry]:
-        form, _history_id, proposal, commands = entry
+        format_version, _history_id, proposal, commands = entry
         self.idempotency.write_sequences()
         self._completed_state = self.state.copy()
         outcomes: list[Outcome] = []
         try:
-            while (steps := self.execute_all(commands, at, form, outcomes)) is not None:
+            while (steps := self.execute_all(commands, at, format_version, outcomes)) is not None:
                 outcome = yield from steps
                 outcomes.append(outcome)
-            if self.state.form > self._completed_state.form:
+            if self.state.format_version > self._completed_state.format_version:
                 self._report_format_upgrades(at, proposal)
                 is_reported = True
             if is_reported and self.on_executed is not None:
@@ -402,10 +404,7 @@ class StateMachine(Applier):
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
             return
-        raise MachineFault(
-            f"an entry of history {history_id.hex()} was handed over, "
-            f"but this store is of history {mine.hex() or 'none'}"
-        )
+        raise MachineFault(f"log entry epoch {history_id.hex()} does not match store epoch {mine.hex() or 'none'}")
 
     def advance(self, index: int, term: int) -> None:
         """Advance the applied position past no-op entries. Does nothing if `index` is already applied."""
@@ -514,13 +513,13 @@ class StateMachine(Applier):
         No commit may be running. Pending changes belonged to the old store and are dropped.
         """
         assert not self.buffer.committing
-        old, had_data = self.state.form, bool(self.history_id)
+        old, had_data = self.state.format_version, bool(self.history_id)
         self.buffer.reload()
         self._engine_pending.clear()
         self._load()
         self.durable = self.visible if self._storage_durable else Position(0, 0)
-        if had_data and self.state.form > old:
-            self.on_format_raised(FormatRaise(self.applied, old, self.state.form, None, ""), "")
+        if had_data and self.state.format_version > old:
+            self.on_format_raised(FormatRaise(self.applied, old, self.state.format_version, None, ""), "")
 
     def close(self) -> None:
         """Close the state machine's read transaction. The caller closes the storage."""

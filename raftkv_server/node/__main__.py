@@ -26,7 +26,7 @@ from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.systemd import report_start
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
-from raftkv_server.process.heartbeat import keep_beating, start_heartbeat
+from raftkv_server.process.heartbeat import send_heartbeats, start_heartbeat
 from raftkv_server.process.observability import configure_logging, get_logger, keep_logging
 
 
@@ -50,11 +50,11 @@ def main(resolved: Path) -> int:
     except RaftkvError as error:
         if error.__cause__ is not None:
             log = logger.error if debugging() else logger.debug
-            log("what the next line comes from", exc_info=error.__cause__)
+            log("traceback of the following error", exc_info=error.__cause__)
         logger.error(str(error))
         return error.exit_code
     except Exception:
-        logger.exception("a fault in the program")
+        logger.exception("internal error")
         return RaftkvError.exit_code
     return 0
 
@@ -65,7 +65,7 @@ async def _serve(runtime: NodeRuntime) -> None:
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
-    _beating = loop.create_task(keep_beating())  # noqa: RUF006 - it ends with the loop
+    _beating = loop.create_task(send_heartbeats())  # noqa: RUF006 - it ends with the loop
     let_transports_start = cache(notify_ready)  # it may be done only once
     starting = loop.create_task(runtime.start(let_transports_start))
     stopping = loop.create_task(stop.wait())

@@ -22,7 +22,7 @@ from typing import Final
 from raftkv_core.values import Finding
 from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind
 
-__all__ = ["beat", "hang_findings", "keep_beating", "liveness_failure", "set_stuck", "start_heartbeat"]
+__all__ = ["beat", "hang_findings", "liveness_failure", "send_heartbeats", "set_stuck", "start_heartbeat"]
 
 NODE_SILENCE_S: Final = 4.5
 """Seconds without a heartbeat from the node process, after which workers make their clients fail over."""
@@ -54,7 +54,7 @@ def set_stuck(is_stuck: bool) -> None:
         table.is_stuck = is_stuck
 
 
-async def keep_beating(
+async def send_heartbeats(
     note_node: Callable[[bool], None] = lambda _is_silent: None,
     note_stuck: Callable[[bool], None] = lambda _is_stuck: None,
 ) -> None:
@@ -133,10 +133,10 @@ def hang_findings() -> list[Finding]:
 
 def _remedy(table: HeartbeatTable, kind: int) -> str:
     if kind == Kind.SUPERVISOR:
-        return "Nothing replaces the node's processes meanwhile. Resume it with `kill -CONT`, or restart the node"
+        return "Failed processes are not restarted meanwhile. Resume it with `kill -CONT`, or restart the node"
     if not table.timeout_s:
-        return "It is not replaced, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
-    return "It will be replaced unless it makes progress. If this lasts, check the machine's disk and load"
+        return "It is not restarted, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
+    return "It will be restarted unless it makes progress. If this lasts, check the machine's disk and load"
 
 
 @cache
@@ -146,5 +146,5 @@ def _table(_pid: int) -> HeartbeatTable | None:
         try:
             return HeartbeatTable.open(variable)
         except OSError as error:
-            logging.getLogger("raftkv").warning("nobody will notice if this process hangs: %s", error)
+            logging.getLogger("raftkv").warning("hang detection is off for this process: %s", error)
     return None

@@ -291,18 +291,18 @@ class ReadingStore:
 
         Until then, "no such key" would be wrong, not just stale.
         """
-        if self._shows_data():
+        if self._has_cluster_data():
             return
         whole = cast("Store", self)
         if not (whole.standing().history_id and (status := await whole.status())["ready"]):
             raise Unavailable(
                 "this node does not have the cluster's data yet: it is starting, waits to be added, is catching up "
-                "for the first time, or has lost its disk or its store; ask another node",
+                "for the first time, or has lost its disk or its store; use another node",
                 code="no_data",
             )
         await whole.raise_floor(status["revision"])  # storage may not show it yet
 
-    def _shows_data(self) -> bool:
+    def _has_cluster_data(self) -> bool:
         """Return whether this node has caught up enough with the cluster's data to serve stale reads.
 
         That is so if storage holds a restored backup, or this node's member record. The record is logged after all

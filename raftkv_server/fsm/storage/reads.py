@@ -36,7 +36,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
-from raftkv_server.fsm.sizes import cannot_exist
+from raftkv_server.fsm.sizes import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.fsm.storage.compaction import Get
@@ -68,7 +68,7 @@ _MOD_REVISION: Final = slice(10, 18)
 def get(txn: ReadTransaction, key: bytes, revision: int | None = None) -> Record | None:
     """Return the record of `key`, the newest or that at `revision`. Raises Compacted, or InvalidRequest for a future
     revision."""
-    if len(key) > KEY_BYTES_MAX and cannot_exist(txn, key):
+    if len(key) > KEY_BYTES_MAX and is_key_too_long(txn, key):
         if revision is not None:
             _check_revision(txn, revision)
         return None
@@ -105,7 +105,7 @@ def newest_rows(txn: ReadTransaction, keys: Iterable[bytes], bytes_max: int) -> 
     rows: list[bytes | None] = []
     size = 0
     for key in keys:
-        row = None if cannot_exist(txn, key) else txn.get("kv", table_key(key))
+        row = None if is_key_too_long(txn, key) else txn.get("kv", table_key(key))
         rows.append(row)
         size += len(row or b"")
         if size >= bytes_max:
@@ -162,8 +162,8 @@ def _decode_page(
     page = []
     unpack, head_bytes = RECORD_HEAD.unpack_from, RECORD_HEAD.size
     for tkey, row in rows:
-        form, flags, create, mod, version, lease, _sub = unpack(row)
-        if form == FORMAT and not flags:
+        format_version, flags, create, mod, version, lease, _sub = unpack(row)
+        if format_version == FORMAT and not flags:
             value = b"" if keys_only else row[head_bytes:]
             record = new(Record, (create, mod, version, lease, value, None))
         else:
@@ -285,7 +285,7 @@ def _record_written_by(get_row: Get, key: bytes, revision: int, sub: int) -> Rec
     elif (row := get_row("kv", table_key(key))) is None or change_that_made(row) != (revision, sub):
         row = _replaced_later(get_row, key, revision, sub)
     if row is None or change_that_made(row) != (revision, sub):
-        raise StorageDamaged(f"the store contradicts itself: the record of change {revision}.{sub} is missing")
+        raise StorageDamaged(f"the store is inconsistent: the record of change {revision}.{sub} is missing")
     return decode_record(row)
 
 
@@ -340,7 +340,7 @@ def _row_at(txn: ReadTransaction, tkey: bytes, newest: bytes | None, revision: i
     while at[0] > revision and at[0] > compacted:
         change_row = txn.get("changes", change_key(*at))
         if change_row is None:
-            raise StorageDamaged(f"the store contradicts itself: change {at[0]}.{at[1]} is missing")
+            raise StorageDamaged(f"the store is inconsistent: change {at[0]}.{at[1]} is missing")
         change = decode_change(change_row)
         row = change.preimage
         at = change.prev

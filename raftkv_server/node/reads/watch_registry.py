@@ -201,7 +201,7 @@ class WatchRegistry:
                     self.raise_floor(changes[-1][0])
                 self._record_changes(spans, pages)
         except Exception:
-            _logger.exception("changes were not passed to watches, which read them from storage instead")
+            _logger.exception("failed to push changes to watches; they read them from storage instead")
             self._mark_all_changed(after, self._applied())
 
     def _match_changes(self, changes: Sequence[tuple[int, bytes]]) -> dict[KeyRange, list[int]] | None:
@@ -258,13 +258,13 @@ class WatchRegistry:
 
     # ---------------------------------------------------------------- after a commit
 
-    def shown(self, revision: int, compacted: int = 0, *, is_other_store: bool = False) -> None:
+    def notify_visible(self, revision: int, compacted: int = 0, *, is_store_replaced: bool = False) -> None:
         """Notify watchers that `revision` is visible in storage.
 
         If the store was replaced, any key may have changed.
         """
         before, self._visible_revision = self._visible_revision, revision
-        if is_other_store:
+        if is_store_replaced:
             self._mark_all_changed(before, revision)
         for watcher, subscriber in list(self._subscribers.items()):
             if subscriber.due or subscriber.reported < max(subscriber.awaited, compacted):
@@ -277,7 +277,7 @@ class WatchRegistry:
         try:
             watcher.changed(self._visible_revision, spans)
         except Exception:
-            _logger.exception("changes were not reported to watches; trying again")
+            _logger.exception("failed to notify watches of changes, retrying")
             for span in spans:
                 subscriber.due.add(span)
             self._notify_all_later()

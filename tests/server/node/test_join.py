@@ -161,7 +161,7 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
         asked = len(member.requests)
         logger.lines.clear()
         async with started(config):
-            assert not logger.said("asking a member to be let in")
+            assert not logger.said("requesting to join the cluster")
         assert len(member.requests) == asked
         await member.close()
 
@@ -323,7 +323,7 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
         config = joining(config_of(tmp_path), await member.start())
         config.consensus.name, config.node.bootstrap, config.node.auto_join = "pysyncobj", False, True
         with DataDirectory.open(config, environ={}) as data:
-            data.ask_to_begin()
+            data.request_bootstrap()
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             starting = asyncio.ensure_future(node.start(listening.set))
             await until(lambda: member.requests)
@@ -370,13 +370,13 @@ def test_a_begin_during_the_start_is_kept(
         with DataDirectory.open(config, environ={}) as data:
 
             async def look_too_early(_parts: ConsensusParts) -> None:
-                data.ask_to_begin()
+                data.request_bootstrap()
 
             monkeypatch.setattr(ConsensusParts, "bootstrap_if_configured", look_too_early)
             node = NodeRuntime(config, Registry.discover(), data, logger=logger)
             await node.start()
             await node.stop()
-            assert data.beginning_file.exists()
+            assert data.bootstrap_request_file.exists()
 
     run(work())
 
@@ -406,7 +406,7 @@ def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Pa
         config = joining(config_of(tmp_path), address)
         with DataDirectory.open(config, environ={}) as data:
             asking = asyncio.ensure_future(Joiner(config, data, logger).run())
-            await until(lambda: logger.said("not let in yet"))
+            await until(lambda: logger.said("join request failed"))
             asking.cancel()
             await asyncio.gather(asking, return_exceptions=True)
 

@@ -367,12 +367,12 @@ def test_a_worker_reads_shared_storage_itself(
             assert len(opened) == 1
             assert len((await store.history(b"a")).versions) == 20
             monkeypatch.setattr(type(storage), "generation", storage.generation + 1)
-            node.parts.server.show(*node.parts.machine.visible, storage.generation)
+            node.parts.server.publish_visible(*node.parts.machine.visible, storage.generation)
             await store.propose(commands.put(b"a", b"19"))
             assert opened[0].closed
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 2
-            store._client.on_other_store()
+            store._client.on_store_replaced()
             assert (await store.get(b"a"))[0].value == b"19"
             assert len(opened) == 3, "also when something was read just before"
             await store.get_many([])  # waits for a commit, after which a lone node needs no barrier
@@ -622,7 +622,7 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
                         store.leases(level="stale"),
                         store.changes(0),
                     ):
-                        with pytest.raises(Unavailable, match="ask another node") as failed:
+                        with pytest.raises(Unavailable, match="use another node") as failed:
                             await read
                         assert (failed.value.code, failed.value.retryable) == ("no_data", True)
             finally:
@@ -658,7 +658,7 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
             node.parts.reads.lag_monitor._in_step = lacks != "its report"
             try:
                 for store in stores:
-                    with pytest.raises(Unavailable, match="ask another node"):
+                    with pytest.raises(Unavailable, match="use another node"):
                         await store.get(b"new", level="stale")
                 node.parts.consensus.started = node.parts.reads.lag_monitor._in_step = True
                 for store in stores:
