@@ -32,7 +32,7 @@ from raftkv_server.process.python_build import this_python
 from raftkv_testing.ports import free_ports
 from tools.go.programs import ROOT, GoProgram, build
 
-FLOOR: Final = GoProgram("floor", ROOT / "plugins/consensus_sidecar_grpc/sidecar", "./cmd/floor")
+FLOOR: Final = GoProgram("floor", ROOT / "plugins/consensus_sidecar_grpc/sidecar", "./cmd/raft-bench")
 ENGINES: Final = ("pysyncobj", "sidecar")
 NAMES: Final = ("n1", "n2", "n3")
 KEYS: Final = 20

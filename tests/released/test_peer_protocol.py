@@ -1,7 +1,7 @@
 """Members of a cluster may run different releases for as long as an upgrade takes: what they say to each other stays
 as it was recorded. With the engine `pysyncobj`, a frame may get optional fields at its end; else the protocol gets
 another number, and its frames another file. With `sidecar`, messages may get new fields, and what is around them is
-in sidecar/internal/peers/released_test.go.
+in sidecar/internal/peers/release_compatibility_test.go.
 """
 
 from __future__ import annotations

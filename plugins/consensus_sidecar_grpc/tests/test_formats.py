@@ -12,12 +12,12 @@ from raftkv_core.limits import FORMATS_REPORTED
 from tests.etcd.gateway import Gateway, text
 from tests.support.cluster import EtcdNode
 
-SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "entries.go"
+SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "validation.go"
 
 
 def test_the_program_accepts_the_newest_format() -> None:
     """Otherwise the newest commands work with every engine but this one."""
-    assert re.findall(r"FormatMost += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
+    assert re.findall(r"FormatMax += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
 
 
 @pytest.mark.long

@@ -103,18 +103,18 @@ func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 		unread := leader.node.Unread()
 		read := make(chan *pb.ReadIndexResponse, 1)
 		go func() {
-			answer, err := leader.node.ReadIndex(leader.ctx, &pb.ReadIndexRequest{TimeoutMs: 20_000})
+			response, err := leader.node.ReadIndex(leader.ctx, &pb.ReadIndexRequest{TimeoutMs: 20_000})
 			if err != nil {
-				answer = &pb.ReadIndexResponse{Reason: err.Error()}
+				response = &pb.ReadIndexResponse{Reason: err.Error()}
 			}
-			read <- answer
+			read <- response
 		}()
 		waitUntil(t, func() bool { return leader.node.Unread() > unread })
 		if err := leader.command.Process.Signal(syscall.SIGCONT); err != nil {
 			t.Fatal(err)
 		}
-		if answer := <-read; answer.GetIndex() < index {
-			t.Fatalf("round %d: %v, and %d had been committed", round, answer, index)
+		if response := <-read; response.GetIndex() < index {
+			t.Fatalf("round %d: %v, and %d had been committed", round, response, index)
 		}
 	}
 }
@@ -158,23 +158,23 @@ func TestTransferToOneThatStandsStill(t *testing.T) {
 	transfer := &pb.ChangeRequest_Transfer{Transfer: still.line["node_id"].(string)}
 	changed := make(chan *pb.ChangeResponse, 1)
 	go func() {
-		answer, _ := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: transfer, TimeoutMs: 6_000})
-		changed <- answer
+		response, _ := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: transfer, TimeoutMs: 6_000})
+		changed <- response
 	}()
-	for answered := false; !answered; time.Sleep(100 * time.Millisecond) {
+	for responded := false; !responded; time.Sleep(100 * time.Millisecond) {
 		leader.submit("meanwhile")
 		select {
-		case answer := <-changed:
-			if answered = true; answer.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED ||
-				!strings.Contains(answer.GetReason(), " does not answer)") {
-				t.Fatal(answer, leader.said())
+		case response := <-changed:
+			if responded = true; response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED ||
+				!strings.Contains(response.GetReason(), " does not answer)") {
+				t.Fatal(response, leader.said())
 			}
 		default:
 		}
 	}
-	answer, err := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: &pb.ChangeRequest_Transfer{}, TimeoutMs: 10_000})
-	if err != nil || answer.GetOutcome() != pb.Outcome_OUTCOME_DONE || leads(t, rest[:1]) != rest[0] {
-		t.Fatal(answer, err, leader.said())
+	response, err := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: &pb.ChangeRequest_Transfer{}, TimeoutMs: 10_000})
+	if err != nil || response.GetOutcome() != pb.Outcome_OUTCOME_DONE || leads(t, rest[:1]) != rest[0] {
+		t.Fatal(response, err, leader.said())
 	}
 }
 

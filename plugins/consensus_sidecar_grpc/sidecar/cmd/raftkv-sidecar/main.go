@@ -38,8 +38,8 @@ import (
 // version of the distribution, set by the build.
 var version = "unknown"
 
-// answerTime is the time for the response to Stop to reach the node.
-const answerTime = 2 * time.Second
+// stopGracePeriod is the time for the response to Stop to reach the node.
+const stopGracePeriod = 2 * time.Second
 
 func main() {
 	if len(os.Args) != 2 {
@@ -49,7 +49,7 @@ func main() {
 	case "run":
 		run()
 	case "try":
-		try()
+		dryRun()
 	case "version":
 		_ = json.NewEncoder(os.Stdout).Encode(map[string]any{
 			"version": version, "protocol": config.Protocol, "built_with": builtWith(),
@@ -76,14 +76,14 @@ func builtWith() string {
 	return runtime.Version() + raft
 }
 
-// process exits with the statuses of docs-boundary.md.
-type process struct {
+// exiter exits with the statuses of docs-boundary.md.
+type exiter struct {
 	logger *slog.Logger
 	once   sync.Once
 }
 
 // Fatal logs the reason and exits the process. Further callers block until it has exited.
-func (p *process) Fatal(code int, reason string) {
+func (p *exiter) Fatal(code int, reason string) {
 	p.once.Do(func() {
 		p.logger.Error(reason, "fatal", true, "status", code)
 		os.Exit(code)
@@ -92,7 +92,7 @@ func (p *process) Fatal(code int, reason string) {
 }
 
 func run() {
-	faults := &process{logger: report.New(os.Stderr, slog.LevelInfo)}
+	faults := &exiter{logger: report.New(os.Stderr, slog.LevelInfo)}
 	dieWithParent(faults)
 	node, err := net.FileConn(os.Stdin)
 	if err != nil {
@@ -113,17 +113,17 @@ func run() {
 	serve(settings, frames.New(node, input), faults)
 }
 
-// listen serves the node's frames. The sidecar exits when the socket closes.
-func listen(wire *frames.Wire, answer frames.Handler, faults *process) {
-	err := wire.Serve(answer)
-	if errors.Is(err, frames.ErrNoFrame) {
+// serveFrames serves the node's frames. The sidecar exits when the socket closes.
+func serveFrames(socket *frames.Socket, response frames.Handler, faults *exiter) {
+	err := socket.Serve(response)
+	if errors.Is(err, frames.ErrInvalidFrame) {
 		faults.Fatal(report.ExitNode, fmt.Sprintf("the node: %v", err))
 	}
-	faults.once.Do(func() { os.Exit(report.ExitAsked) })
+	faults.once.Do(func() { os.Exit(report.ExitOK) })
 }
 
 // dieWithParent makes the kernel kill this process when the node dies, even if this process is suspended.
-func dieWithParent(faults *process) {
+func dieWithParent(faults *exiter) {
 	// The setting belongs to a thread, and the main thread lives as long as the process.
 	runtime.LockOSThread()
 	if err := unix.Prctl(unix.PR_SET_PDEATHSIG, uintptr(unix.SIGKILL), 0, 0, 0); err != nil {
@@ -131,30 +131,30 @@ func dieWithParent(faults *process) {
 	}
 }
 
-func serve(settings *config.Config, wire *frames.Wire, faults *process) {
+func serve(settings *config.Config, socket *frames.Socket, faults *exiter) {
 	var member *engine.Engine
 	opened := make(chan struct{})
-	go listen(wire, func(kind pb.Frame, message []byte) (proto.Message, error) {
+	go serveFrames(socket, func(kind pb.Frame, message []byte) (proto.Message, error) {
 		<-opened
-		return service.Answer(member, kind, message)
+		return service.HandleFrame(member, kind, message)
 	}, faults)
 	go func() {
 		// Both calls take the engine's locks, so a deadlock stops the heartbeat.
-		if err := heartbeat.Run(func() { <-opened; member.Standing(); member.Members() }); err != nil {
+		if err := heartbeat.Run(func() { <-opened; member.BasicStatus(); member.Members() }); err != nil {
 			faults.logger.Warn("nobody will notice if this process hangs", "error", err.Error())
 		}
 	}()
-	member, err := engine.Open(settings, wire, faults.logger, faults)
+	member, err := engine.Open(settings, socket, faults.logger, faults)
 	if err != nil {
-		faults.Fatal(statusOf(err), err.Error())
+		faults.Fatal(exitStatusOf(err), err.Error())
 	}
 	close(opened)
 	listener, err := service.Listen(settings.SidecarAddress)
 	if err != nil {
-		faults.Fatal(statusOf(err), fmt.Sprintf("sidecar_address: %v", err))
+		faults.Fatal(exitStatusOf(err), fmt.Sprintf("sidecar_address: %v", err))
 	}
 	stop := make(chan struct{}, 1)
-	server := service.New(member, settings.Session, service.About{Version: version, BuiltWith: builtWith()},
+	server := service.New(member, settings.Session, service.BuildInfo{Version: version, BuiltWith: builtWith()},
 		func() { stop <- struct{}{} })
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGTERM)
@@ -165,17 +165,17 @@ func serve(settings *config.Config, wire *frames.Wire, faults *process) {
 		case <-signals:
 			member.Stop(false, 0)
 		}
-		time.AfterFunc(answerTime, server.Stop)
+		time.AfterFunc(stopGracePeriod, server.Stop)
 		server.GracefulStop()
 	}()
 	if err := server.Serve(listener); err != nil {
 		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("sidecar_address: %v", err))
 	}
-	faults.once.Do(func() { os.Exit(report.ExitAsked) })
+	faults.once.Do(func() { os.Exit(report.ExitOK) })
 }
 
-// statusOf returns the exit status for an error during the start.
-func statusOf(err error) int {
+// exitStatusOf returns the exit status for an error during the start.
+func exitStatusOf(err error) int {
 	var path *os.PathError
 	var network *net.OpError
 	switch {
@@ -184,10 +184,10 @@ func statusOf(err error) int {
 	case errors.As(err, &network):
 		return report.ExitAddress
 	case errors.Is(err, engine.ErrRefused):
-		return report.ExitMisfit
+		return report.ExitMismatch
 	case errors.As(err, &path), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EIO),
-		errors.Is(err, engine.ErrTaken):
+		errors.Is(err, engine.ErrDirectoryLocked):
 		return report.ExitDisk
 	}
-	return report.ExitMisfit
+	return report.ExitMismatch
 }

@@ -167,12 +167,12 @@ func (l *life) submit(text string) *pb.Position {
 	l.t.Helper()
 	request := &pb.SubmitRequest{Entries: [][]byte{testnode.Entry(text)}, TimeoutMs: 20_000}
 	for deadline := time.Now().Add(patience); ; time.Sleep(10 * time.Millisecond) {
-		answer, err := l.node.Submit(l.ctx, request)
+		response, err := l.node.Submit(l.ctx, request)
 		switch {
-		case err == nil && answer.GetResults()[0].GetOutcome() == pb.Outcome_OUTCOME_DONE:
-			return answer.GetResults()[0].GetPosition()
-		case err != nil || !answer.GetResults()[0].GetRetryable() || time.Now().After(deadline):
-			l.t.Fatal(answer, err, l.said())
+		case err == nil && response.GetResults()[0].GetOutcome() == pb.Outcome_OUTCOME_DONE:
+			return response.GetResults()[0].GetPosition()
+		case err != nil || !response.GetResults()[0].GetRetryable() || time.Now().After(deadline):
+			l.t.Fatal(response, err, l.said())
 		}
 	}
 }
@@ -234,7 +234,7 @@ func TestStop(t *testing.T) {
 	if _, err := l.client.Stop(l.ctx, &pb.StopRequest{Transfer: true, TimeoutMs: 5_000}); err != nil {
 		t.Fatal(err)
 	}
-	if code := l.ended(); code != report.ExitAsked {
+	if code := l.ended(); code != report.ExitOK {
 		t.Fatal(code, l.said())
 	}
 }
@@ -262,7 +262,7 @@ func TestStopWhileWatched(t *testing.T) {
 	if last := <-watched; last != pb.Role_ROLE_STOPPED {
 		t.Fatal(last)
 	}
-	if code := l.ended(); code != report.ExitAsked {
+	if code := l.ended(); code != report.ExitOK {
 		t.Fatal(code, l.said())
 	}
 }
@@ -284,7 +284,7 @@ func TestStopWhileSomebodyIsSilent(t *testing.T) {
 	if _, err := l.client.Stop(l.ctx, &pb.StopRequest{TimeoutMs: 5_000}); err != nil {
 		t.Fatal(err)
 	}
-	if code := l.ended(); code != report.ExitAsked {
+	if code := l.ended(); code != report.ExitOK {
 		t.Fatal(code, l.said())
 	}
 }
@@ -302,7 +302,7 @@ func TestEndOfNode(t *testing.T) {
 			if err := end(l); err != nil {
 				t.Fatal(err)
 			}
-			if code := l.ended(); code != report.ExitAsked {
+			if code := l.ended(); code != report.ExitOK {
 				t.Fatal(code, l.said())
 			}
 		})
@@ -409,7 +409,7 @@ func TestMissingSegment(t *testing.T) {
 		t.Fatal(err)
 	}
 	l = run(t, node, line)
-	if code := l.ended(); code != report.ExitMisfit || !strings.Contains(l.said(), "replace the node") {
+	if code := l.ended(); code != report.ExitMismatch || !strings.Contains(l.said(), "replace the node") {
 		t.Fatal(code, l.said())
 	}
 }
@@ -495,13 +495,13 @@ func TestSessionAndPropose(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	answer, err := l.client.Propose(plain, &pb.Command{Op: "SET", Key: "k", Value: "v"})
-	if err != nil || !answer.GetSuccess() {
-		t.Fatal(answer, err)
+	response, err := l.client.Propose(plain, &pb.Command{Op: "SET", Key: "k", Value: "v"})
+	if err != nil || !response.GetSuccess() {
+		t.Fatal(response, err)
 	}
-	answer, err = l.client.Propose(plain, &pb.Command{Op: "JUMP"})
-	if err != nil || answer.GetSuccess() || answer.GetError() != "not_applied: no such op" {
-		t.Fatal(answer, err)
+	response, err = l.client.Propose(plain, &pb.Command{Op: "JUMP"})
+	if err != nil || response.GetSuccess() || response.GetError() != "not_applied: no such op" {
+		t.Fatal(response, err)
 	}
 }
 

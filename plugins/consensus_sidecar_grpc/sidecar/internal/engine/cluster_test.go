@@ -141,12 +141,12 @@ func (m *member) mustChange(change *pb.ChangeRequest) {
 	m.t.Helper()
 	deadline := time.Now().Add(patience)
 	for try := 0; ; try++ {
-		answer := m.change(change)
-		if answer.GetOutcome() == pb.Outcome_OUTCOME_DONE || try > 0 && answer.GetCode() == "no_such_member" {
+		response := m.change(change)
+		if response.GetOutcome() == pb.Outcome_OUTCOME_DONE || try > 0 && response.GetCode() == "no_such_member" {
 			return
 		}
-		if answer.GetCode() != "" || time.Now().After(deadline) {
-			m.t.Fatalf("%v: %v", change, answer)
+		if response.GetCode() != "" || time.Now().After(deadline) {
+			m.t.Fatalf("%v: %v", change, response)
 		}
 		time.Sleep(10 * time.Millisecond)
 	}
@@ -206,7 +206,7 @@ func (c *cluster) bootstrap(m *member) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	if first, err := m.engine.Ask(ctx, c.wanted()); err != nil || !first {
+	if first, err := m.engine.CheckBeforeBootstrap(ctx, c.wanted()); err != nil || !first {
 		c.t.Fatal(first, err)
 	}
 	if err := m.engine.Bootstrap(c.wanted(), &pb.Position{}); err != nil {
@@ -289,7 +289,7 @@ func install(t *testing.T, m *member) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := file.Change(func(r *state.Remembered) { r.Installing = true }); err != nil {
+	if err := file.Update(func(r *state.Data) { r.Installing = true }); err != nil {
 		t.Fatal(err)
 	}
 }

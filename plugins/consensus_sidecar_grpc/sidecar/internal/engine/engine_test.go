@@ -76,12 +76,12 @@ func TestReadIndex(t *testing.T) {
 		written := m.mustSubmit(fmt.Sprint("w", i))[0].GetIndex()
 		waitFor(t, "its own write", func() bool { return m.has(fmt.Sprint("w", i)) })
 		for _, reader := range c.members {
-			answer := reader.engine.ReadIndex(context.Background(), timeoutMS)
-			if answer.GetIndex() < written {
-				t.Fatalf("%v is below %d", answer, written)
+			response := reader.engine.ReadIndex(context.Background(), timeoutMS)
+			if response.GetIndex() < written {
+				t.Fatalf("%v is below %d", response, written)
 			}
 			waitFor(t, "the index to be applied", func() bool {
-				return reader.node.State().GetApplied().GetIndex() >= answer.GetIndex()
+				return reader.node.State().GetApplied().GetIndex() >= response.GetIndex()
 			})
 		}
 	}
@@ -96,7 +96,7 @@ func TestQuestionOfAVoterConfirmsTheLeader(t *testing.T) {
 	var term uint64
 	waitFor(t, "a read without a round", func() bool {
 		leader = c.leader()
-		follower, term = c.others(leader)[0], leader.engine.Standing().GetTerm()
+		follower, term = c.others(leader)[0], leader.engine.BasicStatus().GetTerm()
 		return leader.engine.IsConfirmedBy(follower.config.NodeID, term)
 	})
 	for name, isConfirmed := range map[string]bool{
@@ -120,12 +120,12 @@ func TestReadAfterElection(t *testing.T) {
 	first.stop()
 	rest := c.others(first)
 	for _, m := range rest {
-		answer := m.engine.ReadIndex(context.Background(), timeoutMS)
-		if answer.GetIndex() == 0 {
-			t.Fatal(answer)
+		response := m.engine.ReadIndex(context.Background(), timeoutMS)
+		if response.GetIndex() == 0 {
+			t.Fatal(response)
 		}
 		waitFor(t, "the index to be applied", func() bool {
-			return m.node.State().GetApplied().GetIndex() >= answer.GetIndex()
+			return m.node.State().GetApplied().GetIndex() >= response.GetIndex()
 		})
 	}
 }
@@ -135,9 +135,9 @@ func TestStatusOfFollowers(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for _, m := range c.members {
-		waitFor(t, "the members", func() bool { return len(m.engine.Standing().GetMembership().GetMembers()) == 3 })
+		waitFor(t, "the members", func() bool { return len(m.engine.BasicStatus().GetMembership().GetMembers()) == 3 })
 		waitFor(t, "the leader's term", func() bool {
-			return m.engine.Standing().GetTerm() == c.leader().engine.Standing().GetTerm()
+			return m.engine.BasicStatus().GetTerm() == c.leader().engine.BasicStatus().GetTerm()
 		})
 	}
 }
@@ -151,8 +151,8 @@ func TestNoMajority(t *testing.T) {
 	for _, m := range c.others(leader) {
 		m.stop()
 	}
-	if answer := leader.engine.ReadIndex(context.Background(), 1_000); answer.GetIndex() != 0 || answer.GetReason() == "" {
-		t.Fatal(answer)
+	if response := leader.engine.ReadIndex(context.Background(), 1_000); response.GetIndex() != 0 || response.GetReason() == "" {
+		t.Fatal(response)
 	}
 	waitFor(t, "it to step down", func() bool { return leader.engine.Status().GetRole() != pb.Role_ROLE_LEADER })
 	request := &pb.SubmitRequest{Entries: [][]byte{testnode.Entry("lost")}, TimeoutMs: 500}

@@ -11,10 +11,10 @@ import (
 	"raftkv/sidecar/internal/peers"
 )
 
-// HasDistant reports whether a peer's measured round trip is long enough for pipelined replication.
+// HasDistantVoter reports whether a peer's measured round trip is long enough for pipelined replication.
 func (e *Engine) HasDistant() bool {
-	running, err := e.now()
-	return err == nil && running.transport.HasDistant(3*time.Millisecond)
+	running, err := e.requireRunning()
+	return err == nil && running.transport.HasDistantVoter(3*time.Millisecond)
 }
 
 // IsConfirmedBy reports whether this member would serve the asker's read-index request without a heartbeat round.
@@ -26,12 +26,12 @@ func (e *Engine) IsConfirmedBy(asker string, term uint64) bool {
 // AreMajority exports areMajority for tests.
 var AreMajority = areMajority
 
-// KeepUpWait exports keepUpWait for tests.
-var KeepUpWait = keepUpWait
+// KeepUpWait exports transfereeWait for tests.
+var KeepUpWait = transfereeWait
 
 // Promote makes a member a voter without contacting it, as if it had stopped right after it caught up.
 func (e *Engine) Promote(member peers.Address) error {
-	running, err := e.now()
+	running, err := e.requireRunning()
 	if err != nil {
 		return err
 	}
@@ -39,15 +39,15 @@ func (e *Engine) Promote(member peers.Address) error {
 }
 
 // ProbeAll runs one round of probes, which also closes the connections that are no longer needed.
-func (e *Engine) ProbeAll() { e.probeAll(e.ctx, listWait) }
+func (e *Engine) ProbeAll() { e.probeAll(e.ctx, listTimeout) }
 
 // ConnectToLeader returns the connection over which this member forwards requests.
 func (e *Engine) ConnectToLeader() (peerpb.PeerClient, error) {
-	_, found, err := e.leader(e.ctx)
+	_, found, err := e.waitForLeader(e.ctx)
 	if err != nil {
 		return nil, err
 	}
-	return e.calls.Ready(e.ctx, found.address)
+	return e.clients.WaitReady(e.ctx, found.address)
 }
 
 // WrapDisk puts a wrapper between the log store and its disk. Call it right after Open.

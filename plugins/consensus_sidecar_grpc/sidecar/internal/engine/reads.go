@@ -24,17 +24,17 @@ type reads struct {
 	wake   chan struct{}
 }
 
-// lane runs one quorum round at a time. Several lanes let rounds overlap.
-type lane struct {
-	engine *Engine
-	quorum quorum
-	mu     sync.Mutex
-	asked  map[raft.ServerID]*question // members with a request in flight, and the next request for each
+// roundRunner runs one quorum round at a time. Several runners let rounds overlap.
+type roundRunner struct {
+	engine  *Engine
+	quorum  quorum
+	mu      sync.Mutex
+	pending map[raft.ServerID]*confirmRequest // members with a request in flight, and the next request for each
 }
 
-type question struct {
-	term    uint64
-	answers chan<- confirmation
+type confirmRequest struct {
+	term      uint64
+	responses chan<- confirmation
 }
 
 type round struct {
@@ -47,23 +47,23 @@ func newReads(e *Engine) *reads {
 	return &reads{engine: e, wake: make(chan struct{}, 1)}
 }
 
-const readAgain = 20 * time.Millisecond
+const pollInterval = 20 * time.Millisecond
 
 // ReadIndex returns an index that a linearizable read must see. The request has no side effects, so it is retried
 // until the timeout.
 func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexResponse {
-	ctx, cancel := within(ctx, timeoutMS)
+	ctx, cancel := withTimeoutMS(ctx, timeoutMS)
 	defer cancel()
 	for {
-		running, found, err := e.leader(ctx)
+		running, found, err := e.waitForLeader(ctx)
 		index := uint64(0)
 		switch {
 		case err != nil:
 			return &pb.ReadIndexResponse{Reason: err.Error()}
-		case found.mine:
-			index, err = e.reads.lead(ctx)
+		case found.isLocal:
+			index, err = e.reads.joinRound(ctx)
 		default:
-			index, err = e.askIndex(ctx, running, found)
+			index, err = e.requestReadIndex(ctx, running, found)
 		}
 		if err == nil {
 			return &pb.ReadIndexResponse{Index: index}
@@ -73,40 +73,40 @@ func (e *Engine) ReadIndex(ctx context.Context, timeoutMS uint64) *pb.ReadIndexR
 			return &pb.ReadIndexResponse{Reason: err.Error()}
 		case <-e.ctx.Done():
 			return &pb.ReadIndexResponse{Reason: "the node is stopped"}
-		case <-time.After(readAgain):
+		case <-time.After(pollInterval):
 		}
 	}
 }
 
-func (e *Engine) askIndex(ctx context.Context, running *running, found leadership) (uint64, error) {
+func (e *Engine) requestReadIndex(ctx context.Context, running *running, found leadership) (uint64, error) {
 	leader := found.address
-	peer, err := e.calls.Peer(leader)
+	peer, err := e.clients.Peer(leader)
 	if err != nil {
 		return 0, err
 	}
 	asked, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
-	asked, stop := e.untilReplaced(asked, leader, 0)
+	asked, stop := e.untilLeaderChanges(asked, leader, 0)
 	defer stop()
-	request := &pb.ReadIndexRequest{TimeoutMs: uint64(left(asked).Milliseconds())}
+	request := &pb.ReadIndexRequest{TimeoutMs: uint64(timeLeft(asked).Milliseconds())}
 	if running.transport.CheckVote() == nil {
 		request.Asker, request.AskerTerm = string(e.me), found.term
 	}
-	answer, err := peer.ReadIndex(asked, request)
+	response, err := peer.ReadIndex(asked, request)
 	if err != nil {
 		return 0, unavailable("the leader, %s, did not answer: %v", leader.NodeID, err)
 	}
-	if answer.GetReason() != "" {
-		return 0, unavailable("%s: %s", leader.NodeID, answer.GetReason())
+	if response.GetReason() != "" {
+		return 0, unavailable("%s: %s", leader.NodeID, response.GetReason())
 	}
-	return answer.GetIndex(), nil
+	return response.GetIndex(), nil
 }
 
 // confirmedByAsker returns the index without a round, if this leader and the requesting member are a majority. Both
 // were still in this term after the read had begun, so no later leader had been elected by then.
 func (r *reads) confirmedByAsker(request *pb.ReadIndexRequest) (uint64, bool) {
 	e, term := r.engine, request.GetAskerTerm()
-	running, err := e.now()
+	running, err := e.requireRunning()
 	if err != nil {
 		return 0, false
 	}
@@ -126,15 +126,15 @@ func areMajority(voters []raft.Server, members ...raft.ServerID) bool {
 	return 2*count > len(voters)
 }
 
-// lead joins the next quorum round on the leader, and returns its read index.
-func (r *reads) lead(ctx context.Context) (uint64, error) {
+// joinRound joins the next quorum round on the leader, and returns its read index.
+func (r *reads) joinRound(ctx context.Context) (uint64, error) {
 	r.mu.Lock()
 	if r.next == nil {
 		r.next = &round{done: make(chan struct{})}
 	}
 	joined := r.next
 	r.mu.Unlock()
-	poke(r.wake)
+	notify(r.wake)
 	select {
 	case <-joined.done:
 		return joined.index, joined.err
@@ -143,46 +143,48 @@ func (r *reads) lead(ctx context.Context) (uint64, error) {
 	}
 }
 
-// overlapTrip is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
-const overlapTrip = time.Millisecond
+// overlapRTT is the round trip from which rounds overlap. They sync nothing, so that pays sooner than a pipeline.
+const overlapRTT = time.Millisecond
 
 // run decides rounds until the context is done. With distant members, a round starts while others await responses.
 func (r *reads) run(ctx context.Context, running *running) {
-	newLane := func() *lane { return &lane{engine: r.engine, asked: map[raft.ServerID]*question{}} }
-	own, spare := newLane(), make(chan *lane, peers.QuestionsMax)
+	newRunner := func() *roundRunner {
+		return &roundRunner{engine: r.engine, pending: map[raft.ServerID]*confirmRequest{}}
+	}
+	own, spare := newRunner(), make(chan *roundRunner, peers.ConfirmsMax)
 	for range cap(spare) {
-		spare <- newLane()
+		spare <- newRunner()
 	}
 	for {
 		select {
 		case <-ctx.Done():
-			r.take().end(0, unavailable("the node is stopped"))
+			r.takeRound().finish(0, unavailable("the node is stopped"))
 			for range cap(spare) {
 				<-spare
 			}
 			return
 		case <-r.wake:
 		}
-		if !running.transport.HasDistant(overlapTrip) {
-			own.serve(ctx, running, r.take())
+		if !running.transport.HasDistantVoter(overlapRTT) {
+			own.serve(ctx, running, r.takeRound())
 			continue
 		}
 		free := <-spare
 		go func() {
-			free.serve(ctx, running, r.take())
+			free.serve(ctx, running, r.takeRound())
 			spare <- free
 		}()
 	}
 }
 
-func (l *lane) serve(ctx context.Context, running *running, begun *round) {
+func (r *roundRunner) serve(ctx context.Context, running *running, begun *round) {
 	if begun != nil {
-		l.engine.counters.readRounds.Add(1)
-		begun.end(l.decide(ctx, running))
+		r.engine.counters.readRounds.Add(1)
+		begun.finish(r.readIndex(ctx, running))
 	}
 }
 
-func (r *reads) take() *round {
+func (r *reads) takeRound() *round {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	begun := r.next
@@ -190,25 +192,25 @@ func (r *reads) take() *round {
 	return begun
 }
 
-func (r *round) end(index uint64, err error) {
+func (r *round) finish(index uint64, err error) {
 	if r != nil {
 		r.index, r.err = index, err
 		close(r.done)
 	}
 }
 
-// decide returns a commit index that was current at some moment after the call.
-func (l *lane) decide(ctx context.Context, running *running) (uint64, error) {
-	e, raftNode := l.engine, running.raft
+// readIndex returns a commit index that was current at some moment after the call.
+func (r *roundRunner) readIndex(ctx context.Context, running *running) (uint64, error) {
+	e, raftNode := r.engine, running.raft
 	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.PeerTimeoutMS))
 	defer cancel()
 	term := raftNode.CurrentTerm()
 	leads := func() bool { return raftNode.State() == raft.Leader && raftNode.CurrentTerm() == term }
-	index, err := l.committed(ctx, raftNode, term, leads)
+	index, err := r.waitCommitInTerm(ctx, raftNode, term, leads)
 	if err != nil {
 		return 0, err
 	}
-	if err := l.confirm(ctx, running, term); err != nil {
+	if err := r.confirm(ctx, running, term); err != nil {
 		return 0, err
 	}
 	if !leads() {
@@ -217,12 +219,12 @@ func (l *lane) decide(ctx context.Context, running *running) (uint64, error) {
 	return index, nil
 }
 
-// committed returns the commit index once an entry of this term is committed; before that, a new leader's may be too
+// waitCommitInTerm returns the commit index once an entry of this term is committed; before that, a new leader's may be too
 // low.
-func (l *lane) committed(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
+func (r *roundRunner) waitCommitInTerm(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
 	for leads() {
 		index := raftNode.CommitIndex()
-		if l.engine.termAt(index) == term {
+		if r.engine.termAt(index) == term {
 			return index, nil
 		}
 		select {
@@ -231,40 +233,40 @@ func (l *lane) committed(ctx context.Context, raftNode *raft.Raft, term uint64, 
 		case <-time.After(time.Millisecond):
 		}
 	}
-	return 0, unavailable("%s leads no more", l.engine.config.NodeID)
+	return 0, unavailable("%s leads no more", r.engine.config.NodeID)
 }
 
 // confirm checks with a majority that it had not moved to a higher term when it was asked.
-func (l *lane) confirm(ctx context.Context, running *running, term uint64) error {
-	ask := func(member raft.Server, answers chan<- confirmation) {
-		l.ask(running.transport, member, &question{term, answers})
+func (r *roundRunner) confirm(ctx context.Context, running *running, term uint64) error {
+	ask := func(member raft.Server, responses chan<- confirmation) {
+		r.sendConfirm(running.transport, member, &confirmRequest{term, responses})
 	}
-	if !l.quorum.confirm(ctx, voters(running.raft), l.engine.me, ask) {
+	if !r.quorum.confirm(ctx, voters(running.raft), r.engine.me, ask) {
 		return unavailable("no majority answers the leader; retry")
 	}
 	return nil
 }
 
-// ask sends a confirmation request to a member. While one is in flight, only the newest further request is kept.
-func (l *lane) ask(transport *peers.Transport, member raft.Server, next *question) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	_, open := l.asked[member.ID]
+// sendConfirm sends a confirmation request to a member. While one is in flight, only the newest further request is kept.
+func (r *roundRunner) sendConfirm(transport *peers.Transport, member raft.Server, next *confirmRequest) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_, open := r.pending[member.ID]
 	if open {
-		l.asked[member.ID] = next
+		r.pending[member.ID] = next
 		return
 	}
-	l.asked[member.ID] = nil
+	r.pending[member.ID] = nil
 	go func() {
 		for next != nil {
-			next.answers <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, next.term)}
-			l.mu.Lock()
-			next = l.asked[member.ID]
-			l.asked[member.ID] = nil
+			next.responses <- confirmation{member.ID, transport.Confirm(member.ID, member.Address, next.term)}
+			r.mu.Lock()
+			next = r.pending[member.ID]
+			r.pending[member.ID] = nil
 			if next == nil {
-				delete(l.asked, member.ID)
+				delete(r.pending, member.ID)
 			}
-			l.mu.Unlock()
+			r.mu.Unlock()
 		}
 	}()
 }

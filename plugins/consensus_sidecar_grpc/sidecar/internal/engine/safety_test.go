@@ -48,7 +48,7 @@ func TestLeaderServesNoReadBeforeItsFirstCommit(t *testing.T) {
 	if response := leader.engine.ReadIndex(context.Background(), 300); response.GetReason() == "" {
 		t.Error("its own read got the index", response.GetIndex())
 	}
-	if leader.engine.IsConfirmedBy("n2", leader.engine.Standing().GetTerm()) {
+	if leader.engine.IsConfirmedBy("n2", leader.engine.BasicStatus().GetTerm()) {
 		t.Error("a follower's read got an index")
 	}
 }
@@ -78,7 +78,7 @@ func TestStallOnAllMembersKeepsTheLeader(t *testing.T) {
 	}
 	term := leader.mustSubmit("stalls")[0].GetTerm()
 	time.Sleep(time.Second) // ten times NodePatienceMS; there is no event to wait for
-	if now := leader.engine.Standing().GetTerm(); now != term {
+	if now := leader.engine.BasicStatus().GetTerm(); now != term {
 		t.Fatal(term, now)
 	}
 }
@@ -92,7 +92,7 @@ func TestOneFasterVoterKeepsTheLeader(t *testing.T) {
 	defer c.others(leader)[0].node.Stall()()
 	term := leader.mustSubmit("stalls")[0].GetTerm()
 	time.Sleep(5 * time.Second) // several probes and NodePatienceMS; there is no event to wait for
-	if now := leader.engine.Standing().GetTerm(); now != term {
+	if now := leader.engine.BasicStatus().GetTerm(); now != term {
 		t.Fatal(term, now)
 	}
 }

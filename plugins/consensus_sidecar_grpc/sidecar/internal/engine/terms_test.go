@@ -24,11 +24,11 @@ type voice struct {
 func speakFor(t *testing.T, m *member) *voice {
 	t.Helper()
 	quiet := slog.New(slog.NewTextHandler(io.Discard, nil))
-	greeter, err := peers.NewGreeter(&m.config, stranger{})
+	handshaker, err := peers.NewHandshaker(&m.config, stranger{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	port, err := peers.Listen(&m.config, greeter, quiet)
+	port, err := peers.Listen(&m.config, handshaker, quiet)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -44,9 +44,9 @@ func speakFor(t *testing.T, m *member) *voice {
 func (v *voice) beat(to *member, term uint64) {
 	to.t.Helper()
 	request := &raft.AppendEntriesRequest{RPCHeader: v.header, Term: term, Leader: v.header.Addr}
-	var answer raft.AppendEntriesResponse
+	var response raft.AppendEntriesResponse
 	id, address := target(to)
-	if err := v.NetworkTransport.AppendEntries(id, address, request, &answer); err != nil {
+	if err := v.NetworkTransport.AppendEntries(id, address, request, &response); err != nil {
 		to.t.Fatal(err)
 	}
 }
@@ -61,8 +61,8 @@ func (v *voice) lead(follower *member, term uint64) {
 }
 
 func follows(m *member, leader string, term uint64) bool {
-	standing := m.engine.Standing()
-	return standing.GetRole() == pb.Role_ROLE_FOLLOWER && standing.GetLeader() == leader && standing.GetTerm() == term
+	raftState := m.engine.BasicStatus()
+	return raftState.GetRole() == pb.Role_ROLE_FOLLOWER && raftState.GetLeader() == leader && raftState.GetTerm() == term
 }
 
 func target(m *member) (raft.ServerID, raft.ServerAddress) {
@@ -119,7 +119,7 @@ func TestVotesThatComeLate(t *testing.T) {
 		}
 	}
 	voices[0].lead(m, term+1)
-	last := m.engine.Standing().GetLastIndex()
+	last := m.engine.BasicStatus().GetLastIndex()
 	close(vote)
 	for missed := false; !missed; { // it campaigns again after its heartbeat timeout
 		next := <-said
@@ -129,7 +129,7 @@ func TestVotesThatComeLate(t *testing.T) {
 		}
 		missed = request.Term > term // otherwise the request was sent before the votes
 	}
-	if now := m.engine.Standing().GetLastIndex(); now != last {
+	if now := m.engine.BasicStatus().GetLastIndex(); now != last {
 		t.Fatalf("entry %d was appended", now)
 	}
 }
@@ -154,7 +154,7 @@ func TestHeartbeatsWhileAStreamComes(t *testing.T) {
 	voices[0].beat(m, 5)
 	voices[1].beat(m, 6)
 	if !follows(m, "n2", 5) {
-		t.Fatal(m.engine.Standing())
+		t.Fatal(m.engine.BasicStatus())
 	}
 	_ = end.CloseWithError(io.ErrUnexpectedEOF)
 	<-sent

@@ -21,8 +21,8 @@ type blank struct{}
 
 func (blank) History() ([]byte, string)                            { return nil, "" }
 func (blank) DirectoryOf(string) string                            { return "" }
-func (blank) Alone() bool                                          { return false }
-func (blank) Closed() string                                       { return "" }
+func (blank) IsOnlyMember() bool                                   { return false }
+func (blank) ClosedReason() string                                 { return "" }
 func (blank) Marks() map[string]*peerpb.Mark                       { return nil }
 func (blank) LastIndex() (uint64, error)                           { return farAhead, nil }
 func (blank) CheckPeer(string, string, uint64, *peerpb.Mark) error { return nil }
@@ -33,12 +33,12 @@ func (blank) AddressOf(string) (peers.Address, bool)               { return peer
 func openTransport(t *testing.T, m *member) *peers.Transport {
 	t.Helper()
 	settings, logger := m.config, slog.New(slog.DiscardHandler)
-	greeter, err := peers.NewGreeter(&settings, blank{})
+	handshaker, err := peers.NewHandshaker(&settings, blank{})
 	if err != nil {
 		t.Fatal(err)
 	}
-	greeter.Consult(blank{})
-	port, err := peers.Listen(&settings, greeter, logger)
+	handshaker.SetRollbackDetector(blank{})
+	port, err := peers.Listen(&settings, handshaker, logger)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,8 +61,8 @@ func candidate(t *testing.T, m *member) func(voter *member, last uint64) bool {
 		request := &raft.RequestVoteRequest{
 			RPCHeader: header, Term: farAhead, LastLogIndex: last, LastLogTerm: last, LeadershipTransfer: true,
 		}
-		var answer raft.RequestVoteResponse
-		return transport.RequestVote(raft.ServerID(address.NodeID), address.Encode(), request, &answer) == nil && answer.Granted
+		var response raft.RequestVoteResponse
+		return transport.RequestVote(raft.ServerID(address.NodeID), address.Encode(), request, &response) == nil && response.Granted
 	}
 }
 
@@ -83,8 +83,8 @@ func TestAnOutsiderDeposesNoLeader(t *testing.T) {
 	leader := begin(t, 1, nil).leader()
 	ask := candidate(t, newMember(t, "removed", nil))
 	for _, last := range []uint64{1, farAhead} {
-		if ask(leader, last) || leader.engine.Standing().GetTerm() >= farAhead {
-			t.Fatal(last, leader.engine.Standing())
+		if ask(leader, last) || leader.engine.BasicStatus().GetTerm() >= farAhead {
+			t.Fatal(last, leader.engine.BasicStatus())
 		}
 	}
 }
@@ -101,8 +101,8 @@ func TestVotesForUnlistedCandidates(t *testing.T) {
 		t.Fatal("a clone whose original is down", voter.engine.Status())
 	}
 	ask := candidate(t, unlisted)
-	if askAsClone(voter, farAhead) || ask(voter, 1) || voter.engine.Standing().GetTerm() >= farAhead {
-		t.Fatal("a clone beside its original, or an old log", voter.engine.Standing())
+	if askAsClone(voter, farAhead) || ask(voter, 1) || voter.engine.BasicStatus().GetTerm() >= farAhead {
+		t.Fatal("a clone beside its original, or an old log", voter.engine.BasicStatus())
 	}
 	if !ask(voter, farAhead) {
 		t.Fatal("no vote for the newer log")
@@ -136,7 +136,7 @@ func TestAMemberVotesBeforeItKnowsOfItsPromotion(t *testing.T) {
 	observe := addOf(unaware)
 	observe.GetAdd().Observer = true
 	c.leader().mustChange(observe)
-	waitFor(t, "its role", func() bool { return unaware.engine.Standing().GetRole() == pb.Role_ROLE_OBSERVER })
+	waitFor(t, "its role", func() bool { return unaware.engine.BasicStatus().GetRole() == pb.Role_ROLE_OBSERVER })
 	unaware.stop()
 	if err := c.leader().engine.Promote(peers.Address{HostPort: unaware.config.Advertise, NodeID: "n3"}); err != nil {
 		t.Fatal(err)
@@ -166,8 +166,8 @@ func TestAnUnfinishedRemovalBlocksNoElection(t *testing.T) {
 	for _, m := range unaware {
 		m.stop()
 	}
-	if answer := leader.change(removeOf(leaving)); answer.GetOutcome() == pb.Outcome_OUTCOME_DONE {
-		t.Fatal(answer)
+	if response := leader.change(removeOf(leaving)); response.GetOutcome() == pb.Outcome_OUTCOME_DONE {
+		t.Fatal(response)
 	}
 	leader.stop()
 	for _, m := range unaware {

@@ -10,10 +10,10 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// OpenDisk opens the log in an existing directory. Both it and later reads may return ErrDamaged.
+// OpenDisk opens the log in an existing directory. Both it and later reads may return ErrCorrupt.
 func OpenDisk(directory string, segmentBytes int, logger hclog.Logger) (Disk, error) {
 	opened, err := openChecked(directory, syncedOnOpen{fs.New()}, segmentBytes, logger)
-	if err != nil && !errors.Is(err, ErrDamaged) {
+	if err != nil && !errors.Is(err, ErrCorrupt) {
 		err = fmt.Errorf("the log in %s cannot be opened: %w", filepath.Clean(directory), err)
 	}
 	return opened, err

@@ -50,7 +50,7 @@ func readMetadata(directory string) (*metadata, error) {
 		return nil, err
 	}
 	if !hasBothHeaders(data) {
-		return nil, damaged(m.path, "the file was cut short, or the checksum of a header does not match")
+		return nil, corruptionError(m.path, "the file was cut short, or the checksum of a header does not match")
 	}
 	db, err := bbolt.Open(m.path, 0o600, &bbolt.Options{ReadOnly: true})
 	if err != nil {
@@ -58,7 +58,7 @@ func readMetadata(directory string) (*metadata, error) {
 	}
 	defer db.Close()
 	if err := transact(db.View, func(tx *bbolt.Tx) error { return m.read(tx, data) }); err != nil {
-		return nil, damaged(m.path, "term, vote and the list of segments cannot be read back (%v)", err)
+		return nil, corruptionError(m.path, "term, vote and the list of segments cannot be read back (%v)", err)
 	}
 	return m, nil
 }
@@ -78,7 +78,7 @@ func (m *metadata) read(tx *bbolt.Tx, file []byte) error {
 	if tx.Size() > int64(len(file)) {
 		return errors.New("the file was cut short")
 	}
-	all := pages{file, uint64(tx.DB().Info().PageSize), map[uint64]bool{}}
+	all := pageChecker{file, uint64(tx.DB().Info().PageSize), map[uint64]bool{}}
 	if err := all.check(uint64(tx.Cursor().Bucket().Root())); err != nil {
 		return err
 	}
@@ -137,18 +137,18 @@ func (m *metadata) openForWriting() error {
 }
 
 func (m *metadata) rewrite() error {
-	beside := m.path + ".tmp"
-	if err := os.RemoveAll(beside); err != nil {
+	tempPath := m.path + ".tmp"
+	if err := os.RemoveAll(tempPath); err != nil {
 		return err
 	}
-	db, err := bbolt.Open(beside, 0o600, &bbolt.Options{NoGrowSync: true})
+	db, err := bbolt.Open(tempPath, 0o600, &bbolt.Options{NoGrowSync: true})
 	if err == nil {
 		err = errors.Join(db.Update(m.write), db.Close())
 	}
 	if err != nil {
-		return errors.Join(err, os.RemoveAll(beside))
+		return errors.Join(err, os.RemoveAll(tempPath))
 	}
-	if err := os.Rename(beside, m.path); err != nil {
+	if err := os.Rename(tempPath, m.path); err != nil {
 		return err
 	}
 	return syncDirectory(filepath.Dir(m.path))
@@ -172,7 +172,7 @@ func (m *metadata) setAllocated(name string) error {
 
 func (m *metadata) Load(string) (state types.PersistentState, err error) {
 	if len(m.segments) > 0 && json.Unmarshal(m.segments, &state) != nil {
-		err = damaged(m.path, "the list of segments is malformed")
+		err = corruptionError(m.path, "the list of segments is malformed")
 	}
 	return state, err
 }

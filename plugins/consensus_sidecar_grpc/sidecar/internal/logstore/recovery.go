@@ -16,11 +16,11 @@ import (
 	"raftkv/sidecar/internal/report"
 )
 
-// ErrDamaged: something that was synced cannot be read back, so this member must neither vote nor lead.
-var ErrDamaged = errors.New("the log is damaged")
+// ErrCorrupt: something that was synced cannot be read back, so this member must neither vote nor lead.
+var ErrCorrupt = errors.New("the log is damaged")
 
-func damaged(path, format string, arguments ...any) error {
-	return fmt.Errorf("%w: %s: %s; %s", ErrDamaged, path, fmt.Sprintf(format, arguments...), report.Replace)
+func corruptionError(path, format string, arguments ...any) error {
+	return fmt.Errorf("%w: %s: %s; %s", ErrCorrupt, path, fmt.Sprintf(format, arguments...), report.ReplaceAdvice)
 }
 
 // openChecked checks the whole log, finishes what a crash interrupted, and only then shows the log to raft-wal. It
@@ -30,7 +30,7 @@ func openChecked(directory string, disk types.VFS, segmentBytes int, logger hclo
 	if err != nil {
 		return nil, err
 	}
-	files := appending{allocating{disk, meta}, int64(segmentBytes)}
+	files := zeroAheadFS{allocationRecorder{disk, meta}, int64(segmentBytes)}
 	all := &segments{segment.NewFiler(directory, files), directory, disk, meta, map[uint64][]uint32{}}
 	if err := all.recover(logger); err != nil {
 		return nil, errors.Join(err, meta.Close())
@@ -51,7 +51,7 @@ func (s *segments) recover(logger hclog.Logger) error {
 	if err := s.checkUnlisted(state.NextSegmentID); err != nil {
 		return err
 	}
-	var last *scanned
+	var last *scannedSegment
 	for _, info := range state.Segments {
 		if last, err = s.check(info); err != nil {
 			return err
@@ -87,25 +87,25 @@ func (s *segments) checkUnlisted(nextID uint64) error {
 			return err
 		}
 		if nextID == 0 || found != nil && found.used > 0 {
-			return damaged(s.meta.path, "it is missing, or older than the segment that begins at entry %d", base)
+			return corruptionError(s.meta.path, "it is missing, or older than the segment that begins at entry %d", base)
 		}
 	}
 	return err
 }
 
-// scanned is a segment without corruption. The bytes from end to used are left from a write that was never synced.
-type scanned struct {
+// scannedSegment is a segment without corruption. The bytes from end to used are left from a write that was never synced.
+type scannedSegment struct {
 	batches
 	used, size int64
 }
 
 // check reads a segment. It returns nil for a newest one that is yet to be created.
-func (s *segments) check(info types.SegmentInfo) (*scanned, error) {
+func (s *segments) check(info types.SegmentInfo) (*scannedSegment, error) {
 	path, sealed, allocated := s.path(info), !info.SealTime.IsZero(), s.meta.isAllocated(segment.FileName(info))
 	opened, err := os.Open(path)
 	switch missing := errors.Is(err, fs.ErrNotExist); {
 	case missing && (sealed || allocated):
-		return nil, damaged(path, "the file is missing")
+		return nil, corruptionError(path, "the file is missing")
 	case missing:
 		return nil, nil
 	case err != nil:
@@ -117,7 +117,7 @@ func (s *segments) check(info types.SegmentInfo) (*scanned, error) {
 		return nil, err
 	}
 	scan := &scanner{file: opened, size: stat.Size()}
-	found := &scanned{batches: scan.batchesFrom(0), size: scan.size}
+	found := &scannedSegment{batches: scan.batchesFrom(0), size: scan.size}
 	next := info.BaseIndex + uint64(len(found.sums))
 	lost, cut := next <= info.MaxIndex, false
 	if !sealed {
@@ -130,9 +130,9 @@ func (s *segments) check(info types.SegmentInfo) (*scanned, error) {
 	case scan.err != nil:
 		return nil, scan.err
 	case cut:
-		return nil, damaged(path, "the file was cut short, from %d to %d bytes", info.SizeLimit, found.size)
+		return nil, corruptionError(path, "the file was cut short, from %d to %d bytes", info.SizeLimit, found.size)
 	case lost:
-		return nil, damaged(path, "the entries that were synced at offset %d cannot be read back", found.end)
+		return nil, corruptionError(path, "the entries that were synced at offset %d cannot be read back", found.end)
 	}
 	s.recovered[info.ID] = found.sums
 	return found, nil
@@ -140,7 +140,7 @@ func (s *segments) check(info types.SegmentInfo) (*scanned, error) {
 
 // cleanTail gives the newest segment its full size, and erases an unfinished write: raft-wal would believe a torn
 // seal, and could take leftovers for the continuation of a later batch.
-func (s *segments) cleanTail(info types.SegmentInfo, found *scanned) error {
+func (s *segments) cleanTail(info types.SegmentInfo, found *scannedSegment) error {
 	if found.size < int64(info.SizeLimit) {
 		if err := os.Truncate(s.path(info), int64(info.SizeLimit)); err != nil {
 			return err
@@ -163,14 +163,14 @@ func (s *segments) path(info types.SegmentInfo) string {
 	return filepath.Join(s.directory, segment.FileName(info))
 }
 
-// allocating records that a new segment durably has its full size. Until then, a crash or a full disk may leave the
+// allocationRecorder records that a new segment durably has its full size. Until then, a crash or a full disk may leave the
 // file short or missing; afterwards that is corruption.
-type allocating struct {
+type allocationRecorder struct {
 	types.VFS
 	meta *metadata
 }
 
-func (a allocating) Create(directory, name string, size uint64) (types.WritableFile, error) {
+func (a allocationRecorder) Create(directory, name string, size uint64) (types.WritableFile, error) {
 	created, err := a.VFS.Create(directory, name, size)
 	if err != nil {
 		return nil, err

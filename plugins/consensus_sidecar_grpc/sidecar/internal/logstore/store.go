@@ -28,23 +28,23 @@ type Disk interface {
 // After a failed write, a disk may have lost data that it reported as written. So the store never retries one, but
 // exits the process: Raft itself would continue, and could be elected again.
 type Store struct {
-	disk    Disk
-	faults  report.Faults
-	timeout time.Duration
-	cache   *cache
-	closed  atomic.Bool
-	shared  atomic.Pointer[func() bool]
+	disk        Disk
+	faults      report.Faults
+	timeout     time.Duration
+	cache       *cache
+	closed      atomic.Bool
+	leadsOthers atomic.Pointer[func() bool]
 
 	mu         sync.Mutex
-	queue      []written // waiting for the disk
+	queue      []pendingBatch // waiting for the disk
 	writing    bool
 	unsynced   uint64     // index of the first unsynced entry, or 0
 	synced     *sync.Cond // signalled after each write
-	sizes      sizes
-	limit      uint64 // entries at or below it may be removed
+	sizes      sizeIndex
+	trimLimit  uint64 // entries at or below it may be removed
 	expected   map[*byte]*Proposal
-	noop       uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
-	figures    Figures
+	lastNoop   uint64 // newest entry that Raft may not show to its state machine; after the start, this may be any entry
+	metrics    Metrics
 	writeBegan time.Time // start of the write that is running, while `writing` is set
 
 	// Base returns the index up to which entries are committed and durable in the node's store. If Raft removes
@@ -59,8 +59,8 @@ type Store struct {
 
 const slowSync = time.Second
 
-// Figures are the log's metrics. All but its size are counted since the start.
-type Figures struct {
+// Metrics are the log's metrics. All but its size are counted since the start.
+type Metrics struct {
 	Syncs                       uint64
 	SyncSeconds, SyncSecondsMax float64
 	WaitingSeconds              float64 // the age of a sync that is still running
@@ -91,7 +91,7 @@ func Open(disk Disk, faults report.Faults, timeout time.Duration, cacheBytes int
 		}
 		s.sizes.add(index, uint64(len(entry.Data)))
 	}
-	s.noop = last
+	s.lastNoop = last
 	return s, nil
 }
 
@@ -111,7 +111,7 @@ func (s *Store) GetLog(index uint64, entry *raft.Log) error {
 	if s.cache.get(index, entry) {
 		return nil
 	}
-	s.Await(index)
+	s.WaitSynced(index)
 	// raft-wal still finds removed entries in its newest file. Without this check, followers would be sent those.
 	first, err := s.disk.FirstIndex()
 	if err == nil && index < first {
@@ -120,8 +120,8 @@ func (s *Store) GetLog(index uint64, entry *raft.Log) error {
 	if err == nil {
 		err = s.disk.GetLog(index, entry)
 	}
-	if errors.Is(err, ErrDamaged) {
-		s.faults.Fatal(report.ExitMisfit, err.Error())
+	if errors.Is(err, ErrCorrupt) {
+		s.faults.Fatal(report.ExitMismatch, err.Error())
 	}
 	if err != nil && !errors.Is(err, raft.ErrLogNotFound) && !s.closed.Load() {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("entry %d of the log cannot be read: %v", index, err))
@@ -135,58 +135,58 @@ func (s *Store) StoreLog(entry *raft.Log) error { return s.StoreLogs([]*raft.Log
 // StoreLogs writes entries and syncs them. On a leader with followers, it may return before the sync.
 func (s *Store) StoreLogs(logs []*raft.Log) error {
 	last := logs[len(logs)-1].Index
-	s.enqueue(written{logs, s.pass(logs)})
-	if s.mayWait(logs) {
+	s.enqueue(pendingBatch{logs, s.matchProposals(logs)})
+	if s.mayDeferSync(logs) {
 		go func() {
 			runtime.Gosched() // send to the followers first: a sync keeps its core until Go notices that it blocks
-			s.Await(last)
+			s.WaitSynced(last)
 		}()
 	} else {
-		s.Await(last)
+		s.WaitSynced(last)
 	}
 	s.cache.add(logs)
-	s.stored(logs)
+	s.recordAppend(logs)
 	return nil
 }
 
 // DeleteRange removes entries from one end of the log. It keeps committed entries above the allowed index, so it may
 // remove nothing.
 func (s *Store) DeleteRange(first, last uint64) error {
-	s.Await(last)
+	s.WaitSynced(last)
 	from, err := s.FirstIndex()
 	if err != nil {
 		return err
 	}
 	if first <= from && first <= s.Base() {
 		s.mu.Lock()
-		last = min(last, s.limit)
+		last = min(last, s.trimLimit)
 		s.mu.Unlock()
 		if last < first {
 			return nil
 		}
 	}
-	s.guarded("cut", false, func() error { return s.disk.DeleteRange(first, last) })
+	s.runOrExit("cut", false, func() error { return s.disk.DeleteRange(first, last) })
 	s.cache.remove(first, last)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if last >= s.sizes.last {
-		s.noop = min(s.noop, first-1)
+		s.lastNoop = min(s.lastNoop, first-1)
 	}
 	if first <= from {
 		s.sizes.dropFront(last)
 		if s.sizes.last == 0 {
-			s.limit = 0
+			s.trimLimit = 0
 		}
 	} else {
-		s.sizes.cut(first - 1)
+		s.sizes.truncate(first - 1)
 	}
 	return nil
 }
 
 // Set stores a value for Raft.
 func (s *Store) Set(key, value []byte) error {
-	s.Settle() // other members rely on all entries that were stored before a new term or vote
-	s.guarded("written", false, func() error { return s.disk.Set(key, value) })
+	s.WaitAllSynced() // other members rely on all entries that were stored before a new term or vote
+	s.runOrExit("written", false, func() error { return s.disk.Set(key, value) })
 	return nil
 }
 
@@ -199,8 +199,8 @@ func (s *Store) SetUint64(key []byte, value uint64) error {
 			return err
 		}
 	}
-	s.Settle()
-	s.guarded("written", false, func() error { return s.disk.SetUint64(key, value) })
+	s.WaitAllSynced()
+	s.runOrExit("written", false, func() error { return s.disk.SetUint64(key, value) })
 	return nil
 }
 
@@ -210,8 +210,8 @@ func (s *Store) Get(key []byte) ([]byte, error) { return s.disk.Get(key) }
 // GetUint64 returns a number stored by Raft.
 func (s *Store) GetUint64(key []byte) (uint64, error) { return s.disk.GetUint64(key) }
 
-// guarded runs a disk operation, and exits the process if it fails or takes too long.
-func (s *Store) guarded(what string, counted bool, work func() error) {
+// runOrExit runs a disk operation, and exits the process if it fails or takes too long.
+func (s *Store) runOrExit(what string, counted bool, work func() error) {
 	began, timeout := time.Now(), s.timeout
 	if !counted { // not an append but a change of the metadata, which takes two syncs
 		timeout *= 2
@@ -219,15 +219,15 @@ func (s *Store) guarded(what string, counted bool, work func() error) {
 	// The last part of the timeout starts only once this process runs again: a suspended process may not have seen yet
 	// that the disk operation has finished.
 	recheck := min(time.Second, timeout/2)
-	var answered atomic.Bool
+	var responded atomic.Bool
 	watch := time.AfterFunc(timeout-recheck, func() {
 		time.Sleep(recheck)
-		if !answered.Load() {
+		if !responded.Load() {
 			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, timeout))
 		}
 	})
 	err := work()
-	answered.Store(true)
+	responded.Store(true)
 	watch.Stop()
 	if err != nil {
 		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log could not be %s: %v", what, err))
@@ -238,22 +238,22 @@ func (s *Store) guarded(what string, counted bool, work func() error) {
 	if counted {
 		s.mu.Lock()
 		seconds := time.Since(began).Seconds()
-		s.figures.Syncs++
-		s.figures.SyncSeconds += seconds
-		s.figures.SyncSecondsMax = max(s.figures.SyncSecondsMax, seconds)
+		s.metrics.Syncs++
+		s.metrics.SyncSeconds += seconds
+		s.metrics.SyncSecondsMax = max(s.metrics.SyncSecondsMax, seconds)
 		s.mu.Unlock()
 	}
 }
 
 // ---------------------------------------------------------------------------------------------------------------- ours
 
-func (s *Store) stored(logs []*raft.Log) {
+func (s *Store) recordAppend(logs []*raft.Log) {
 	s.mu.Lock()
 	silent := false
 	for _, entry := range logs {
 		s.sizes.add(entry.Index, uint64(len(entry.Data)))
 		if entry.Type != raft.LogCommand && entry.Type != raft.LogConfiguration {
-			s.noop, silent = entry.Index, true
+			s.lastNoop, silent = entry.Index, true
 		}
 	}
 	s.mu.Unlock()
@@ -267,36 +267,36 @@ func (s *Store) stored(logs []*raft.Log) {
 func (s *Store) LastNoop() uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.noop
+	return s.lastNoop
 }
 
-// Allow lets Raft remove entries at or below an index. This holds until the log is empty.
-func (s *Store) Allow(index uint64) {
+// AllowTrim lets Raft remove entries at or below an index. This holds until the log is empty.
+func (s *Store) AllowTrim(index uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.limit = max(s.limit, index)
+	s.trimLimit = max(s.trimLimit, index)
 }
 
-// AllowAll lets Raft remove all current entries. If there are none, Raft removes nothing, so this must not apply to
+// AllowTrimAll lets Raft remove all current entries. If there are none, Raft removes nothing, so this must not apply to
 // later ones.
-func (s *Store) AllowAll() {
+func (s *Store) AllowTrimAll() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.limit = max(s.limit, s.sizes.last)
+	s.trimLimit = max(s.trimLimit, s.sizes.last)
 }
 
-// Behind returns the newest index with more than this many entries or bytes after it; 0 if there is none.
-func (s *Store) Behind(entries, bytes uint64) uint64 {
+// TrimIndex returns the newest index with more than this many entries or bytes after it; 0 if there is none.
+func (s *Store) TrimIndex(entries, bytes uint64) uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.sizes.behind(entries, bytes)
+	return s.sizes.trimIndex(entries, bytes)
 }
 
-// Figures returns the current metrics.
-func (s *Store) Figures() Figures {
+// Metrics returns the current metrics.
+func (s *Store) Metrics() Metrics {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	f := s.figures
+	f := s.metrics
 	if s.writing {
 		f.WaitingSeconds = time.Since(s.writeBegan).Seconds()
 	}

@@ -98,7 +98,7 @@ func TestHalfAVoteIsNone(t *testing.T) {
 func TestProposalIsToldItsPosition(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	logs := entries(1, 3, 4)
-	proposal := s.Expect(logs[1].Data, 4)
+	proposal := s.RegisterProposal(logs[1].Data, 4)
 	store(t, s, logs)
 	<-proposal.Done()
 	if position, err := proposal.Result(); err != nil || position != (logstore.Position{Index: 2, Term: 4}) {
@@ -114,7 +114,7 @@ func TestProposalIsToldItsPosition(t *testing.T) {
 func TestLateProposalBecomesANoop(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	logs := entries(1, 2, 5)
-	proposal := s.Expect(logs[1].Data, 4)
+	proposal := s.RegisterProposal(logs[1].Data, 4)
 	store(t, s, logs)
 	<-proposal.Done()
 	if _, err := proposal.Result(); !errors.Is(err, raft.ErrNotLeader) {
@@ -135,7 +135,7 @@ func TestFailingDisk(t *testing.T) {
 	s, d := open(t, t.TempDir(), faults, 0)
 	d.fail = errors.New("input/output error")
 	proposed := entries(1, 1, 1)
-	proposal := s.Expect(proposed[0].Data, 1)
+	proposal := s.RegisterProposal(proposed[0].Data, 1)
 	go func() { _ = s.StoreLogs(proposed) }()
 	<-faults.Seen()
 	found := faults.Found()[0]
@@ -200,9 +200,9 @@ func TestDeleteRange(t *testing.T) {
 		}
 	}
 	remove(1, 10, "1..20")
-	s.Allow(5)
+	s.AllowTrim(5)
 	remove(1, 10, "6..20")
-	s.Allow(3) // the limit never decreases
+	s.AllowTrim(3) // the limit never decreases
 	remove(6, 7, "6..20")
 	remove(15, 20, "6..14")
 	store(t, s, entries(15, 16, 2))
@@ -213,13 +213,13 @@ func TestDeleteRange(t *testing.T) {
 	if err := s.GetLog(5, &found); !errors.Is(err, raft.ErrLogNotFound) {
 		t.Fatal(err)
 	}
-	s.AllowAll() // a snapshot was installed
+	s.AllowTrimAll() // a snapshot was installed
 	remove(6, 16, "0..0")
 	store(t, s, entries(100, 101, 3))
 	if found := bounds(t, s); found != "100..101" {
 		t.Fatal(found)
 	}
-	s.Allow(50)
+	s.AllowTrim(50)
 	remove(100, 101, "100..101")
 }
 
@@ -245,12 +245,12 @@ func TestDeleteAllAboveTheBase(t *testing.T) {
 	}
 }
 
-// AllowAll on an empty log permits no removal of later entries.
+// AllowTrimAll on an empty log permits no removal of later entries.
 func TestAllowAllOfNothing(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
-	s.AllowAll()
+	s.AllowTrimAll()
 	store(t, s, entries(11, 20, 1))
-	s.Allow(13)
+	s.AllowTrim(13)
 	if err := s.DeleteRange(11, 20); err != nil {
 		t.Fatal(err)
 	}
@@ -295,7 +295,7 @@ func TestCacheAgreesWithTheDisk(t *testing.T) {
 	}
 }
 
-// Behind is accurate to within some entries, even after reopening.
+// TrimIndex is accurate to within some entries, even after reopening.
 func TestBehind(t *testing.T) {
 	folder := t.TempDir()
 	s, _ := open(t, folder, testnode.NewFaults(), 0)
@@ -307,14 +307,14 @@ func TestBehind(t *testing.T) {
 	store(t, s, logs)
 	check := func(s *logstore.Store) {
 		t.Helper()
-		if found := s.Behind(100, ^uint64(0)); found != 900 {
+		if found := s.TrimIndex(100, ^uint64(0)); found != 900 {
 			t.Fatalf("by entries: %d", found)
 		}
-		found := s.Behind(^uint64(0), 300*size)
+		found := s.TrimIndex(^uint64(0), 300*size)
 		if found < 700 || found > 700+64 {
 			t.Fatalf("by bytes: %d", found)
 		}
-		if found := s.Behind(2_000, 2_000*size); found != 0 {
+		if found := s.TrimIndex(2_000, 2_000*size); found != 0 {
 			t.Fatalf("nothing is: %d", found)
 		}
 	}
@@ -324,24 +324,24 @@ func TestBehind(t *testing.T) {
 	}
 	again, _ := open(t, folder, testnode.NewFaults(), 0)
 	check(again)
-	again.Allow(600)
+	again.AllowTrim(600)
 	if err := again.DeleteRange(1, 600); err != nil {
 		t.Fatal(err)
 	}
 	check(again)
-	if figures := again.Figures(); figures.Entries != 400 || figures.Bytes < 400*size {
-		t.Fatalf("%+v", figures)
+	if metrics := again.Metrics(); metrics.Entries != 400 || metrics.Bytes < 400*size {
+		t.Fatalf("%+v", metrics)
 	}
 }
 
-// With large entries, Behind keeps the requested number of bytes.
+// With large entries, TrimIndex keeps the requested number of bytes.
 func TestBehindLargeEntries(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	entry := testnode.Entry(strings.Repeat("x", 1<<20))
 	for index := uint64(1); index <= 10; index++ {
 		store(t, s, []*raft.Log{{Index: index, Term: 1, Data: entry}})
 	}
-	if found := s.Behind(100, uint64(4*len(entry))); found != 6 {
+	if found := s.TrimIndex(100, uint64(4*len(entry))); found != 6 {
 		t.Fatal(found)
 	}
 }
@@ -374,7 +374,7 @@ func TestStableStore(t *testing.T) {
 func TestWhatWasLetGoIsNotFound(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	store(t, s, entries(1, 20, 1))
-	s.Allow(7)
+	s.AllowTrim(7)
 	if err := s.DeleteRange(1, 20); err != nil {
 		t.Fatal(err)
 	}
@@ -393,13 +393,13 @@ func TestSlowSyncIsReported(t *testing.T) {
 	s.OnSlowSync = func(took time.Duration) { reported = took }
 	d.stall = make(chan struct{})
 	go func() {
-		for s.Figures().WaitingSeconds < 2 {
+		for s.Metrics().WaitingSeconds < 2 {
 			time.Sleep(10 * time.Millisecond)
 		}
 		close(d.stall)
 	}()
 	store(t, s, entries(1, 1, 1))
-	if waiting := s.Figures().WaitingSeconds; reported < time.Second || waiting != 0 {
+	if waiting := s.Metrics().WaitingSeconds; reported < time.Second || waiting != 0 {
 		t.Fatal(reported, waiting)
 	}
 }

@@ -10,18 +10,18 @@ import (
 )
 
 const (
-	// distantTrip is the round trip from which a member is sent entries before it has acknowledged earlier ones. A
+	// pipelineRTT is the round trip from which a member is sent entries before it has acknowledged earlier ones. A
 	// nearer one gains more from larger batches.
-	distantTrip = 3 * time.Millisecond
+	pipelineRTT = 3 * time.Millisecond
 	// inFlightMax limits the unacknowledged messages of a pipeline.
 	inFlightMax = 32
 	// pipedBytesMax is the size that the slowest link transfers within the default timeout.
 	pipedBytesMax = 2 * slowestBytesPerSecond
-	// pipelineRest is the time between two pipelines to a member, as each closes its connection when it ends.
-	pipelineRest = time.Second
-	// observerPause is the longest that entries gather for a member without a vote. No commit waits for it, and fewer
+	// pipelineCooldown is the time between two pipelines to a member, as each closes its connection when it ends.
+	pipelineCooldown = time.Second
+	// observerBatchDelay is the longest that entries gather for a member without a vote. No commit waits for it, and fewer
 	// messages cost the leader less.
-	observerPause = 20 * time.Millisecond
+	observerBatchDelay = 20 * time.Millisecond
 )
 
 // pipeline sends entries and commit indexes to a distant member that keeps up. A failure or a backlog closes it, and
@@ -30,64 +30,64 @@ const (
 // The library's own pipeline waits forever if it is full when a response fails (hashicorp/raft issue 612). Here it is
 // never full, and each wait for capacity ends with the pipeline.
 type pipeline struct {
-	transport *Transport
-	id        raft.ServerID
-	target    raft.ServerAddress
-	line      raft.AppendPipeline
-	ctx       context.Context
-	end       context.CancelFunc
-	closed    chan struct{} // Raft takes no more responses
-	answers   chan raft.AppendFuture
-	committed chan struct{} // the commit index may have grown
-	answered  chan struct{} // inFlight has fallen
-	inFlight  atomic.Int32
-	work      atomic.Int64 // nanoseconds that the member usually needs to store a message
+	transport    *Transport
+	id           raft.ServerID
+	target       raft.ServerAddress
+	inner        raft.AppendPipeline
+	ctx          context.Context
+	cancel       context.CancelFunc
+	closed       chan struct{} // Raft takes no more responses
+	responses    chan raft.AppendFuture
+	committed    chan struct{} // the commit index may have grown
+	responded    chan struct{} // inFlight has fallen
+	inFlight     atomic.Int32
+	storeLatency atomic.Int64 // nanoseconds that the member usually needs to store a message
 
 	sending sync.Mutex
-	sent    raft.AppendEntriesRequest // the newest message, as in told.said
+	sent    raft.AppendEntriesRequest // the newest message, as in progress.acked
 }
 
 // AppendEntriesPipeline is called by Raft after each message that a member accepts.
 func (t *Transport) AppendEntriesPipeline(id raft.ServerID, target raft.ServerAddress) (raft.AppendPipeline, error) {
 	t.mu.Lock()
-	member := t.told[id]
-	wanted := member != nil && member.trip >= distantTrip && time.Since(member.pipedAt) > pipelineRest
+	member := t.progress[id]
+	wanted := member != nil && member.rtt >= pipelineRTT && time.Since(member.pipedAt) > pipelineCooldown
 	t.mu.Unlock()
 	if !wanted {
 		return nil, raft.ErrPipelineReplicationNotSupported
 	}
-	line, err := t.NetworkTransport.AppendEntriesPipeline(id, target)
+	inner, err := t.NetworkTransport.AppendEntriesPipeline(id, target)
 	if err != nil {
 		return nil, err
 	}
 	p := &pipeline{
-		transport: t, id: id, target: target, line: line, closed: make(chan struct{}),
-		answers: make(chan raft.AppendFuture), committed: make(chan struct{}, 1), answered: make(chan struct{}, 1),
+		transport: t, id: id, target: target, inner: inner, closed: make(chan struct{}),
+		responses: make(chan raft.AppendFuture), committed: make(chan struct{}, 1), responded: make(chan struct{}, 1),
 	}
-	p.ctx, p.end = context.WithCancel(t.ctx)
+	p.ctx, p.cancel = context.WithCancel(t.ctx)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	member.pipeline, p.sent = p, member.said
-	poke(p.committed)
+	member.pipeline, p.sent = p, member.acked
+	notify(p.committed)
 	go p.receive()
-	go p.tell()
+	go p.notifyCommits()
 	return p, nil
 }
 
 // Consumer returns the responses. The last one is a refusal, which makes Raft close the pipeline.
-func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.answers }
+func (p *pipeline) Consumer() <-chan raft.AppendFuture { return p.responses }
 
 // Close drops the messages in flight.
 func (p *pipeline) Close() error {
 	t := p.transport
 	t.mu.Lock()
-	if member := t.told[p.id]; member.pipeline == p {
+	if member := t.progress[p.id]; member.pipeline == p {
 		member.pipeline, member.pipedAt = nil, time.Now()
 	}
 	t.mu.Unlock()
-	p.end()
+	p.cancel()
 	close(p.closed)
-	return p.line.Close()
+	return p.inner.Close()
 }
 
 // AppendEntries sends a message, and returns when the next one is due. Raft reads only Consumer, so there is no
@@ -96,26 +96,26 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 ) (raft.AppendFuture, error) {
 	count := len(request.Entries)
 	// In a pipeline, Raft would not send the rest of a backlog at once. The slice's capacity is Raft's batch limit.
-	isBehind := count > 0 && count == cap(request.Entries) || len(fitting(request.Entries)) < count
+	isBehind := count > 0 && count == cap(request.Entries) || len(limitSize(request.Entries)) < count
 	switch {
-	case isBehind || p.transport.trip(p.id) < distantTrip/2:
+	case isBehind || p.transport.rtt(p.id) < pipelineRTT/2:
 		p.sendAlone(request)
-		p.end()
-	case isUnusual(request):
+		p.cancel()
+	case mustSendAlone(request):
 		p.sendAlone(request)
 	case count > 0:
-		p.awaitBelow(inFlightMax, nil)
+		p.waitInFlightBelow(inFlightMax, nil)
 		p.sending.Lock()
 		p.send(request)
 		p.sending.Unlock()
 		// The member syncs each message. Entries gather here meanwhile, instead of queueing up there.
-		p.awaitBelow(1, time.After(time.Duration(p.work.Load())*3/2))
-		if !p.transport.standing.Load().Votes(p.id) {
-			p.awaitBelow(0, time.After(min(observerPause, p.transport.trip(p.id)/5)))
+		p.waitInFlightBelow(1, time.After(time.Duration(p.storeLatency.Load())*3/2))
+		if !p.transport.raftState.Load().IsVoter(p.id) {
+			p.waitInFlightBelow(0, time.After(min(observerBatchDelay, p.transport.rtt(p.id)/5)))
 		}
 	case p.inFlight.Load() > 0: // a repeated message; during a leadership transfer, Raft resends without backoff
-		p.awaitBelow(1, time.After(time.Millisecond))
-	case p.transport.isKnown(p.id, request): // the transport responds without contacting the member
+		p.waitInFlightBelow(1, time.After(time.Millisecond))
+	case p.transport.isRedundant(p.id, request): // the transport responds without contacting the member
 		p.sendAlone(request)
 	default: // new entries must not wait for its response
 		p.sending.Lock()
@@ -125,8 +125,8 @@ func (p *pipeline) AppendEntries(request *raft.AppendEntriesRequest, _ *raft.App
 	return nil, nil
 }
 
-// isUnusual reports whether a message is long or changes the members.
-func isUnusual(request *raft.AppendEntriesRequest) bool {
+// mustSendAlone reports whether a message is long or changes the members.
+func mustSendAlone(request *raft.AppendEntriesRequest) bool {
 	size := 0
 	for _, entry := range request.Entries {
 		if size += len(entry.Data); size > pipedBytesMax || entry.Type == raft.LogConfiguration {
@@ -136,11 +136,11 @@ func isUnusual(request *raft.AppendEntriesRequest) bool {
 	return false
 }
 
-// awaitBelow waits until fewer messages are in flight, the time is up, or the pipeline ends.
-func (p *pipeline) awaitBelow(count int32, timeout <-chan time.Time) {
+// waitInFlightBelow waits until fewer messages are in flight, the time is up, or the pipeline ends.
+func (p *pipeline) waitInFlightBelow(count int32, timeout <-chan time.Time) {
 	for p.inFlight.Load() >= count {
 		select {
-		case <-p.answered:
+		case <-p.responded:
 		case <-timeout:
 			return
 		case <-p.ctx.Done():
@@ -152,14 +152,14 @@ func (p *pipeline) awaitBelow(count int32, timeout <-chan time.Time) {
 // send checks for leadership after the message was made, for the reason that Transport.AppendEntries gives.
 func (p *pipeline) send(request *raft.AppendEntriesRequest) {
 	if p.ctx.Err() != nil || !p.transport.leads(request.Term) {
-		p.end()
+		p.cancel()
 		return
 	}
-	commitCompared(request)
-	p.sent = summary(request)
+	clampCommitIndex(request)
+	p.sent = withoutEntries(request)
 	p.inFlight.Add(1)
-	if _, err := p.line.AppendEntries(request, &raft.AppendEntriesResponse{}); err != nil {
-		p.end()
+	if _, err := p.inner.AppendEntries(request, &raft.AppendEntriesResponse{}); err != nil {
+		p.cancel()
 	}
 }
 
@@ -167,18 +167,18 @@ func (p *pipeline) send(request *raft.AppendEntriesRequest) {
 func (p *pipeline) sendAlone(request *raft.AppendEntriesRequest) {
 	p.sending.Lock()
 	defer p.sending.Unlock()
-	p.awaitBelow(1, nil)
-	done := &exchange{request: request, began: time.Now()}
-	if p.ctx.Err() != nil || p.transport.AppendEntries(p.id, p.target, request, &done.answer) != nil {
-		p.end()
+	p.waitInFlightBelow(1, nil)
+	done := &completedAppend{request: request, began: time.Now()}
+	if p.ctx.Err() != nil || p.transport.AppendEntries(p.id, p.target, request, &done.response) != nil {
+		p.cancel()
 		return
 	}
-	p.sent = summary(request)
+	p.sent = withoutEntries(request)
 	p.deliver(done, p.ctx.Done())
 }
 
-// tell sends each new commit index behind the entries that are on their way.
-func (p *pipeline) tell() {
+// notifyCommits sends each new commit index behind the entries that are on their way.
+func (p *pipeline) notifyCommits() {
 	for {
 		select {
 		case <-p.ctx.Done():
@@ -197,57 +197,57 @@ func (p *pipeline) tell() {
 
 // receive passes the member's responses to Raft, each once this log has synced its entries too.
 func (p *pipeline) receive() {
-	defer p.deliver(&exchange{request: &raft.AppendEntriesRequest{}, began: time.Now()}, p.closed)
+	defer p.deliver(&completedAppend{request: &raft.AppendEntriesRequest{}, began: time.Now()}, p.closed)
 	for t, previous := p.transport, time.Now(); ; {
 		var done raft.AppendFuture
 		select {
 		case <-p.ctx.Done():
 			return
-		case done = <-p.line.Consumer():
+		case done = <-p.inner.Consumer():
 		}
 		if done.Error() != nil {
 			return
 		}
 		request := done.Request()
 		if count := len(request.Entries); count > 0 {
-			work := max(0, min(time.Since(previous), time.Since(done.Start())-t.trip(p.id)))
-			p.work.Store((3*p.work.Load() + int64(work)) / 4)
+			work := max(0, min(time.Since(previous), time.Since(done.Start())-t.rtt(p.id)))
+			p.storeLatency.Store((3*p.storeLatency.Load() + int64(work)) / 4)
 			previous = time.Now()
-			t.Await(request.Entries[count-1].Index)
+			t.WaitSynced(request.Entries[count-1].Index)
 		}
 		if done.Response().Success {
-			t.heard(p.id, p.target, request, done.Start())
+			t.recordAck(p.id, p.target, request, done.Start())
 		}
 		p.deliver(done, p.ctx.Done())
 		p.inFlight.Add(-1)
-		poke(p.answered)
+		notify(p.responded)
 	}
 }
 
 // deliver gives Raft a response. After a refusal or a higher term, Raft takes no further one.
 func (p *pipeline) deliver(done raft.AppendFuture, giveUp <-chan struct{}) {
 	select {
-	case p.answers <- done:
+	case p.responses <- done:
 	case <-giveUp:
 	}
 	if !done.Response().Success || done.Response().Term > done.Request().Term {
-		p.end()
+		p.cancel()
 	}
 }
 
-// exchange is a raft.AppendFuture that has its response.
-type exchange struct {
-	request *raft.AppendEntriesRequest
-	answer  raft.AppendEntriesResponse
-	began   time.Time
+// completedAppend is a raft.AppendFuture that has its response.
+type completedAppend struct {
+	request  *raft.AppendEntriesRequest
+	response raft.AppendEntriesResponse
+	began    time.Time
 }
 
-func (e *exchange) Error() error                          { return nil }
-func (e *exchange) Start() time.Time                      { return e.began }
-func (e *exchange) Request() *raft.AppendEntriesRequest   { return e.request }
-func (e *exchange) Response() *raft.AppendEntriesResponse { return &e.answer }
+func (e *completedAppend) Error() error                          { return nil }
+func (e *completedAppend) Start() time.Time                      { return e.began }
+func (e *completedAppend) Request() *raft.AppendEntriesRequest   { return e.request }
+func (e *completedAppend) Response() *raft.AppendEntriesResponse { return &e.response }
 
-func poke(channel chan struct{}) {
+func notify(channel chan struct{}) {
 	select {
 	case channel <- struct{}{}:
 	default:

@@ -31,8 +31,8 @@ func entry(index uint64, bytes int) *raft.AppendEntriesRequest {
 func near(t *testing.T) *link {
 	l := &link{T: t}
 	l.caller, l.called, l.address = pair(t)
-	l.caller.Ask(peers.Standing{
-		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 7 },
+	l.caller.SetRaftState(peers.RaftState{
+		Leads: func(uint64) bool { return !l.deposed.Load() }, LastIndex: func() uint64 { return 7 },
 		Voters: func() []raft.ServerID { return []raft.ServerID{"n1", "n2"} },
 	})
 	go l.hear("6 1 0", true)
@@ -96,7 +96,7 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 	l := distant(t)
 	l.send(entry(8, 1))
 	l.send(entry(9, 10_000))
-	l.caller.Committed(12)
+	l.caller.SetCommitIndex(12)
 	for i, wanted := range []string{"7 1 0", "8 1 0", "9 0 9"} {
 		l.hear(wanted, true)
 		l.answered(uint64(7+i), true)
@@ -117,7 +117,7 @@ func TestRepetitionsDelayNoEntry(t *testing.T) {
 func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 	l := distant(t)
 	asked := make(chan uint64)
-	l.caller.Await = func(index uint64) { asked <- index }
+	l.caller.WaitSynced = func(index uint64) { asked <- index }
 	l.send(entry(8, 1))
 	l.hear("7 1 0", true)
 	select {
@@ -177,7 +177,7 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 		if request == full {
 			l.answered(0, false)
 		} else {
-			l.caller.Committed(9)
+			l.caller.SetCommitIndex(9)
 			l.hear("9 0 9", true)
 			l.answered(9, true)
 		}
@@ -188,19 +188,19 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 func TestNoticesWaitForTheNode(t *testing.T) {
 	l := near(t)
 	asked, taken := make(chan uint64, 2), make(chan struct{})
-	l.called.Taken = func(index uint64, _ time.Duration) {
+	l.called.WaitForNode = func(index uint64, _ time.Duration) {
 		asked <- index
 		<-taken
 	}
-	l.caller.Committed(5)
+	l.caller.SetCommitIndex(5)
 	l.hear("7 0 5", true)
 	if index := <-asked; index != 5 {
 		t.Fatal(index)
 	}
-	l.caller.Committed(6)
+	l.caller.SetCommitIndex(6)
 	go l.hear("7 1 0", true)
 	must(t, l.caller.AppendEntries("n2", l.address, entry(8, 1), &raft.AppendEntriesResponse{}))
-	l.caller.Committed(8)
+	l.caller.SetCommitIndex(8)
 	close(taken)
 	l.hear("8 0 8", true)
 }
@@ -208,10 +208,10 @@ func TestNoticesWaitForTheNode(t *testing.T) {
 // A member gets no uncommitted entry that demotes it, even one from an earlier term.
 func TestAnEarlierTermsDemotionWaitsForItsCommit(t *testing.T) {
 	l := near(t)
-	l.caller.Ask(peers.Standing{
-		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 8 },
+	l.caller.SetRaftState(peers.RaftState{
+		Leads: func(uint64) bool { return !l.deposed.Load() }, LastIndex: func() uint64 { return 8 },
 		Voters: func() []raft.ServerID { return []raft.ServerID{"n1", "n3"} },
-		Committed: func() uint64 {
+		CommitIndex: func() uint64 {
 			l.deposed.Store(true)
 			return 7
 		},

@@ -29,7 +29,7 @@ func TestFollowerRefusesACorruptEntry(t *testing.T) {
 	data[len(data)-1] ^= 1
 	request := &raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, Entries: []*raft.Log{{Index: 8, Data: data}}}
 	err := leader.AppendEntries("n2", address, request, &raft.AppendEntriesResponse{})
-	if err == nil || err.Error() != entries.ErrDamaged.Error() || len(received) > 0 {
+	if err == nil || err.Error() != entries.ErrCorrupt.Error() || len(received) > 0 {
 		t.Fatal(err, len(received))
 	}
 }
@@ -57,8 +57,8 @@ func TestDeposedLeaderAnnouncesNoCommit(t *testing.T) {
 	if err := leader.AppendEntries("n2", address, request, &raft.AppendEntriesResponse{}); err != nil {
 		t.Fatal(err)
 	}
-	leader.Ask(peers.Standing{Leads: func(uint64) bool { return false }, Last: func() uint64 { return 8 }})
-	leader.Committed(8)
+	leader.SetRaftState(peers.RaftState{Leads: func(uint64) bool { return false }, LastIndex: func() uint64 { return 8 }})
+	leader.SetCommitIndex(8)
 	member, err := peers.Decode(address)
 	if announced := leader.Synced()[member]; err != nil || announced != 7 {
 		t.Fatal(announced, err)

@@ -29,11 +29,11 @@ func (t *Transport) adaptVote(request *raft.RequestVoteRequest) {
 
 // votersWithout returns the voters, and whether there are some and the candidate is none of them.
 func (t *Transport) votersWithout(candidate []byte) ([]raft.ServerID, bool) {
-	standing := t.standing.Load()
-	if standing == nil {
+	raftState := t.raftState.Load()
+	if raftState == nil {
 		return nil, false
 	}
-	voters := standing.Voters()
+	voters := raftState.Voters()
 	return voters, len(voters) > 0 && !slices.Contains(voters, raft.ServerID(candidate))
 }
 
@@ -42,5 +42,5 @@ func (t *Transport) mayBeNewVoter(candidate []byte, lastIndex, lastTerm uint64) 
 	if !t.IsBehind(lastIndex, lastTerm) {
 		return false
 	}
-	return t.standing.Load().Has(raft.ServerID(candidate)) || t.port.checkCandidate(string(candidate))
+	return t.raftState.Load().IsMember(raft.ServerID(candidate)) || t.mux.checkCandidate(string(candidate))
 }

@@ -26,7 +26,7 @@ import (
 	pb "raftkv/sidecar/internal/consensuspb"
 	"raftkv/sidecar/internal/entries"
 	"raftkv/sidecar/internal/frames"
-	"raftkv/sidecar/internal/node"
+	"raftkv/sidecar/internal/fsm"
 )
 
 // Session is the session of every test.
@@ -43,7 +43,7 @@ type Node struct {
 
 	// connection to the newest sidecar
 	connection net.Conn
-	wire       *frames.Wire
+	wire       *frames.Socket
 
 	mu      sync.Mutex
 	entries []*pb.Entry // everything applied, including snapshots
@@ -94,7 +94,7 @@ func (n *Node) Serve() {
 		grpc.MaxRecvMsgSize(frames.MessageBytesMax),
 		grpc.UnaryInterceptor(func(ctx context.Context, request any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler,
 		) (any, error) {
-			if err := node.CheckSession(ctx, Session); err != nil {
+			if err := fsm.CheckSession(ctx, Session); err != nil {
 				return nil, err
 			}
 			return handle(ctx, request)
@@ -139,8 +139,8 @@ func (n *Node) Socket(line []byte) *os.File {
 	return os.NewFile(uintptr(ends[1]), "sidecar")
 }
 
-// Wire returns a wire for a sidecar in this process. The sidecar serves no frames on it, as tests call it directly.
-func (n *Node) Wire() *frames.Wire {
+// Wire returns a socket for a sidecar in this process. The sidecar serves no frames on it, as tests call it directly.
+func (n *Node) Wire() *frames.Socket {
 	n.t.Helper()
 	file := n.Socket(nil)
 	defer file.Close()
@@ -148,16 +148,16 @@ func (n *Node) Wire() *frames.Wire {
 	if err != nil {
 		n.t.Fatal(err)
 	}
-	wire := frames.New(connection, bufio.NewReader(connection))
+	socket := frames.New(connection, bufio.NewReader(connection))
 	go func() {
-		_ = wire.Serve(func(pb.Frame, []byte) (proto.Message, error) {
+		_ = socket.Serve(func(pb.Frame, []byte) (proto.Message, error) {
 			return nil, status.Error(codes.Unimplemented, "call the engine directly")
 		})
 	}()
-	return wire
+	return socket
 }
 
-// HangUp closes the connection to the newest sidecar.
+// DisconnectAll closes the connection to the newest sidecar.
 func (n *Node) HangUp() error { return n.connection.Close() }
 
 // Unread returns the number of bytes that the newest sidecar has not read from its socket.
@@ -177,14 +177,14 @@ func (n *Node) Unread() int {
 
 // Submit sends entries to the newest sidecar.
 func (n *Node) Submit(ctx context.Context, request *pb.SubmitRequest) (*pb.SubmitResponse, error) {
-	answer := &pb.SubmitResponse{}
-	return answer, n.wire.Ask(ctx, pb.Frame_FRAME_SUBMIT, request, answer)
+	response := &pb.SubmitResponse{}
+	return response, n.wire.Call(ctx, pb.Frame_FRAME_SUBMIT, request, response)
 }
 
 // ReadIndex asks the newest sidecar for a read index.
 func (n *Node) ReadIndex(ctx context.Context, request *pb.ReadIndexRequest) (*pb.ReadIndexResponse, error) {
-	answer := &pb.ReadIndexResponse{}
-	return answer, n.wire.Ask(ctx, pb.Frame_FRAME_READ_INDEX, request, answer)
+	response := &pb.ReadIndexResponse{}
+	return response, n.wire.Call(ctx, pb.Frame_FRAME_READ_INDEX, request, response)
 }
 
 func (n *Node) answer(kind pb.Frame, message []byte) (proto.Message, error) {
@@ -350,8 +350,8 @@ func (n *Node) applyEntries(request *pb.ApplyEntriesRequest) (*pb.NodeState, err
 		return nil, err
 	}
 	if n.BeforeApply != nil {
-		if answer, err := n.BeforeApply(request); answer != nil || err != nil {
-			return answer, err
+		if response, err := n.BeforeApply(request); response != nil || err != nil {
+			return response, err
 		}
 	}
 	if err := n.take(request); err != nil {
@@ -475,7 +475,7 @@ func (n *Node) Restore(stream pb.StateMachine_RestoreServer) error {
 // Entry encodes an entry as the proposer does, with a text in place of the commands.
 func Entry(text string) []byte {
 	head := make([]byte, 39)
-	head[0] = entries.FormatLeast
+	head[0] = entries.FormatMin
 	body := []byte(text)
 	sum := crc32.Update(crc32.ChecksumIEEE(head), crc32.IEEETable, body)
 	return append(binary.BigEndian.AppendUint32(head, sum), body...)

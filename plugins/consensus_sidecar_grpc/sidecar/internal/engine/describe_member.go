@@ -1,0 +1,48 @@
+package engine
+
+import (
+	"context"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peers"
+)
+
+// DescribeMember returns another node's description of itself. The result is empty if its release lacks this call.
+func (e *Engine) DescribeMember(ctx context.Context, request *pb.DescribeMemberRequest) (*pb.Description, error) {
+	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
+	defer cancel()
+	for _, server := range e.servers() {
+		if server.ID != raft.ServerID(request.GetNodeId()) {
+			continue
+		}
+		response, err := e.describe(ctx, server, request.GetQuestion())
+		if status.Code(err) == codes.Unimplemented {
+			return &pb.Description{}, nil
+		}
+		if err != nil {
+			return nil, unavailable("%s did not answer: %v", server.ID, err)
+		}
+		return response, nil
+	}
+	return nil, unavailable("%s is not a member", request.GetNodeId())
+}
+
+func (e *Engine) describe(ctx context.Context, server raft.Server, question []byte) (*pb.Description, error) {
+	address, err := peers.Decode(server.Address)
+	if err != nil {
+		return nil, err
+	}
+	peer, err := e.clients.Peer(address)
+	if err != nil {
+		return nil, err
+	}
+	return peer.Describe(ctx, &pb.DescribeRequest{Question: question})
+}
+
+func (s *peerService) Describe(ctx context.Context, request *pb.DescribeRequest) (*pb.Description, error) {
+	return s.engine.machine.Describe(ctx, request)
+}

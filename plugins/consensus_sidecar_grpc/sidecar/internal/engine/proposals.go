@@ -1,0 +1,247 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"golang.org/x/sys/unix"
+
+	"raftkv/sidecar/internal/config"
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/entries"
+	"raftkv/sidecar/internal/logstore"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+)
+
+// leadership is the current leader and its term, as far as this member knows.
+type leadership struct {
+	address peers.Address
+	term    uint64
+	isLocal bool
+}
+
+// responseShare is the fraction of a call's time reserved for the response, so that an error message arrives in time.
+const responseShare = 10
+
+func withTimeoutMS(ctx context.Context, milliseconds uint64) (context.Context, context.CancelFunc) {
+	timeout := time.Duration(min(milliseconds, 1<<31)) * time.Millisecond
+	return context.WithTimeout(ctx, timeout-timeout/responseShare)
+}
+
+// isExpired reports whether a time of CLOCK_MONOTONIC has passed. All processes of a machine share that clock.
+func isExpired(untilNs uint64) bool {
+	var now unix.Timespec
+	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now); err != nil {
+		panic(err) // every Linux has this clock
+	}
+	return untilNs != 0 && uint64(now.Nano()) > untilNs
+}
+
+func timeLeft(ctx context.Context) time.Duration {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return time.Minute
+	}
+	return max(time.Millisecond, time.Until(deadline))
+}
+
+// waitForLeader waits for a leader that accepts requests.
+func (e *Engine) waitForLeader(ctx context.Context) (*running, leadership, error) {
+	for {
+		changed := e.changed.wait()
+		running, err := e.requireRunning()
+		if err != nil {
+			return nil, leadership{}, err
+		}
+		if found, ok := e.currentLeader(running.raft); ok {
+			return running, found, nil
+		}
+		select {
+		case <-ctx.Done():
+			return nil, leadership{}, unavailable("%s knows no leader; retry later", e.config.NodeID)
+		case <-changed:
+		case <-time.After(20 * time.Millisecond): // a busy Raft drops notifications
+		}
+	}
+}
+
+func (e *Engine) currentLeader(raftNode *raft.Raft) (leadership, bool) {
+	term := raftNode.CurrentTerm()
+	address, id := raftNode.LeaderWithID()
+	if id == "" {
+		return leadership{}, false
+	}
+	decoded, err := peers.Decode(address)
+	if err != nil {
+		return leadership{}, false
+	}
+	if id == e.me {
+		return leadership{decoded, term, true}, raftNode.State() == raft.Leader && !e.transferring.Load()
+	}
+	return leadership{address: decoded, term: term}, true
+}
+
+// leaderChangePollInterval is how often a slow call to the leader checks for a new one.
+const leaderChangePollInterval = 50 * time.Millisecond
+
+// untilLeaderChanges returns a context for a call to the leader, which ends a grace period after another member leads. A
+// leader that is suspended or has lost its network closes no connection, so the call would use up its time.
+func (e *Engine) untilLeaderChanges(ctx context.Context, asked peers.Address, grace time.Duration,
+) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithCancel(ctx)
+	slow := time.AfterFunc(leaderChangePollInterval, func() {
+		for ; ctx.Err() == nil; time.Sleep(leaderChangePollInterval) {
+			if _, found, err := e.waitForLeader(ctx); err == nil && found.address.NodeID != asked.NodeID {
+				time.AfterFunc(grace, cancel)
+				return
+			}
+		}
+	})
+	return ctx, func() {
+		slow.Stop()
+		cancel()
+	}
+}
+
+// Submit appends entries, here or at the leader. Each has its own result.
+func (e *Engine) Submit(ctx context.Context, request *pb.SubmitRequest) *pb.SubmitResponse {
+	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
+	defer cancel()
+	for {
+		running, found, err := e.waitForLeader(ctx)
+		if err == nil && isExpired(request.GetUntilNs()) { // checked after reading the term to which the entry is bound
+			err = unavailable("the node had given it up before the sidecar read it")
+		}
+		switch {
+		case err != nil:
+			return sameResultForAll(request.GetEntries(), notApplied(err))
+		case found.isLocal:
+			return e.append(ctx, running.raft, request.GetEntries(), found.term)
+		}
+		peer, err := e.connectToLeader(ctx, found.address)
+		if err == nil {
+			return e.forward(ctx, peer, found, request.GetEntries())
+		}
+		if ctx.Err() != nil { // otherwise nothing was sent, and another member may lead by now
+			return sameResultForAll(request.GetEntries(), notApplied(err))
+		}
+	}
+}
+
+// connectTimeout limits the wait for a connection to the leader before looking for a new leader.
+const connectTimeout = 10 * time.Millisecond
+
+func (e *Engine) connectToLeader(ctx context.Context, leader peers.Address) (peerpb.PeerClient, error) {
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
+	defer cancel()
+	peer, err := e.clients.WaitReady(ctx, leader)
+	if err != nil {
+		return nil, unavailable("the leader %s is unreachable; retry", leader.NodeID)
+	}
+	return peer, nil
+}
+
+func sameResultForAll(submitted [][]byte, result *pb.SubmitResult) *pb.SubmitResponse {
+	response := &pb.SubmitResponse{}
+	for range submitted {
+		response.Results = append(response.Results, result)
+	}
+	return response
+}
+
+func notApplied(err error) *pb.SubmitResult {
+	return &pb.SubmitResult{Outcome: pb.Outcome_OUTCOME_NOT_APPLIED, Reason: err.Error(), Retryable: true}
+}
+
+func outcomeUnknown(term uint64, reason string) *pb.SubmitResult {
+	return &pb.SubmitResult{
+		Outcome: pb.Outcome_OUTCOME_UNKNOWN, Position: &pb.Position{Term: term}, Reason: reason,
+	}
+}
+
+// append appends entries as the leader of the given term, or not at all.
+func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]byte, term uint64) *pb.SubmitResponse {
+	response := &pb.SubmitResponse{Results: make([]*pb.SubmitResult, len(submitted))}
+	proposals := make([]*logstore.Proposal, len(submitted))
+	for i, data := range submitted {
+		if err := entries.Check(data); err != nil {
+			response.Results[i] = notApplied(err)
+			response.Results[i].Retryable = false
+			continue
+		}
+		proposal := e.store.RegisterProposal(data, term)
+		proposals[i] = proposal
+		future := raftNode.ApplyLog(raft.Log{Data: data}, timeLeft(ctx))
+		go func() {
+			if err := future.Error(); err != nil {
+				e.store.Fail(proposal, err)
+			}
+		}()
+	}
+	for i, proposal := range proposals {
+		if proposal == nil {
+			continue
+		}
+		select {
+		case <-proposal.Done():
+			response.Results[i] = resultOf(proposal)
+		case <-ctx.Done():
+			response.Results[i] = outcomeUnknown(term, "the log did not take the entry in time; whether it will is not known")
+		case <-e.ctx.Done():
+			response.Results[i] = outcomeUnknown(term, "the node is stopped; whether the entry was taken is not known")
+		}
+	}
+	return response
+}
+
+// resultOf of a finished proposal. When leadership is lost, Raft returns the same error whether the entry was appended
+// or not. The store knows, because it has seen the entry or not.
+func resultOf(proposal *logstore.Proposal) *pb.SubmitResult {
+	position, err := proposal.Result()
+	switch {
+	case err == nil:
+		return &pb.SubmitResult{
+			Outcome:  pb.Outcome_OUTCOME_DONE,
+			Position: &pb.Position{Index: position.Index, Term: position.Term},
+		}
+	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost),
+		errors.Is(err, raft.ErrLeadershipTransferInProgress), errors.Is(err, raft.ErrEnqueueTimeout),
+		errors.Is(err, raft.ErrAbortedByRestore):
+		return notApplied(err)
+	}
+	return outcomeUnknown(proposal.Term, err.Error())
+}
+
+// forward sends entries to the leader of a term, once.
+func (e *Engine) forward(ctx context.Context, peer peerpb.PeerClient, to leadership, submitted [][]byte,
+) *pb.SubmitResponse {
+	e.counters.forwarded.Add(uint64(len(submitted)))
+	ctx, cancel := e.untilLeaderChanges(ctx, to.address, config.Milliseconds(e.config.ElectionTimeoutMS)/4)
+	defer cancel()
+	response, err := peer.Forward(ctx, &peerpb.ForwardRequest{
+		Entries: submitted, Term: to.term, TimeoutMs: uint64(timeLeft(ctx).Milliseconds()),
+	})
+	if err != nil || len(response.GetResults()) != len(submitted) {
+		return sameResultForAll(submitted, outcomeUnknown(to.term,
+			"the leader, "+to.address.NodeID+", did not answer; it may have taken the entry"))
+	}
+	return response
+}
+
+// handleForward handles entries from a member that considers this node the leader of a term.
+func (e *Engine) handleForward(ctx context.Context, request *peerpb.ForwardRequest) *pb.SubmitResponse {
+	ctx, cancel := withTimeoutMS(ctx, request.GetTimeoutMs())
+	defer cancel()
+	running, err := e.requireRunning()
+	if err == nil {
+		found, ok := e.currentLeader(running.raft)
+		if ok && found.isLocal && found.term == request.GetTerm() {
+			return e.append(ctx, running.raft, request.GetEntries(), found.term)
+		}
+		err = unavailable("%s leads no more in term %d; send it again", e.config.NodeID, request.GetTerm())
+	}
+	return sameResultForAll(request.GetEntries(), notApplied(err))
+}

@@ -1,0 +1,295 @@
+package engine
+
+// A member's mark is the newest committed entry that it is known to have synced. Raft never takes such an entry out
+// of a log, so a member that lacks its mark has lost data, as after its machine was rolled back to a disk snapshot.
+// Each member keeps the marks of all, and sends a peer its mark in every handshake.
+//
+// A copy of a member has its ids and its secret, but another history. So marks are learned only from the process that
+// responds at a member's address, and only that process can be the witness whose report stops this member.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+)
+
+const recoverAdvice = "stop all nodes, keep their data directories, and run `raftkv recover`"
+
+// rollbackDetector implements peers.RollbackDetector.
+type rollbackDetector struct {
+	engine   *Engine
+	ownIndex atomic.Uint64 // index of this member's mark
+
+	mu      sync.Mutex
+	marks   map[string]*peerpb.Mark // by node id
+	refused map[string]*peerpb.Mark // the marks that members were found to lack
+	refusal *pb.Refusal             // why this member must not run; forget_witness.go clears it
+
+	forgotten []string        // as in peerpb.SavedMarks
+	verified  map[string]bool // members that were reached at their addresses since the start
+
+	saving     sync.Mutex
+	saved      *peerpb.SavedMarks
+	saveFailed bool
+}
+
+func newRollbackDetector(e *Engine) *rollbackDetector {
+	saved, err := state.LoadMarks(e.config.Directory)
+	if err != nil {
+		e.logger.Warn("the members' marks cannot be read, and are learned anew", "reason", err.Error())
+	}
+	d := &rollbackDetector{
+		engine: e, marks: map[string]*peerpb.Mark{}, refused: map[string]*peerpb.Mark{},
+		refusal:   &pb.Refusal{Reason: saved.GetRefusal(), Witness: saved.GetWitness(), Address: saved.GetAddress()},
+		forgotten: saved.GetForgotten(), verified: map[string]bool{e.config.NodeID: true}, saved: saved,
+	}
+	for nodeID, mark := range saved.GetMarks() {
+		d.advance(nodeID, mark)
+	}
+	return d
+}
+
+// start returns ErrRefused if this member must not take part.
+func (d *rollbackDetector) start(applied *pb.Position) error {
+	e := d.engine
+	if err := d.checkOwnMark(); err != nil {
+		return err
+	}
+	if reason := d.ownRefusal(); reason != "" {
+		return refused("%s. %s", reason, forgetAdvice)
+	}
+	if e.termAt(applied.GetIndex()) == applied.GetTerm() {
+		d.recordSynced(e.config.NodeID, e.config.DirectoryID, applied.GetIndex())
+	}
+	return nil
+}
+
+func (d *rollbackDetector) checkOwnMark() error {
+	if loss := d.describeOwnLoss(d.copyMarks()[d.engine.config.NodeID]); loss != "" {
+		return refused("%s. The node's own records show this, and they cannot be forgotten", loss)
+	}
+	return nil
+}
+
+// ------------------------------------------------------------------------------------------------------------ learning
+
+// Marks brings the marks up to date, and returns a copy.
+func (d *rollbackDetector) Marks() map[string]*peerpb.Mark {
+	e := d.engine
+	if running, err := e.requireRunning(); err == nil {
+		committed := running.raft.CommitIndex()
+		d.recordSynced(e.config.NodeID, e.config.DirectoryID, committed)
+		for member, index := range running.transport.Synced() {
+			if d.isPeer(member.NodeID, member.DirectoryID) {
+				d.recordSynced(member.NodeID, member.DirectoryID, min(index, committed))
+			}
+		}
+	}
+	return d.copyMarks()
+}
+
+func (d *rollbackDetector) copyMarks() map[string]*peerpb.Mark {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return maps.Clone(d.marks)
+}
+
+// recordSynced records that a member has synced a committed entry of this log.
+func (d *rollbackDetector) recordSynced(nodeID, directoryID string, index uint64) {
+	if term := d.engine.termAt(index); term > 0 && directoryID != "" {
+		d.advance(nodeID, &peerpb.Mark{DirectoryId: directoryID, Index: index, Term: term})
+	}
+}
+
+// merge adopts the marks from a member's probe response, unless that member is not at its listed address.
+func (d *rollbackDetector) merge(from string, theirs map[string]*peerpb.Mark, isUnlisted bool) {
+	for nodeID, mark := range theirs {
+		if !isUnlisted && d.isPeer(nodeID, mark.GetDirectoryId()) {
+			d.advance(nodeID, mark)
+		}
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.verified[from] = d.verified[from] || !isUnlisted
+	delete(d.refused, from) // the refused process was a stale clone, or the right disk is back
+}
+
+// isPeer reports whether a data directory is that of another member.
+func (d *rollbackDetector) isPeer(nodeID, directoryID string) bool {
+	member, isMember := d.AddressOf(nodeID)
+	return isMember && nodeID != d.engine.config.NodeID && cmp.Or(member.DirectoryID, directoryID) == directoryID
+}
+
+func (d *rollbackDetector) advance(nodeID string, mark *peerpb.Mark) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if old := d.marks[nodeID]; old.GetDirectoryId() == mark.GetDirectoryId() && old.GetIndex() >= mark.GetIndex() {
+		return
+	}
+	d.marks[nodeID] = mark
+	if nodeID == d.engine.config.NodeID {
+		d.ownIndex.Store(mark.GetIndex())
+	}
+}
+
+func (d *rollbackDetector) saveLoop(ctx context.Context) {
+	for ctx.Err() == nil {
+		select {
+		case <-ctx.Done():
+		case <-time.After(probeInterval):
+		}
+		d.save()
+	}
+}
+
+// save makes the marks durable. A failure only weakens the check, so the sidecar continues.
+func (d *rollbackDetector) save() {
+	d.saving.Lock()
+	defer d.saving.Unlock()
+	now := &peerpb.SavedMarks{Marks: d.Marks(), Meetings: d.engine.mux.Meetings()}
+	d.mu.Lock()
+	now.Refusal, now.Witness, now.Address = d.refusal.GetReason(), d.refusal.GetWitness(), d.refusal.GetAddress()
+	now.Forgotten = d.forgotten
+	d.mu.Unlock()
+	if proto.Equal(now, d.saved) {
+		return
+	}
+	err := state.SaveMarks(d.engine.config.Directory, now)
+	if err == nil {
+		d.saved = now
+	} else if !d.saveFailed {
+		d.engine.logger.Warn("the members' marks cannot be saved", "reason", err.Error())
+	}
+	d.saveFailed = err != nil
+}
+
+// ------------------------------------------------------------------------------------------------------------ checking
+
+func (d *rollbackDetector) AddressOf(nodeID string) (peers.Address, bool) {
+	server, _ := findServer(d.engine.servers(), nodeID)
+	address, err := peers.Decode(server.Address)
+	return address, err == nil
+}
+
+// LastIndex reads the log before its base: the log is trimmed only after the base has moved.
+func (d *rollbackDetector) LastIndex() (uint64, error) {
+	last, err := d.engine.store.LastIndex()
+	return max(last, d.engine.stateFile.Get().Base.Index), err
+}
+
+func (d *rollbackDetector) CheckPeer(nodeID, directoryID string, lastIndex uint64, mark *peerpb.Mark) error {
+	if mark.GetDirectoryId() != directoryID || lastIndex >= mark.GetIndex() {
+		return nil
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.refused[nodeID] = mark
+	return errors.New(describeLoss(nodeID, mark))
+}
+
+func (d *rollbackDetector) CheckOwn(from peers.Process, mark *peerpb.Mark) error {
+	if reason := d.describeOwnLoss(mark); reason != "" {
+		return d.stopOnReport(from, reason)
+	}
+	return nil
+}
+
+// describeOwnLoss returns the reason to stop if this member lacks its mark, else "". It reads in the order of LastIndex.
+func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
+	e := d.engine
+	if mark.GetDirectoryId() != e.config.DirectoryID || e.termAt(mark.GetIndex()) == mark.GetTerm() ||
+		mark.GetIndex() < e.stateFile.Get().Base.Index || e.ctx.Err() != nil { // a closed log shows no entries
+		return ""
+	}
+	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. "+
+		"Otherwise, if the other members have a leader, start a node with a new id and an empty data directory, "+
+		"then `raftkv members replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
+		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
+}
+
+// checkLeader stops this member if a current leader has another entry than the one that was committed here. Raft would
+// overwrite it.
+func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term uint64) error {
+	e := d.engine
+	if index > d.ownIndex.Load() {
+		return nil
+	}
+	if here := e.termAt(index); here == 0 || here == term {
+		return nil
+	}
+	if running, err := e.requireRunning(); err != nil || leaderTerm < running.raft.CurrentTerm() {
+		return err
+	}
+	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one that was committed here: logs have diverged. "+
+		"Other members have lost data, and %s may have the only copy of acknowledged writes, so keep its data "+
+		"directory. To go on from its data, %s here", index, e.config.NodeID, recoverAdvice))
+}
+
+// stopOnReport stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its member's
+// address, the witness is refused instead.
+func (d *rollbackDetector) stopOnReport(witness peers.Process, reason string) error {
+	if err := d.engine.mux.RejectIfClone(witness); err != nil {
+		return err
+	}
+	reason = fmt.Sprintf("%s. The witness is %s at %s", reason, witness.NodeID, witness.HostPort)
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.refusal.GetReason() == "" {
+		d.refusal = &pb.Refusal{Reason: reason, Witness: witness.NodeID, Address: witness.HostPort}
+		go func() {
+			d.engine.mux.DisconnectAll()
+			d.save()
+			d.engine.faults.Fatal(report.ExitMismatch, reason+". "+forgetAdvice)
+		}()
+	}
+	return errors.New(reason)
+}
+
+func (d *rollbackDetector) ownRefusal() string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.refusal.GetReason()
+}
+
+func (d *rollbackDetector) findings() (found []*pb.Finding) {
+	if err := d.checkVote(); err != nil {
+		found = append(found, &pb.Finding{
+			Check: "awaits_witness", Summary: err.Error(),
+			Remedy: "Start each at the address that this node has for it. Remove a member that is gone for good; if no " +
+				"leader is left for that, " + recoverAdvice + " on the newest",
+		})
+	}
+	servers := d.engine.servers()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, server := range servers {
+		if mark := d.refused[string(server.ID)]; mark != nil {
+			found = append(found, &pb.Finding{
+				Check: "rolled_back", Critical: !peers.IsObserver(server),
+				Summary: "refuses a member: " + describeLoss(string(server.ID), mark),
+				Remedy: fmt.Sprintf("If that was a copy of %[1]s, stop it and start the member. If no majority is left, "+
+					"%[2]s on the newest. Otherwise replace %[1]s with a new node", server.ID, recoverAdvice),
+				Command: fmt.Sprintf("raftkv members replace %s NEW_ID ADDRESS", server.ID),
+			})
+		}
+	}
+	return found
+}
+
+func describeLoss(nodeID string, mark *peerpb.Mark) string {
+	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was put back to an earlier state, "+
+		"it is an old clone, or the end of its log is damaged", nodeID, mark.GetIndex())
+}

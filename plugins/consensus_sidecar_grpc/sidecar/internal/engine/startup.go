@@ -1,0 +1,155 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"syscall"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
+
+	"raftkv/sidecar/internal/config"
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/frames"
+	"raftkv/sidecar/internal/fsm"
+	"raftkv/sidecar/internal/logstore"
+	"raftkv/sidecar/internal/peerpb"
+	"raftkv/sidecar/internal/peers"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+)
+
+// ErrDirectoryLocked: an earlier sidecar has not exited yet. It can be no other process, as the node has locked the data
+// directory.
+var ErrDirectoryLocked = errors.New("the directory is still another sidecar's; it is waited for")
+
+// Open opens the log and listens for peers, which are told that Raft has not started yet. The caller serves the socket
+// to the node.
+func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults report.Faults) (*Engine, error) {
+	folder := filepath.Join(c.Directory, "log")
+	if err := os.MkdirAll(folder, 0o700); err != nil {
+		return nil, err
+	}
+	locked, err := lockDirectory(c.Directory)
+	if err != nil {
+		return nil, err
+	}
+	e := &Engine{
+		config: c, me: raft.ServerID(c.NodeID), logger: logger, faults: faults, lockFile: locked,
+		growth: make(chan struct{}, 1), noops: make(chan struct{}, 1),
+		mustNotLead: make(chan struct{}), preferred: make(chan struct{}, 1),
+	}
+	e.ctx, e.cancel = context.WithCancel(context.Background())
+	e.reads = newReads(e)
+	e.budget.Store(&pb.LogBudget{CopyBytes: defaultSnapshotBudget})
+	if err := e.openLog(folder); err != nil {
+		return nil, errors.Join(err, locked.Close())
+	}
+	if err := e.openMux(socket); err != nil {
+		return nil, errors.Join(err, e.store.Close(), locked.Close())
+	}
+	return e, nil
+}
+
+// lockDirectory takes the directory for the rest of the process's life, and waits a moment for an earlier sidecar to exit. The
+// log has its own lock, but would wait for it silently and forever.
+func lockDirectory(directory string) (*os.File, error) {
+	file, err := os.OpenFile(filepath.Join(directory, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
+	if err != nil {
+		return nil, err
+	}
+	until := time.Now().Add(lockTimeout)
+	for {
+		err := syscall.Flock(int(file.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+		if err == nil {
+			return file, nil
+		}
+		if time.Now().After(until) {
+			return nil, errors.Join(fmt.Errorf("%w: %s: %w", ErrDirectoryLocked, directory, err), file.Close())
+		}
+		time.Sleep(lockTimeout / 40)
+	}
+}
+
+const lockTimeout = 2 * time.Second
+
+func (e *Engine) openLog(folder string) (err error) {
+	c := e.config
+	if e.stateFile, err = state.Open(c.Directory); err != nil {
+		return err
+	}
+	disk, err := logstore.OpenDisk(folder, c.LogSegmentBytes, report.Hclog(e.logger))
+	if err != nil {
+		return err
+	}
+	e.store, err = logstore.Open(disk, e.faults, config.Milliseconds(c.DiskTimeoutMS), c.CacheBytes)
+	if err != nil {
+		return errors.Join(err, disk.Close())
+	}
+	e.store.Base = func() uint64 { return e.stateFile.Get().Base.Index }
+	if err := e.dropSuperseded(); err != nil {
+		return errors.Join(err, e.store.Close())
+	}
+	return nil
+}
+
+// dropSuperseded removes the log from before a snapshot, if a crash prevented that. No entry could be appended to it.
+func (e *Engine) dropSuperseded() error {
+	base := e.stateFile.Get().Base
+	first, last, err := e.logBounds()
+	switch {
+	case err != nil || last == 0:
+		return err
+	case first > base.Index+1:
+		return refused("the log begins at %d, and the store was only promised up to %d: entries are missing; %s",
+			first, base.Index, report.ReplaceAdvice)
+	case last >= base.Index && e.termAt(base.Index) == base.Term:
+		return nil
+	}
+	e.logger.Info("the log of before the installed stream is dropped", "first", first, "last", last, "base", base.Index)
+	e.store.AllowTrim(last)
+	return e.store.DeleteRange(first, last)
+}
+
+func (e *Engine) logBounds() (first, last uint64, err error) {
+	if first, err = e.store.FirstIndex(); err != nil {
+		return 0, 0, err
+	}
+	last, err = e.store.LastIndex()
+	return first, last, err
+}
+
+func (e *Engine) openMux(socket *frames.Socket) error {
+	handshaker, err := peers.NewHandshaker(e.config, localState{e})
+	if err != nil {
+		return err
+	}
+	e.rollback = newRollbackDetector(e)
+	handshaker.SetRollbackDetector(e.rollback)
+	if e.config.Secret == "" && e.config.TLS == nil && e.config.Insecure {
+		e.logger.Warn("peers are not asked for a secret (insecure = true)", "bind", e.config.Bind)
+	}
+	if e.machine, err = fsm.Dial(e.config.NodeAddress, e.config.Session, socket); err != nil {
+		return err
+	}
+	if e.mux, err = peers.Listen(e.config, handshaker, e.logger); err != nil {
+		e.machine.Close()
+		return err
+	}
+	e.mux.RestoreMeetings(e.rollback.saved.GetMeetings())
+	e.clients = peers.NewClients(e.mux)
+	e.bootstrapServer, e.peerServer = grpc.NewServer(peers.ServerOptions()...), grpc.NewServer(peers.ServerOptions()...)
+	peerpb.RegisterBeginningServer(e.bootstrapServer, &bootstrapService{engine: e})
+	peerpb.RegisterPeerServer(e.peerServer, &peerService{engine: e})
+	for kind, server := range map[peerpb.Kind]*grpc.Server{
+		peerpb.Kind_KIND_ASK: e.bootstrapServer, peerpb.Kind_KIND_CALLS: e.peerServer,
+	} {
+		go func() { _ = server.Serve(e.mux.Listener(kind)) }() // returns when the mux closes
+	}
+	return nil
+}

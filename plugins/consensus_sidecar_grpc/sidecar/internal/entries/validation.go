@@ -1,0 +1,43 @@
+// Package entries checks the parts of an entry that a consensus engine has to know: its format and checksum.
+package entries
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+)
+
+// The layout is raftkv_core/commands/entries.py: format, kind, flags, history id, incarnation, sequence, node id length,
+// commands; then the checksum of everything else.
+const (
+	headerBytes = 1 + 1 + 2 + 16 + 8 + 8 + 1 + 2
+	bodyOffset  = headerBytes + 4
+	// FormatMin and FormatMax are the oldest and newest format that are accepted.
+	FormatMin = 2
+	FormatMax = 10
+)
+
+// BytesMax is the size of the largest entry (raftkv_core/limits.py).
+const BytesMax = 4 << 20
+
+// ErrCorrupt: the checksum does not match.
+var ErrCorrupt = errors.New("an entry's checksum does not match: it was damaged on its way or at rest")
+
+// Check reports why an entry may not be appended; nil if it may.
+func Check(data []byte) error {
+	if len(data) < bodyOffset {
+		return fmt.Errorf("an entry of %d bytes is too short to be one", len(data))
+	}
+	if len(data) > BytesMax {
+		return fmt.Errorf("an entry has %d bytes; at most %d are taken", len(data), BytesMax)
+	}
+	if data[0] < FormatMin || data[0] > FormatMax || data[1] != 0 || data[2] != 0 || data[3] != 0 {
+		return fmt.Errorf("an entry of format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatMin, FormatMax)
+	}
+	sum := crc32.Update(crc32.ChecksumIEEE(data[:headerBytes]), crc32.IEEETable, data[bodyOffset:])
+	if sum != binary.BigEndian.Uint32(data[headerBytes:]) {
+		return ErrCorrupt
+	}
+	return nil
+}

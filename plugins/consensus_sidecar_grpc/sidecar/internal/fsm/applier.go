@@ -1,0 +1,313 @@
+package fsm
+
+import (
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"raftkv/sidecar/internal/config"
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+)
+
+// batchBytesMax limits one batch, so that the node's event loop can serve other tasks between two.
+const batchBytesMax = 256 << 10
+
+// retryInterval is the backoff after a failed call, for a node that refuses at once.
+const retryInterval = 20 * time.Millisecond
+
+// Applier delivers committed entries to the node. It reads them from the log, so Raft does not wait for the node. It
+// always continues from the position that the node reports: it skips entries that the node has, and first sends those
+// that it lacks.
+type Applier struct {
+	machine    *Client
+	log        raft.LogStore
+	stateFile  *state.File
+	faults     report.Faults
+	logger     *slog.Logger
+	entriesMax int
+
+	committed atomic.Uint64
+	wake      chan struct{}
+
+	mu           sync.Mutex // one call at a time
+	stateChecked bool       // the node's state was checked since the last failed call
+
+	applied   atomic.Uint64
+	responded chan struct{} // wakes WaitForProgress
+	createdAt time.Time     // times count from here, as the system's date may change
+	busySince atomic.Int64  // nanoseconds since createdAt; 0: no call is waiting
+
+	metricsMu sync.Mutex
+	metrics   ApplierMetrics
+
+	// OnCommitted is called with the same index as SetCommitIndex.
+	OnCommitted func(index uint64)
+}
+
+// ApplierMetrics are the applier's metrics, counted since the start.
+type ApplierMetrics struct {
+	Calls               uint64
+	Seconds, SecondsMax float64
+}
+
+// NewApplier starts from the node's state, which must fit the log.
+func NewApplier(machine *Client, log raft.LogStore, stateFile *state.File, at *pb.NodeState,
+	faults report.Faults, logger *slog.Logger, entriesMax int,
+) (*Applier, error) {
+	a := &Applier{
+		machine: machine, log: log, stateFile: stateFile, faults: faults, logger: logger,
+		entriesMax: entriesMax, wake: make(chan struct{}, 1), responded: make(chan struct{}, 1), createdAt: time.Now(),
+		OnCommitted: func(uint64) {},
+	}
+	return a, a.acceptState(at)
+}
+
+// AppliedIndex returns the index that the node has applied.
+func (a *Applier) AppliedIndex() uint64 { return a.applied.Load() }
+
+// WaitForProgress waits up to limit for the node's next response, unless the node has applied index. If there are several
+// callers, a response wakes one of them.
+func (a *Applier) WaitForProgress(index uint64, limit time.Duration) {
+	select {
+	case <-a.responded: // an earlier response
+	default:
+	}
+	if a.AppliedIndex() < index {
+		select {
+		case <-a.responded:
+		case <-time.After(limit):
+		}
+	}
+}
+
+// BusyFor returns how long the current call to the node has been waiting.
+func (a *Applier) BusyFor() time.Duration {
+	since := a.busySince.Load()
+	if since == 0 {
+		return 0
+	}
+	return time.Since(a.createdAt) - time.Duration(since)
+}
+
+// Metrics returns the current metrics.
+func (a *Applier) Metrics() ApplierMetrics {
+	a.metricsMu.Lock()
+	defer a.metricsMu.Unlock()
+	return a.metrics
+}
+
+// SetCommitIndex schedules the delivery of entries up to an index.
+func (a *Applier) SetCommitIndex(index uint64) {
+	for known := a.committed.Load(); known < index; known = a.committed.Load() {
+		if a.committed.CompareAndSwap(known, index) {
+			break
+		}
+	}
+	select {
+	case a.wake <- struct{}{}:
+	default:
+	}
+	a.OnCommitted(index)
+}
+
+// Run delivers entries until the context is done.
+func (a *Applier) Run(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-a.wake:
+			_ = a.ApplyUpTo(ctx, a.committed.Load()) // fails only when the context is done
+		}
+	}
+}
+
+// ApplyUpTo delivers entries until the node has applied `index`, which is committed. It fails only when the context is done.
+func (a *Applier) ApplyUpTo(ctx context.Context, index uint64) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	defer a.busySince.Store(0)
+	for a.AppliedIndex() < index {
+		before := a.AppliedIndex()
+		a.markBusy()
+		if err := a.applyBatch(ctx, index); err != nil {
+			if ctx.Err() != nil {
+				return ctx.Err()
+			}
+			a.stateChecked = false
+			a.logger.Warn("the node did not take entries; it is asked again", "from", before+1, "reason", err.Error())
+		}
+		if a.AppliedIndex() > before {
+			a.busySince.Store(0)
+			continue
+		}
+		select { // the position is unchanged or lower
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(retryInterval):
+		}
+	}
+	return ctx.Err()
+}
+
+func (a *Applier) markBusy() {
+	a.busySince.CompareAndSwap(0, max(1, int64(time.Since(a.createdAt))))
+}
+
+func (a *Applier) applyBatch(ctx context.Context, index uint64) error {
+	if !a.stateChecked {
+		if err := a.handshake(ctx); err != nil || a.AppliedIndex() >= index {
+			return err
+		}
+	}
+	batch, err := a.nextBatch(index)
+	if err != nil {
+		return err
+	}
+	began, sent := time.Now(), batch[len(batch)-1]
+	response, err := a.machine.ApplyEntries(ctx, &pb.ApplyEntriesRequest{
+		PrevIndex: batch[0].Index - 1, Entries: batch, IsAll: sent.Index >= max(index, a.committed.Load()),
+	})
+	if err != nil {
+		return err
+	}
+	a.recordCall(time.Since(began))
+	if response.GetApplied().GetIndex() != sent.Index || response.GetApplied().GetTerm() != sent.Term {
+		a.logger.Warn("the node stands elsewhere than where it was put", "sent", sent.Index,
+			"applied", response.GetApplied().GetIndex())
+		if err := a.checkState(response); err != nil {
+			return err
+		}
+	}
+	return a.acceptState(response)
+}
+
+func (a *Applier) handshake(ctx context.Context) error {
+	response, err := a.machine.Handshake(ctx, &pb.HandshakeRequest{Protocol: config.Protocol})
+	if err != nil {
+		if status.Code(err) == codes.FailedPrecondition {
+			a.faults.Fatal(report.ExitMismatch, "the node refused its sidecar: "+status.Convert(err).Message())
+		}
+		return err
+	}
+	if err := a.checkState(response); err != nil {
+		return err
+	}
+	a.stateChecked = true
+	return a.acceptState(response)
+}
+
+// checkState exits the process if an unexpected position does not belong to this log.
+func (a *Applier) checkState(found *pb.NodeState) error {
+	err := CheckConsistency(found, a.stateFile.Get(), a.log)
+	if errors.Is(err, ErrMismatch) {
+		a.faults.Fatal(report.ExitMismatch, err.Error())
+	}
+	return err
+}
+
+// acceptState accepts the node's state as the new position.
+func (a *Applier) acceptState(found *pb.NodeState) error {
+	if err := a.saveHistoryID(found); err != nil {
+		return err
+	}
+	a.applied.Store(found.GetApplied().GetIndex())
+	select {
+	case a.responded <- struct{}{}:
+	default:
+	}
+	return nil
+}
+
+// saveHistoryID stores the history id of the log, once the node has one.
+func (a *Applier) saveHistoryID(found *pb.NodeState) error {
+	if len(found.GetHistoryId()) == 0 {
+		return nil
+	}
+	known, history := a.stateFile.Get(), hex.EncodeToString(found.GetHistoryId())
+	if known.HistoryID == history {
+		return nil
+	}
+	if known.HistoryID != "" {
+		return mismatch("its history turned from %s into %s", known.HistoryID, history)
+	}
+	err := a.stateFile.Update(func(r *state.Data) {
+		r.HistoryID, r.ClusterID = history, found.GetClusterId()
+	})
+	if err != nil {
+		a.faults.Fatal(report.ExitDisk, fmt.Sprintf("state.json could not be written: %v", err))
+	}
+	return err
+}
+
+// nextBatch returns the next entries after the node's position, up to the limits of one batch.
+func (a *Applier) nextBatch(index uint64) ([]*pb.Entry, error) {
+	var batch []*pb.Entry
+	bytes := 0
+	for next := a.AppliedIndex() + 1; next <= index && len(batch) < a.entriesMax; next++ {
+		entry, err := a.readEntry(next)
+		if err != nil {
+			return nil, err
+		}
+		if len(batch) > 0 && bytes+len(entry.Data) > batchBytesMax {
+			break
+		}
+		bytes += len(entry.Data)
+		batch = append(batch, entry)
+	}
+	return batch, nil
+}
+
+func (a *Applier) readEntry(index uint64) (*pb.Entry, error) {
+	var entry raft.Log
+	if err := a.log.GetLog(index, &entry); err != nil {
+		return nil, fmt.Errorf("entry %d: %w", index, err)
+	}
+	return EntryToProto(&entry)
+}
+
+func (a *Applier) recordCall(took time.Duration) {
+	a.metricsMu.Lock()
+	defer a.metricsMu.Unlock()
+	a.metrics.Calls++
+	a.metrics.Seconds += took.Seconds()
+	a.metrics.SecondsMax = max(a.metrics.SecondsMax, took.Seconds())
+}
+
+// Install runs a call that replaces the node's store; no entries are applied meanwhile.
+func (a *Applier) Install(install func() (*pb.NodeState, error)) (*pb.NodeState, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.stateChecked = false
+	found, err := install()
+	if err != nil {
+		return nil, err
+	}
+	return found, a.acceptState(found)
+}
+
+// MakeDurable waits until the node's store would survive a power loss, up to a committed index.
+func (a *Applier) MakeDurable(ctx context.Context, index uint64) error {
+	if err := a.ApplyUpTo(ctx, index); err != nil {
+		return err
+	}
+	response, err := a.machine.MakeDurable(ctx, &pb.MakeDurableRequest{Index: index})
+	if err != nil {
+		return fmt.Errorf("the node did not make its store durable: %w", err)
+	}
+	if durable := response.GetDurable().GetIndex(); durable < index {
+		return fmt.Errorf("the node's store is durable up to %d only; the log stays until it is up to %d", durable, index)
+	}
+	return nil
+}

@@ -1,0 +1,349 @@
+package fsm
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+	"google.golang.org/grpc"
+
+	pb "raftkv/sidecar/internal/consensuspb"
+	"raftkv/sidecar/internal/report"
+	"raftkv/sidecar/internal/state"
+)
+
+const (
+	currentID   = "store"     // created when a follower needs it
+	installedID = "installed" // already installed in the node
+)
+
+const (
+	// chunkBytes of a snapshot go to the node in one message, as each message costs it a millisecond.
+	chunkBytes = 1 << 20
+	// chunkWait limits the time to fill a chunk, so that the node sees the progress on a slow link too.
+	chunkWait = 250 * time.Millisecond
+)
+
+// Snapshots implements raft.SnapshotStore. It has at most one snapshot, which is the node's store. The store may be
+// newer than the snapshot's index.
+type Snapshots struct {
+	ctx          context.Context
+	machine      pb.StateMachineClient
+	applier      *Applier
+	stateFile    *state.File
+	faults       report.Faults
+	allowTrimAll func()
+	hasEntry     func(index, term uint64) bool
+
+	mu         sync.Mutex // one change of the base at a time
+	sending    atomic.Int64
+	lastSentAt atomic.Pointer[time.Time]
+	size       atomic.Int64
+
+	// Sent and Installed count snapshots.
+	Sent, Installed atomic.Uint64
+}
+
+// NewSnapshots: `allowTrimAll` permits removing the whole log; `hasEntry` reports whether the log has an entry, or had it
+// before trimming.
+func NewSnapshots(ctx context.Context, machine pb.StateMachineClient, applier *Applier, stateFile *state.File,
+	faults report.Faults, allowTrimAll func(), hasEntry func(index, term uint64) bool,
+) *Snapshots {
+	return &Snapshots{
+		ctx: ctx, machine: machine, applier: applier, stateFile: stateFile, faults: faults, allowTrimAll: allowTrimAll, hasEntry: hasEntry,
+	}
+}
+
+// IsSending reports whether a follower is being sent a snapshot. The log above its label must stay until then.
+func (s *Snapshots) IsSending() bool { return s.sending.Load() > 0 }
+
+// IdleFor returns the time since the last snapshot was sent.
+func (s *Snapshots) IdleFor() time.Duration {
+	if last := s.lastSentAt.Load(); last != nil {
+		return time.Since(*last)
+	}
+	return math.MaxInt64
+}
+
+// SetIncomingSize sets the length of the next incoming snapshot, which Raft does not pass on.
+func (s *Snapshots) SetIncomingSize(bytes int64) { s.size.Store(bytes) }
+
+// List returns the base, if there is one.
+func (s *Snapshots) List() ([]*raft.SnapshotMeta, error) {
+	base := s.stateFile.Get().Base
+	if base.Index == 0 {
+		return nil, nil
+	}
+	return []*raft.SnapshotMeta{meta(currentID, base, 0)}, nil
+}
+
+func meta(id string, base state.Base, size int64) *raft.SnapshotMeta {
+	return &raft.SnapshotMeta{
+		Version:            1,
+		ID:                 id,
+		Index:              base.Index,
+		Term:               base.Term,
+		Configuration:      raft.Configuration{Servers: base.Servers},
+		ConfigurationIndex: base.ConfigurationIndex,
+		Size:               size,
+	}
+}
+
+// Open streams the node's store, with its length.
+func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	base := s.stateFile.Get().Base
+	if id == installedID {
+		return meta(id, base, 0), io.NopCloser(eof{}), nil
+	}
+	s.sending.Add(1)
+	ctx, cancel := context.WithCancel(s.ctx)
+	end := func() {
+		cancel()
+		now := time.Now()
+		s.lastSentAt.Store(&now)
+		s.sending.Add(-1)
+	}
+	stream, err := s.machine.Snapshot(ctx, &pb.SnapshotRequest{}, grpc.ForceCodecV2(newChunkCodec()))
+	if err != nil {
+		end()
+		return nil, nil, fmt.Errorf("the node makes no stream: %w", err)
+	}
+	first, err := stream.Recv()
+	if err != nil {
+		end()
+		return nil, nil, fmt.Errorf("the node makes no stream: %w", err)
+	}
+	header := first.GetHeader()
+	if header == nil || header.GetLabel().GetIndex() < base.Index {
+		end()
+		return nil, nil, fmt.Errorf("the node's stream begins with %v, and the log's base is %d", first, base.Index)
+	}
+	s.Sent.Add(1)
+	left := int64(header.GetLengthBytes())
+	return meta(id, base, left), &chunkReader{stream: stream, left: left, release: sync.OnceFunc(end)}, nil
+}
+
+type eof struct{}
+
+func (eof) Read([]byte) (int, error) { return 0, io.EOF }
+
+// chunkReader reads a stream as an io.Reader.
+type chunkReader struct {
+	stream interface {
+		Recv() (*pb.SnapshotResponse, error)
+	}
+	left    int64 // announced bytes that have not arrived
+	rest    []byte
+	release func()
+}
+
+func (c *chunkReader) Read(into []byte) (int, error) {
+	for len(c.rest) == 0 {
+		part, err := c.stream.Recv()
+		if err == io.EOF && c.left != 0 { // an error, or the follower would wait for the rest
+			return 0, fmt.Errorf("the node's stream lacks %d of the bytes that it announced", c.left)
+		}
+		if err != nil {
+			return 0, err
+		}
+		c.rest = part.GetChunk()
+		if c.left -= int64(len(c.rest)); c.left < 0 {
+			return 0, errors.New("the node's stream is longer than it announced")
+		}
+	}
+	n := copy(into, c.rest)
+	c.rest = c.rest[n:]
+	return n, nil
+}
+
+func (c *chunkReader) Close() error {
+	c.release()
+	return nil
+}
+
+// Create is called both when the base moves with the node's promise and when a snapshot from the leader is installed.
+// The first write shows which it is.
+func (s *Snapshots) Create(_ raft.SnapshotVersion, index, term uint64, configuration raft.Configuration,
+	configurationIndex uint64, _ raft.Transport,
+) (raft.SnapshotSink, error) {
+	if err := s.dropReplaced(index, term); err != nil {
+		return nil, err
+	}
+	return &sink{store: s, base: state.Base{
+		Index: index, Term: term, Servers: configuration.Servers, ConfigurationIndex: configurationIndex,
+	}}, nil
+}
+
+// dropReplaced removes uncommitted entries from a snapshot's index on, if the leader has committed another entry
+// there. Raft remembers the end of its log while it installs a snapshot. It would then refuse all following entries,
+// and be sent the whole store again and again. So this process exits, and the next one installs the snapshot.
+func (s *Snapshots) dropReplaced(index, term uint64) error {
+	log := s.applier.log
+	var entry raft.Log
+	err := log.GetLog(index, &entry)
+	if errors.Is(err, raft.ErrLogNotFound) || err == nil && entry.Term == term {
+		return nil
+	}
+	last, unknown := log.LastIndex()
+	if err := errors.Join(err, unknown); err != nil {
+		return err
+	}
+	if err := log.DeleteRange(index, last); err != nil {
+		return err
+	}
+	s.faults.Fatal(report.ExitRestart, fmt.Sprintf("entries %d to %d were never committed, and the leader has others "+
+		"there; the sidecar begins anew without them", index, last))
+	return nil
+}
+
+type sink struct {
+	store  *Snapshots
+	base   state.Base
+	stream pb.StateMachine_RestoreClient
+	cancel context.CancelFunc
+	chunk  []byte // not sent yet
+	sentAt time.Time
+}
+
+// ID tells Raft's Restore whether the node has installed the snapshot already.
+func (k *sink) ID() string {
+	if k.stream != nil {
+		return installedID
+	}
+	return currentID
+}
+
+// advanceBase moves the base, as the node's store is durable up to it.
+func (k *sink) advanceBase() error {
+	s := k.store
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if known := s.stateFile.Get().Base; known.Index > k.base.Index {
+		return fmt.Errorf("a stream was installed meanwhile, up to %d", known.Index)
+	}
+	return s.updateState(func(r *state.Data) { r.Base = k.base })
+}
+
+func (s *Snapshots) updateState(change func(*state.Data)) error {
+	err := s.stateFile.Update(change)
+	if err != nil {
+		s.faults.Fatal(report.ExitDisk, fmt.Sprintf("state.json could not be written: %v", err))
+	}
+	return err
+}
+
+// Write passes a chunk of a snapshot to the node.
+func (k *sink) Write(data []byte) (int, error) {
+	if k.stream == nil {
+		if err := k.startRestore(); err != nil {
+			return 0, err
+		}
+	}
+	for written := 0; written < len(data); {
+		n := min(len(data)-written, chunkBytes-len(k.chunk))
+		k.chunk = append(k.chunk, data[written:written+n]...)
+		if len(k.chunk) == chunkBytes || time.Since(k.sentAt) >= chunkWait {
+			if err := k.flush(); err != nil {
+				return written, err
+			}
+		}
+		written += n
+	}
+	return len(data), nil
+}
+
+// flush sends the gathered bytes. Send has encoded them when it returns, so their memory is used again.
+func (k *sink) flush() error {
+	if len(k.chunk) == 0 {
+		return nil
+	}
+	if err := k.stream.Send(&pb.RestoreRequest{Part: &pb.RestoreRequest_Chunk{Chunk: k.chunk}}); err != nil {
+		return k.streamError(err)
+	}
+	k.chunk, k.sentAt = k.chunk[:0], time.Now()
+	return nil
+}
+
+func (k *sink) startRestore() error {
+	s := k.store
+	// The entries were still being stored when the snapshot arrived. Installing it would remove them again, though
+	// they were acknowledged. After this error the leader retries, and learns that they are here.
+	if s.hasEntry(k.base.Index, k.base.Term) {
+		return fmt.Errorf("the log holds what the stream up to %d would bring", k.base.Index)
+	}
+	ctx, cancel := context.WithCancel(s.ctx)
+	stream, err := s.machine.Restore(ctx)
+	if err != nil {
+		cancel()
+		return fmt.Errorf("the node takes no stream: %w", err)
+	}
+	k.stream, k.cancel = stream, cancel
+	label := &pb.Position{Index: k.base.Index, Term: k.base.Term}
+	header := &pb.StreamHeader{Label: label, LengthBytes: uint64(s.size.Load())}
+	if err := stream.Send(&pb.RestoreRequest{Part: &pb.RestoreRequest_Header{Header: header}}); err != nil {
+		return k.streamError(err)
+	}
+	return nil
+}
+
+// streamError returns the node's reason for closing a stream; gRPC gives it only to a caller that asks for the response.
+func (k *sink) streamError(err error) error {
+	if errors.Is(err, io.EOF) {
+		_, err = k.stream.CloseAndRecv()
+	}
+	return fmt.Errorf("the node did not take the stream: %w", err)
+}
+
+// Close finishes a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
+func (k *sink) Close() error {
+	if k.stream == nil {
+		return nil
+	}
+	defer k.cancel()
+	if err := k.flush(); err != nil {
+		return err
+	}
+	s := k.store
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	// Record this first: once the node installs the snapshot, its store may be ahead of this log.
+	if err := s.updateState(func(r *state.Data) { r.Installing = true }); err != nil {
+		return err
+	}
+	found, err := s.applier.Install(func() (*pb.NodeState, error) {
+		found, err := k.stream.CloseAndRecv()
+		if err != nil {
+			return nil, fmt.Errorf("the node did not install the stream: %w", err)
+		}
+		if at := found.GetApplied().GetIndex(); at < k.base.Index {
+			return nil, fmt.Errorf("the node is at %d after it installed a stream up to %d", at, k.base.Index)
+		}
+		return found, nil
+	})
+	if err != nil {
+		return err
+	}
+	err = s.updateState(func(r *state.Data) {
+		r.Base, r.Installing, r.Ahead = k.base, false, found.GetApplied().GetIndex()
+	})
+	if err != nil {
+		return err
+	}
+	s.allowTrimAll() // the log is older than the snapshot, and Raft removes it now
+	s.Installed.Add(1)
+	return nil
+}
+
+// Cancel is called instead of Close, and leaves the node's store unchanged.
+func (k *sink) Cancel() error {
+	if k.stream != nil {
+		k.cancel()
+	}
+	return nil
+}

@@ -1,0 +1,84 @@
+package logstore
+
+import (
+	"math"
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+// A leader sends entries while it writes them: StoreLogs returns before they are synced, and Raft counts the leader
+// as having them. This is safe because Raft receives the followers' responses only once the entries are synced here;
+// see WaitSynced.
+
+// pendingBatch is a batch on its way to disk.
+type pendingBatch struct {
+	logs      []*raft.Log
+	proposals []*Proposal
+}
+
+// SetLeaderCheck sets the function that reports whether this member leads others, so that it cannot commit anything alone.
+func (s *Store) SetLeaderCheck(leads func() bool) { s.leadsOthers.Store(&leads) }
+
+// mayDeferSync reports whether StoreLogs may return before the sync. Membership changes are synced at once, as they decide
+// whether other members are needed to commit.
+func (s *Store) mayDeferSync(logs []*raft.Log) bool {
+	leads := s.leadsOthers.Load()
+	if leads == nil || !(*leads)() {
+		return false
+	}
+	for _, entry := range logs {
+		if entry.Type == raft.LogConfiguration {
+			return false
+		}
+	}
+	return true
+}
+
+// enqueue adds a batch for the disk, which writes all queued batches together.
+func (s *Store) enqueue(batch pendingBatch) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.unsynced == 0 {
+		s.unsynced = batch.logs[0].Index
+	}
+	s.queue = append(s.queue, batch)
+}
+
+// WaitSynced waits until all entries at or below an index are synced. The first caller writes them.
+func (s *Store) WaitSynced(index uint64) {
+	s.mu.Lock()
+	for s.unsynced > 0 && s.unsynced <= index {
+		if s.writing {
+			s.synced.Wait()
+			continue
+		}
+		queue := s.queue
+		s.queue, s.writing, s.writeBegan = nil, true, time.Now()
+		s.mu.Unlock()
+		s.write(queue)
+		s.mu.Lock()
+		s.writing, s.unsynced = false, 0
+		if len(s.queue) > 0 {
+			s.unsynced = s.queue[0].logs[0].Index
+		}
+		s.synced.Broadcast()
+	}
+	s.mu.Unlock()
+}
+
+// WaitAllSynced waits until everything that Raft's thread has stored is synced.
+func (s *Store) WaitAllSynced() { s.WaitSynced(math.MaxUint64) }
+
+func (s *Store) write(queue []pendingBatch) {
+	var logs []*raft.Log
+	for _, batch := range queue {
+		logs = append(logs, batch.logs...)
+	}
+	s.runOrExit("written", true, func() error { return s.disk.StoreLogs(logs) })
+	for _, batch := range queue {
+		for _, proposal := range batch.proposals {
+			close(proposal.done)
+		}
+	}
+}

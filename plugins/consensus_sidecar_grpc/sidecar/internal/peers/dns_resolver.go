@@ -1,0 +1,124 @@
+package peers
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	lookupTimeout = 15 * time.Second
+	// refreshWait is how long a lookup delays connections if an earlier result exists. It continues in the background.
+	refreshWait = 50 * time.Millisecond
+)
+
+// resolver connects to members by name, and uses the last addresses of a name while DNS is slow or fails. An outdated
+// address is harmless: the handshake checks the identity of the peer.
+type resolver struct {
+	lookUp func(ctx context.Context, host string) ([]string, error)
+
+	mu        sync.Mutex
+	addresses map[string][]string // by host
+	preferred map[string]string   // by host: the address of the last connection
+	running   map[string]*lookup
+}
+
+type lookup struct {
+	began time.Time
+	done  chan struct{}
+	err   error
+}
+
+func newResolver(lookUp func(context.Context, string) ([]string, error)) *resolver {
+	return &resolver{
+		lookUp: lookUp, addresses: map[string][]string{}, preferred: map[string]string{}, running: map[string]*lookup{},
+	}
+}
+
+// dial tries the addresses of a host in turn. Each gets an equal share of the time until the context's deadline.
+func (r *resolver) dial(ctx context.Context, hostPort string) (net.Conn, error) {
+	host, port, err := net.SplitHostPort(hostPort)
+	if err != nil {
+		return nil, err
+	}
+	addresses, err := r.resolve(ctx, host)
+	if err != nil {
+		return nil, err
+	}
+	var firstErr error
+	for tried, address := range addresses {
+		dialer := net.Dialer{KeepAliveConfig: keepAlive}
+		if deadline, ok := ctx.Deadline(); ok {
+			dialer.Timeout = time.Until(deadline) / time.Duration(len(addresses)-tried)
+		}
+		connection, err := dialer.DialContext(ctx, "tcp", net.JoinHostPort(address, port))
+		if err == nil {
+			r.mu.Lock()
+			r.preferred[host] = address
+			r.mu.Unlock()
+			return connection, nil
+		}
+		firstErr = cmp.Or(firstErr, err)
+	}
+	return nil, firstErr
+}
+
+// resolve returns at least one address, or an error.
+func (r *resolver) resolve(ctx context.Context, host string) ([]string, error) {
+	if host == "" || net.ParseIP(host) != nil {
+		return []string{host}, nil
+	}
+	current := r.refresh(host)
+	var overdue <-chan time.Time
+	if len(r.cached(host)) > 0 {
+		overdue = time.After(refreshWait - time.Since(current.began))
+	}
+	err := fmt.Errorf("DNS did not resolve %s in time", host)
+	select {
+	case <-current.done:
+		err = cmp.Or(current.err, err)
+	case <-overdue:
+	case <-ctx.Done():
+	}
+	if addresses := r.cached(host); len(addresses) > 0 {
+		return addresses, nil
+	}
+	return nil, err
+}
+
+// cached returns the last addresses of a host, the preferred one first.
+func (r *resolver) cached(host string) []string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	addresses := r.addresses[host]
+	first := max(0, slices.Index(addresses, r.preferred[host]))
+	return slices.Concat(addresses[first:], addresses[:first])
+}
+
+// refresh returns the running lookup of a host, and starts one if there is none.
+func (r *resolver) refresh(host string) *lookup {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if current := r.running[host]; current != nil {
+		return current
+	}
+	current := &lookup{began: time.Now(), done: make(chan struct{})}
+	r.running[host] = current
+	go func() {
+		ctx, cancel := context.WithTimeout(context.Background(), lookupTimeout)
+		defer cancel()
+		addresses, err := r.lookUp(ctx, host)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if current.err = err; err == nil {
+			r.addresses[host] = addresses
+		}
+		delete(r.running, host)
+		close(current.done)
+	}()
+	return current
+}

@@ -1,0 +1,101 @@
+package peers
+
+// What the kernel knows about the connections with a member. Their readers may be busy, and notice a disconnect only
+// later.
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"raftkv/sidecar/internal/peerpb"
+)
+
+// stuckRetransmits without a response take over a second. TCP then doubles its backoff, up to minutes.
+const stuckRetransmits = 3
+
+// peerInfo is what the handshake of a connection has shown.
+type peerInfo struct {
+	nodeID, process string
+	sendsRaft       bool // the peer opened the connection to send Raft messages
+	isQuery         bool // the connection is of KIND_ASK
+}
+
+// state returns zeros for a connection that this process has closed.
+func (c *trackedConnection) state() (found unix.TCPInfo) {
+	if tcp, ok := c.socket.(*net.TCPConn); ok {
+		if raw, err := tcp.SyscallConn(); err == nil {
+			_ = raw.Control(func(descriptor uintptr) {
+				info, err := unix.GetsockoptTCPInfo(int(descriptor), unix.IPPROTO_TCP, unix.TCP_INFO)
+				if found.State = unix.BPF_TCP_ESTABLISHED; err == nil { // without this information, assume that it is open
+					found = *info
+				}
+			})
+		}
+	}
+	return found
+}
+
+func (c *trackedConnection) isOpen() bool { return c.state().State == unix.BPF_TCP_ESTABLISHED }
+
+func (m *Mux) connections(wanted func(peerInfo) bool) (found []*trackedConnection) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for connection, other := range m.open {
+		if wanted(other) {
+			found = append(found, connection)
+		}
+	}
+	return found
+}
+
+// HasRaftConnFrom reports whether a member has an open connection on which it can send messages of Raft.
+func (m *Mux) HasRaftConnFrom(nodeID string) bool {
+	its := m.connections(func(other peerInfo) bool { return other.sendsRaft && other.nodeID == nodeID })
+	return slices.ContainsFunc(its, (*trackedConnection).isOpen)
+}
+
+// IsPortClosed reports whether a new connection to a member is refused, or is closed without a response.
+func (m *Mux) IsPortClosed(ctx context.Context, address Address) bool {
+	connection, err := m.Dial(ctx, address, peerpb.Kind_KIND_ASK)
+	if err == nil {
+		_ = connection.Close()
+	}
+	return errors.Is(err, syscall.ECONNREFUSED) || isDisconnect(err)
+}
+
+func isDisconnect(err error) bool {
+	return errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) || errors.Is(err, syscall.EPIPE)
+}
+
+// dropStuck closes connections that are still in TCP backoff after a partition, once their member has responded on
+// another connection.
+func (m *Mux) dropStuck(nodeID string) {
+	for _, connection := range m.connections(func(other peerInfo) bool { return other.nodeID == nodeID }) {
+		if connection.state().Retransmits >= stuckRetransmits {
+			_ = connection.Close()
+		}
+	}
+}
+
+// A connection is silent after this many retransmissions in a row, which take three seconds on a local network, or
+// after this many keepalive probes. The kernel of a peer that is merely busy acknowledges both.
+const silentRetransmits, silentProbes = 4, 3
+
+func isSilent(state unix.TCPInfo) bool {
+	return state.Retransmits >= silentRetransmits || state.Probes >= silentProbes
+}
+
+// DropSilent closes the connections whose packets are lost, as when a NAT has forgotten them. Their users reconnect.
+func (m *Mux) DropSilent() {
+	for _, connection := range m.connections(func(peerInfo) bool { return true }) {
+		if isSilent(connection.state()) {
+			_ = connection.Close()
+		}
+	}
+}

@@ -1,0 +1,49 @@
+package state
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"os"
+	"path/filepath"
+
+	"google.golang.org/protobuf/proto"
+
+	"raftkv/sidecar/internal/peerpb"
+)
+
+// marksName is a file of its own: it changes every second, and a sidecar can do without it.
+const marksName = "marks"
+
+// LoadMarks returns what SaveMarks wrote; nil if there is no file.
+func LoadMarks(directory string) (*peerpb.SavedMarks, error) {
+	path := filepath.Join(directory, marksName)
+	content, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	data, saved := content[min(len(content), crc32.Size):], &peerpb.SavedMarks{}
+	if !bytes.Equal(content, prependChecksum(data)) || proto.Unmarshal(data, saved) != nil {
+		return nil, fmt.Errorf("%s is damaged", path)
+	}
+	return saved, nil
+}
+
+// SaveMarks replaces the file durably.
+func SaveMarks(directory string, saved *peerpb.SavedMarks) error {
+	data, err := proto.Marshal(saved)
+	if err != nil {
+		return err
+	}
+	return writeAtomically(filepath.Join(directory, marksName), prependChecksum(data))
+}
+
+func prependChecksum(data []byte) []byte {
+	return append(binary.BigEndian.AppendUint32(nil, crc32.ChecksumIEEE(data)), data...)
+}
