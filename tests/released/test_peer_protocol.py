@@ -75,8 +75,10 @@ def test_health_requests_and_reports_keep_their_encoding() -> None:
 
 PACKAGE = "raftkv_consensus_pysyncobj"
 PROTOCOL = 1
-RECORDED = (HERE / f"pysyncobj-protocol-{PROTOCOL}.txt").read_text().splitlines()
-"""Each line is a frame in hexadecimal digits, and what it says."""
+RECORDED = (
+    (HERE / f"pysyncobj-protocol-{PROTOCOL}.txt").read_text().replace("Standing", "BootstrapStatus").splitlines()
+)
+"""Each line is a frame in hexadecimal digits, and what it says. Class names are not sent, and one has changed."""
 EXTENDED = {"Append", "Hello", "ReadIndex", "Welcome"}
 """Frames to which 0.1.5 or 0.1.7 added a last field, which earlier releases skip."""
 
@@ -173,14 +175,14 @@ def test_members_greet_as_then() -> None:
         context = SimpleNamespace(
             identity=identity, advertise=f"a:{number}", random=random.Random(number), clock=time
         )
-        return greeting.Greeting(context, b"secret", history_id=lambda: b"history")
+        return greeting.Handshaker(context, b"secret", history_id=lambda: b"history")
 
     async def meet() -> list[str]:
         ends = [asyncio.StreamReader(), asyncio.StreamReader()]
         caller, called = Noted(ends[1]), Noted(ends[0])
         await asyncio.gather(
-            member(1).greet(connection.PeerConnection(ends[0], caller), "n2", "messages"),
-            member(2).receive(connection.PeerConnection(ends[1], called)),
+            member(1).initiate(connection.PeerConnection(ends[0], caller), "n2", "messages"),
+            member(2).accept(connection.PeerConnection(ends[1], called)),
         )
         return [said.hex() for said in (caller.said, called.said)]
 

@@ -265,7 +265,7 @@ class Faults:
         for host in self._world.hosts.values() if share else ():
             if host.parts is not None and not getattr(host.parts, "unreliable", False):
                 host.parts.unreliable = True  # type: ignore[attr-defined]
-                wire = host.parts.engine.wire  # type: ignore[attr-defined]
+                wire = host.parts.engine.peers  # type: ignore[attr-defined]
                 wire.on_message = self._unreliable(wire.on_message, share, host)
 
     def _unreliable(
@@ -348,7 +348,7 @@ class Faults:
         host = self._up()
         if host is None or self._changing:
             return
-        now = sorted(host.parts.engine.membership.now)  # type: ignore[union-attr]
+        now = sorted(host.parts.engine.membership.latest)  # type: ignore[union-attr]
         if len(now) <= MEMBERS_MIN:
             return
         removed = self._world.hosts[self._random.choice(now)]

@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import Any
 
 import msgspec
-from raftkv_consensus_pysyncobj.changes import Changes
+from raftkv_consensus_pysyncobj.changes import ConfChanger
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.replication import Replicator
@@ -226,7 +226,7 @@ def _() -> Patches:
         if append.entries and known and append.term >= replicator.raft.term and not replicator.installing:
             first = append.entries[0][0]
             if first <= log.last_index and replicator._follow(peer, append.term):
-                replicator.raft.cut(first)
+                replicator.raft.truncate(first)
         on_append(replicator, peer, append)
 
     return [(Replicator, "_on_append", taking)]
@@ -266,7 +266,7 @@ def _() -> Patches:
         if not engine.machine.applied.index:
             scan(engine)  # the first members are always read
 
-    return [(PySyncObjConsensus, "_scan_log", forgetting), (Changes, "_commit", at_once)]
+    return [(PySyncObjConsensus, "_scan_log", forgetting), (ConfChanger, "_commit", at_once)]
 
 
 # -------------------------------------------------------------------- streams

@@ -202,7 +202,7 @@ class Referee:
             if not engine.leads or engine.raft.term >= term or not engine.rounds.has_lease():
                 continue
             backer = engine.raft.followers.get(host.node_id)
-            if backer is not None and backer.answered >= engine.rounds.agreed():
+            if backer is not None and backer.acked_round >= engine.rounds.quorum_round():
                 self.complain(f"{host} votes in term {term} and backs a lease of {other} in {engine.raft.term}")
 
     def _may_have_elected(self, host: Host, candidate: Host, term: int) -> bool:
@@ -277,7 +277,7 @@ class Referee:
         """
         plan, snapshots = self._world.plan, parts.engine.snapshots  # type: ignore[attr-defined]
         droppable = parts.machine.durable.index - plan.keep_entries - TRIM_EVERY_ENTRIES
-        droppable = min([droppable, *snapshots._labels.values()])
+        droppable = min([droppable, *snapshots._sent_indexes.values()])
         needed = FRAME_ALIGN * (log.term + 1) + sum(
             len(self._applied.get(index, (0, 0, b""))[2]) + FRAME_ALIGN
             for index in range(max(log.first_index, droppable), log.last_index + 1)

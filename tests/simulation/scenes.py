@@ -163,7 +163,7 @@ async def second_store(world: World, choice: random.Random) -> None:
     life = leader.life
     if life is None or leader.parts is None:
         return
-    wire = leader.parts.engine.wire  # type: ignore[attr-defined]
+    wire = leader.parts.engine.peers  # type: ignore[attr-defined]
     receive = wire.on_message
 
     def received(peer: str, message: Any) -> None:

@@ -280,7 +280,7 @@ class World:
         leaders = [host for host in self.hosts.values() if host.parts is not None and host.parts.engine.leads]
         for leader in leaders:
             engine: Any = leader.parts.engine
-            members = set(engine.membership.now)
+            members = set(engine.membership.latest)
             standing = [self.hosts[node_id].parts for node_id in members]
             if all(p is not None and p.engine.status().leader == leader.node_id for p in standing):
                 return members

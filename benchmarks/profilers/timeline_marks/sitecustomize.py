@@ -32,13 +32,16 @@ MARKS: Final[dict[str, list[tuple[str, str]]]] = {
     "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._on_report", "entry synced")],
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
     "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],
-    _RAFT + "wire": [("Wire.send", "to a peer")],
+    _RAFT + "wire": [("PeerTransport.send", "to a peer")],
     _RAFT + "replication": [
         ("Replicator.begin_round", "send entries"),
         ("Replicator._on_append", "entry read"),
         ("Replicator._on_ack", "acknowledgement read"),
     ],
-    _RAFT + "pysyncobj_consensus": [("PySyncObjConsensus._turn", "turn"), ("PySyncObjConsensus._apply_run", "apply")],
+    _RAFT + "pysyncobj_consensus": [
+        ("PySyncObjConsensus._step", "turn"),
+        ("PySyncObjConsensus._apply_batch", "apply"),
+    ],
 }
 """Functions to mark, and the meaning of their calls."""
 

@@ -10,7 +10,7 @@ A write, at the leader and at a peer (`engine` is `pysyncobj_consensus`):
 A follower forwards entries to the leader (`forwards`). A read needs no entry: the leader notes its commit index, then
 waits until a majority has acknowledged a heartbeat round that started later:
 
-    reads.read_index ─► replicator.begin_round ─► … ─► rounds.agreed
+    reads.read_index ─► replicator.begin_round ─► … ─► rounds.quorum_round
 
 Read the modules in this order:
 

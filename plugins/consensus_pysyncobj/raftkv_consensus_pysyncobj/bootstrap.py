@@ -15,15 +15,15 @@ import msgspec
 
 from raftkv_consensus_pysyncobj.handshake import lost_disk_message
 from raftkv_consensus_pysyncobj.node import RaftNode
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
 from raftkv_consensus_pysyncobj.wire import BACKOFF_S, HANDSHAKE_TIMEOUT_S
 from raftkv_core.errors import IdentityMismatch
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.ipc.frames import UNDECODABLE
 
-__all__ = ["STANDING_BYTES_MAX", "BootstrapCheck", "Standing"]
+__all__ = ["STATUS_BYTES_MAX", "BootstrapCheck", "BootstrapStatus"]
 
-STANDING_BYTES_MAX: Final = 64 << 10
+STATUS_BYTES_MAX: Final = 64 << 10
 RETRY_INTERVAL_S: Final = 0.2
 LOG_INTERVAL_S: Final = 5.0
 _REMEDY: Final = (
@@ -33,7 +33,7 @@ LISTEN_S: Final = 2 * BACKOFF_S[1]
 """How long a single node listens before bootstrapping: enough for any member that knows it to connect."""
 
 
-class Standing(msgspec.Struct, array_like=True, frozen=True):
+class BootstrapStatus(msgspec.Struct, array_like=True, frozen=True):
     """A node's cluster membership, as reported to a peer that is about to bootstrap."""
 
     begun: bool
@@ -45,7 +45,7 @@ class Standing(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decoder: Final = msgspec.msgpack.Decoder(Standing)
+_decoder: Final = msgspec.msgpack.Decoder(BootstrapStatus)
 
 
 class BootstrapCheck:
@@ -53,33 +53,33 @@ class BootstrapCheck:
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
-        self._wanted: dict[str, str] = {}
+        self._initial_members: dict[str, str] = {}
         identity = engine.context.identity
         self.directories = {identity.node_id: identity.directory_id} if identity.directory_id else {}
         """Data directory ids of the founding members, as far as they have responded."""
 
     # ---------------------------------------------------------------- responses to peers
 
-    def standing(self) -> bytes:
+    def encode_status(self) -> bytes:
         """Encode this node's response to a peer's pre-bootstrap query."""
         engine = self._engine
-        begun = engine.log.last_index > 0 or bool(engine.membership.now)
+        begun = engine.log.last_index > 0 or bool(engine.membership.latest)
         if begun:
             members = {member.node_id: member.address for member in engine.members()}
-            return _encode(Standing(True, members, engine.membership.directories))
-        return _encode(Standing(False, self._wanted, self.directories))
+            return _encode(BootstrapStatus(True, members, engine.membership.directories))
+        return _encode(BootstrapStatus(False, self._initial_members, self.directories))
 
     # ---------------------------------------------------------------- requests to peers
 
-    async def ask(self, members: Sequence[Member]) -> bool:
+    async def run(self, members: Sequence[Member]) -> bool:
         """Query all members, and return whether this node should bootstrap; see `Consensus.ask_before_bootstrap`."""
         engine = self._engine
         log, clock, me = engine.context.logger, engine.context.clock, engine.me
-        self._wanted = {member.node_id: member.address for member in members}
+        self._initial_members = {member.node_id: member.address for member in members}
         waiting = {member.node_id: "" for member in members if member.node_id != me}
         if not waiting:
             await clock.sleep(LISTEN_S)
-            if peer := engine.wire.greeting.missed_by:
+            if peer := engine.peers.handshaker.contacted_by:
                 raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {lost_disk_message(me)}")
             return True
         log.info("told to begin a cluster: the others are asked whether they belong to one", peers=list(waiting))
@@ -87,12 +87,12 @@ class BootstrapCheck:
         while waiting:
             for node_id in list(waiting):
                 try:
-                    standing = await self._ask(node_id)
-                except (*BROKEN, WireError) as error:
+                    status = await self._query(node_id)
+                except (*CONNECTION_ERRORS, PeerError) as error:
                     waiting[node_id] = str(error) or type(error).__name__
                     continue
                 del waiting[node_id]
-                if not self._is_free(node_id, standing):
+                if not self._allows_bootstrap(node_id, status):
                     log.info("this cluster was begun by another member, which is waited for", peer=node_id)
                     return False
                 log.info("a peer belongs to no cluster", peer=node_id, still_asked=list(waiting))
@@ -107,43 +107,43 @@ class BootstrapCheck:
                 await clock.sleep(RETRY_INTERVAL_S)
         return True
 
-    async def _ask(self, node_id: str) -> Standing:
-        wire = self._engine.wire
-        connection = await wire.connect(node_id, self._wanted[node_id], "ask")
+    async def _query(self, node_id: str) -> BootstrapStatus:
+        peers = self._engine.peers
+        connection = await peers.connect(node_id, self._initial_members[node_id], "ask")
         try:
             return _decoder.decode(
-                await wire.with_timeout(connection.receive_bytes(STANDING_BYTES_MAX), HANDSHAKE_TIMEOUT_S)
+                await peers.with_timeout(connection.receive_bytes(STATUS_BYTES_MAX), HANDSHAKE_TIMEOUT_S)
             )
         except UNDECODABLE as error:
-            raise WireError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
+            raise PeerError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
         finally:
             connection.close()
 
-    def _is_free(self, node_id: str, standing: Standing) -> bool:
-        """Return whether a peer's reported membership, `standing`, lets this node bootstrap a new cluster.
+    def _allows_bootstrap(self, node_id: str, status: BootstrapStatus) -> bool:
+        """Return whether a peer's reported membership, `status`, lets this node bootstrap a new cluster.
 
         Returns False if the peer has already bootstrapped the cluster that this node belongs to. Raises
         IdentityMismatch if the peer's members conflict with this node's.
         """
         engine = self._engine
         me, mine = engine.me, engine.context.identity.directory_id
-        if not standing.begun:
-            if standing.members and standing.members != self._wanted:
+        if not status.begun:
+            if status.members and status.members != self._initial_members:
                 raise IdentityMismatch(
                     f"{node_id} is set to bootstrap with different members than this node: there "
-                    f"{_format_members(standing.members)}, here {_format_members(self._wanted)}; give every node "
+                    f"{_format_members(status.members)}, here {_format_members(self._initial_members)}; give every node "
                     "the same cluster.members"
                 )
-            if node_id in standing.directories:
-                self.directories[node_id] = standing.directories[node_id]
+            if node_id in status.directories:
+                self.directories[node_id] = status.directories[node_id]
             return True
-        if me in standing.members and standing.directories.get(me, mine) == mine:
+        if me in status.members and status.directories.get(me, mine) == mine:
             return False
-        if me in standing.members:
+        if me in status.members:
             raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {lost_disk_message(me)}")
         raise IdentityMismatch(
             f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
-            f"{_format_members(standing.members)}; to join it, set node.bootstrap = false, and node.join_addr "
+            f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "
             "(JOIN_ADDR) to the management address of a member"
         )
 

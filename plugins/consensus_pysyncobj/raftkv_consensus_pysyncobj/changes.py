@@ -10,12 +10,12 @@ from typing import Final
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Takeover
 from raftkv_consensus_pysyncobj.node import RaftNode
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
 from raftkv_consensus_pysyncobj.wire import Link
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind
 
-__all__ = ["ADD", "REMOVE", "TRANSFER", "Changes"]
+__all__ = ["ADD", "REMOVE", "TRANSFER", "ConfChanger"]
 
 ADD: Final = "add"
 REMOVE: Final = "remove"
@@ -28,13 +28,13 @@ RETRY_INTERVAL_S: Final = 0.3
 """Interval before repeating a takeover request that had no effect."""
 CATCH_UP_ROUND_S: Final = 1.0
 """A new member counts as caught up once it copies the leader's backlog within this time."""
-REACH_TIMEOUT_S: Final = 10.0
+NEW_MEMBER_TIMEOUT_S: Final = 10.0
 """Limit for connecting to a new member, whose address may be wrong. Other changes may proceed meanwhile."""
-ANSWER_MARGIN_S: Final = 0.2
+RESPONSE_MARGIN_S: Final = 0.2
 """Part of a change's timeout that is reserved for the leader's response to travel back."""
 
 
-class Changes:
+class ConfChanger:
     """Forwards membership changes to the leader, or makes them as the leader."""
 
     def __init__(self, engine: RaftNode) -> None:
@@ -43,7 +43,7 @@ class Changes:
 
     # ---------------------------------------------------------------- requests from this node
 
-    async def ask(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
+    async def request(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
         """Add or remove a member, or transfer leadership, through the leader.
 
         For a transfer, `node_id` "" means any member.
@@ -53,70 +53,70 @@ class Changes:
         while True:
             leader = await engine.find_leader(deadline)
             if leader != engine.me:
-                answer = await self._ask(leader, what, node_id, address, deadline)
-            elif await self._hand_over_first(what, node_id, deadline):
+                answer = await self._forward(leader, what, node_id, address, deadline)
+            elif await self._transfer_before_removal(what, node_id, deadline):
                 continue
             else:
-                await self._lead(what, node_id, address, deadline)
+                await self._change_as_leader(what, node_id, address, deadline)
                 return
             if answer.code != MOVED:
-                _raise(answer)
+                _raise_for_error(answer)
                 return
             await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
 
-    async def _ask(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
+    async def _forward(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
         engine = self._engine
         left_s = deadline - engine.context.clock.monotonic()
-        left_ms = max(1, int(max(left_s / 2, left_s - ANSWER_MARGIN_S) * 1_000))
-        answer = await engine.ask(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
+        left_ms = max(1, int(max(left_s / 2, left_s - RESPONSE_MARGIN_S) * 1_000))
+        answer = await engine.call(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
         if answer is None:
             raise OutcomeUnknown(
                 f"the leader, {leader}, did not answer; list the members to see if the change was made"
             )
         return answer
 
-    async def _hand_over_first(self, what: str, node_id: str, deadline: float) -> bool:
+    async def _transfer_before_removal(self, what: str, node_id: str, deadline: float) -> bool:
         """Transfer leadership if the leader itself is to be removed, so that its successor removes it."""
         engine = self._engine
-        if what != REMOVE or node_id != engine.me or len(engine.membership.now) == 1:
+        if what != REMOVE or node_id != engine.me or len(engine.membership.latest) == 1:
             return False
         try:
-            await self.hand_over(None, deadline - engine.context.clock.monotonic())
+            await self.transfer(None, deadline - engine.context.clock.monotonic())
         except OutcomeUnknown as error:  # leadership may still move; the member is not removed
             raise Unavailable(f"{engine.me} was not removed: no other member took over in time") from error
         return True
 
-    async def asked(self, peer: str, change: Change) -> None:
+    async def handle_request(self, peer: str, change: Change) -> None:
         """Handle a membership or transfer request from a peer that believes this node is the leader."""
         refused, code = "", ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)
         try:
-            if not self._engine.leads or await self._hand_over_first(change.what, change.node_id, deadline):
+            if not self._engine.leads or await self._transfer_before_removal(change.what, change.node_id, deadline):
                 raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
-            await self._lead(change.what, change.node_id, change.address, deadline)
+            await self._change_as_leader(change.what, change.node_id, change.address, deadline)
         except RequestError as error:
             refused, code = str(error), error.code
         self._engine.send(peer, Answer(change.id, 0, 0, refused, code))
 
     # ---------------------------------------------------------------- the leader
 
-    async def _lead(self, what: str, node_id: str, address: str, deadline: float) -> None:
+    async def _change_as_leader(self, what: str, node_id: str, address: str, deadline: float) -> None:
         if what == TRANSFER:
-            await self.hand_over(node_id or None, deadline - self._engine.context.clock.monotonic())
+            await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
             return
         await self._wait_until_settled(deadline)
-        now = self._engine.membership.now
+        members = self._engine.membership.latest
         if what == ADD:
             await self._add(node_id, address, deadline)
             return
         with self._exclusive():
-            if node_id not in now:
+            if node_id not in members:
                 raise InvalidRequest(
-                    f"{node_id} is not a member; the members are {', '.join(now)}", code="no_such_member"
+                    f"{node_id} is not a member; the members are {', '.join(members)}", code="no_such_member"
                 )
-            if len(now) == 1:
+            if len(members) == 1:
                 raise InvalidRequest("the last member cannot be removed", code="last_member")
-            left = {other: at for other, at in now.items() if other != node_id}
+            left = {other: at for other, at in members.items() if other != node_id}
             await self._commit(left, self._engine.membership.directories, deadline)
 
     @contextmanager
@@ -133,31 +133,31 @@ class Changes:
     async def _add(self, node_id: str, address: str, deadline: float) -> None:
         """Let a new member catch up, by snapshot and then by log, before it counts as a member."""
         engine = self._engine
-        now = engine.membership.now
+        members = engine.membership.latest
         if node_id == engine.me:
-            if address not in (now.get(node_id), *engine.addresses(node_id)):
+            if address not in (members.get(node_id), *engine.addresses(node_id)):
                 raise _address_error(node_id, engine.addresses(node_id)[0])
             return
-        if node_id in now:
+        if node_id in members:
             await self._check_member(node_id, address, deadline)
             return
         if self._changing or node_id in engine.adding:
             raise _busy_error()
         raft, term = engine.raft, engine.raft.term
-        link = engine.wire.link(node_id, address)
+        link = engine.peers.link(node_id, address)
         engine.adding[node_id] = address
         raft.add_learner(node_id)
         engine.report_alone()
         raft.set_connected(node_id, link.connected)
         try:
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_TIMEOUT_S))):
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
                 raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
             await self._check_override(link)
             with self._exclusive():
                 while True:
                     began = engine.context.clock.monotonic()
                     caught_up = await self._wait_for_catch_up(
-                        link, partial(self._has, node_id, raft.commit, term), deadline
+                        link, partial(self._has_index, node_id, raft.commit, term), deadline
                     )
                     if not caught_up or not engine.leads_in(term):
                         raise Unavailable(
@@ -166,22 +166,22 @@ class Changes:
                     if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
                         break
                 directories = {**engine.membership.directories, node_id: link.directory_id}
-                await self._commit({**engine.membership.now, node_id: address}, directories, deadline)
+                await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
         finally:
             engine.adding.pop(node_id, None)
             raft.drop_learner(node_id)
             engine.report_alone()
-            if node_id not in engine.membership.now:
-                engine.wire.drop(node_id)
+            if node_id not in engine.membership.latest:
+                engine.peers.drop(node_id)
 
     async def _check_override(self, link: Link) -> None:
         """Reject a new member if `cluster.members` overrides its address with one at which it cannot be reached."""
-        configured = self._engine.places.configured.get(link.node_id, link.address)
+        configured = self._engine.dial_addresses.configured.get(link.node_id, link.address)
         if configured == link.address:
             return
         try:
-            connection = await self._engine.wire.connect(link.node_id, configured, "ask")
-        except (*BROKEN, WireError) as error:
+            connection = await self._engine.peers.connect(link.node_id, configured, "ask")
+        except (*CONNECTION_ERRORS, PeerError) as error:
             raise _override_error(link.node_id, configured) from error
         connection.close()
         if connection.directory_id != link.directory_id:
@@ -196,7 +196,7 @@ class Changes:
         while await engine.until(lambda: has() or not link.connected, deadline):
             if has():
                 return True
-            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(REACH_TIMEOUT_S))):
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
                 break
         return False
 
@@ -204,7 +204,7 @@ class Changes:
         """Handle a request to add an existing member: succeed only if the same node responds at its address."""
         engine = self._engine
         link = engine.link(node_id)
-        is_there = address in (engine.membership.now[node_id], *engine.addresses(node_id))
+        is_there = address in (engine.membership.latest[node_id], *engine.addresses(node_id))
         if is_there:
             await engine.until(lambda: link.connected or link.lost_disk, deadline)
             if link.connected:
@@ -242,7 +242,7 @@ class Changes:
         if engine.machine.applied.index < position.index:
             raise OutcomeUnknown("the change was not confirmed in time; list the members to see if it was made")
 
-    async def hand_over(self, node_id: str | None, timeout_s: float) -> None:
+    async def transfer(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
         engine = self._engine
         others, term = engine.others(), engine.raft.term
@@ -255,16 +255,16 @@ class Changes:
         deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         if node_id is not None:
             await self._wait_for_successor(node_id, deadline)
-        if engine.handing_over:
+        if engine.transferring:
             raise Unavailable("a leadership transfer is already in progress; retry")
         asked: set[str] = set()
-        engine.handing_over = True
+        engine.transferring = True
         try:
             engine.rounds.give_up_lease()
             while engine.leads_in(term) and engine.context.clock.monotonic() < deadline:
                 target = node_id or max(others, key=lambda peer: (peer not in asked, engine.raft.match(peer), peer))
-                await engine.until(partial(self._has_everything, target, term), deadline)
-                if engine.leads_in(term) and self._has_everything(target, term):
+                await engine.until(partial(self._has_whole_log, target, term), deadline)
+                if engine.leads_in(term) and self._has_whole_log(target, term):
                     engine.send(target, Takeover(term))
                     asked.add(target)  # members that did not take over come last in the next try
                     await engine.until(
@@ -278,7 +278,7 @@ class Changes:
                 raise OutcomeUnknown(f"{reason}; list the members to see the result")
             raise Unavailable(reason)
         finally:
-            engine.handing_over = False
+            engine.transferring = False
             engine.wake()
 
     async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
@@ -287,7 +287,7 @@ class Changes:
         term, last_index, last_round = raft.term, engine.log.last_index, raft.round
 
         def is_ready() -> bool:
-            return raft.match(node_id) >= last_index and raft.followers[node_id].answered > last_round
+            return raft.match(node_id) >= last_index and raft.followers[node_id].acked_round > last_round
 
         engine.send_soon()
         if not await engine.until(lambda: not engine.leads_in(term) or is_ready(), deadline):
@@ -311,14 +311,14 @@ class Changes:
             f"{node_id or 'another member'}"
         )
 
-    def _has(self, target: str, index: int, term: int) -> bool:
+    def _has_index(self, target: str, index: int, term: int) -> bool:
         """Whether `target` has the log up to `index`; also True once this node no longer leads in `term`."""
         engine = self._engine
         return not engine.leads_in(term) or engine.raft.match(target) >= index
 
-    def _has_everything(self, target: str, term: int) -> bool:
+    def _has_whole_log(self, target: str, term: int) -> bool:
         """Whether `target` has the whole log; also True once this node no longer leads in `term`."""
-        return self._has(target, self._engine.log.last_index, term)
+        return self._has_index(target, self._engine.log.last_index, term)
 
 
 def _busy_error() -> Unavailable:
@@ -340,7 +340,7 @@ def _address_error(node_id: str, address: str) -> InvalidRequest:
     )
 
 
-def _raise(answer: Answer) -> None:
+def _raise_for_error(answer: Answer) -> None:
     """Raise the error contained in the leader's response, if any."""
     if not answer.refused:
         return

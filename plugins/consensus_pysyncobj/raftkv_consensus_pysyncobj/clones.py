@@ -10,17 +10,17 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from raftkv_consensus_pysyncobj.handshake import Hello
-from raftkv_consensus_pysyncobj.marks import Marks
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
-from raftkv_consensus_pysyncobj.places import Places, is_dialable
-from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_consensus_pysyncobj.marks import RollbackDetector
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
+from raftkv_consensus_pysyncobj.places import DialAddresses, is_dialable
+from raftkv_consensus_pysyncobj.wire import PeerTransport
 from raftkv_core.interfaces.consensus import Finding
 
-__all__ = ["Clones"]
+__all__ = ["CloneDetector"]
 
-SHOWN_S: Final = 15.0
+FINDING_TTL_S: Final = 15.0
 """How long a clone is still reported after its last connection attempt."""
-CALL_BACK_S: Final = 1.5
+DIAL_BACK_TIMEOUT_S: Final = 1.5
 """The part of the handshake timeout spent dialling back a peer that advertises an unlisted address."""
 
 
@@ -36,31 +36,33 @@ class _Refusal(NamedTuple):
     """
 
 
-class Clones:
+class CloneDetector:
     """Detects and rejects connections from a second process that runs on a copy of a member's data directory."""
 
-    def __init__(self, wire: Wire, marks: Marks, places: Places) -> None:
-        self._places = places
-        self._marks = marks
-        self._wire = wire
-        self._now = wire.context.clock.monotonic
+    def __init__(self, peers: PeerTransport, rollback: RollbackDetector, dial_addresses: DialAddresses) -> None:
+        self._dial_addresses = dial_addresses
+        self._rollback = rollback
+        self._peers = peers
+        self._now = peers.context.clock.monotonic
         self._refusals: dict[bytes, _Refusal] = {}
 
     async def check(self, hello: Hello, challenged_at: float) -> str:
         """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or ""."""
-        link = self._wire.links.get(hello.node_id)
-        if link is not None and (hello.node_id, hello.process) in self._marks.copies:  # `Marks.meet` refuses it
-            self._note_refusal(hello, link.addresses[0], challenged_at)
+        link = self._peers.links.get(hello.node_id)
+        if (
+            link is not None and (hello.node_id, hello.process) in self._rollback.suspects
+        ):  # `RollbackDetector.check_handshake` refuses it
+            self._record_refusal(hello, link.addresses[0], challenged_at)
         if link is None or not link.connected:
             return await self._check_address(hello)
-        if not link.leads_to_other(hello):
+        if not link.reaches_other_process(hello):
             return ""
         address, process = await self._locate(link.node_id, link.directory_id, link.addresses)
         if link.process != process:  # the member has restarted, or is back at its address
             link.reconnect()
         if process in (None, hello.process):
             return ""
-        self._note_refusal(hello, address, challenged_at)
+        self._record_refusal(hello, address, challenged_at)
         return f"{hello.node_id} runs at {address}, and the caller is a clone of it; stop the clone"
 
     async def _check_address(self, hello: Hello) -> str:
@@ -68,13 +70,13 @@ class Clones:
 
         Its messages would be ignored anyway.
         """
-        addresses = self._places.of(hello.node_id, hello.address)
-        if not self._wire.is_member(hello.node_id) or hello.address in addresses or not is_dialable(hello.address):
+        addresses = self._dial_addresses.candidates(hello.node_id, hello.address)
+        if not self._peers.is_member(hello.node_id) or hello.address in addresses or not is_dialable(hello.address):
             return ""
         try:
             locating = self._locate(hello.node_id, hello.directory_id, addresses)
-            _address, process = await self._wire.with_timeout(locating, CALL_BACK_S)
-        except WireError:
+            _address, process = await self._peers.with_timeout(locating, DIAL_BACK_TIMEOUT_S)
+        except PeerError:
             return ""  # the member may only have a high latency
         if process == hello.process:
             return ""
@@ -85,11 +87,11 @@ class Clones:
 
     async def is_own_address(self, address: str) -> bool:
         """Return whether connecting to `address` reaches this very process."""
-        me = self._wire.context.identity
+        me = self._peers.context.identity
         _address, process = await self._locate(me.node_id, me.directory_id, [address])
-        return bool(process) and process == self._wire.greeting.process
+        return bool(process) and process == self._peers.handshaker.process
 
-    def _note_refusal(self, hello: Hello, address: str, challenged_at: float) -> None:
+    def _record_refusal(self, hello: Hello, address: str, challenged_at: float) -> None:
         self._forget_old()
         earlier = self._refusals.get(hello.process)
         is_repeated = earlier is not None and (earlier.is_repeated or earlier.at < challenged_at)
@@ -102,8 +104,8 @@ class Clones:
         """
         for address in addresses:
             try:
-                connection = await self._wire.connect(node_id, address, "ask")
-            except (*BROKEN, WireError):
+                connection = await self._peers.connect(node_id, address, "ask")
+            except (*CONNECTION_ERRORS, PeerError):
                 continue
             connection.close()
             if connection.directory_id == directory_id:
@@ -111,7 +113,7 @@ class Clones:
         return addresses[0], None
 
     def _forget_old(self) -> None:
-        self._refusals = {key: each for key, each in self._refusals.items() if self._now() < each.at + SHOWN_S}
+        self._refusals = {key: each for key, each in self._refusals.items() if self._now() < each.at + FINDING_TTL_S}
 
     def findings(self) -> Iterator[Finding]:
         self._forget_old()

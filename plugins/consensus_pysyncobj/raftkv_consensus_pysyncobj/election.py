@@ -71,7 +71,7 @@ class Election(Protocol):
     def reset_timer(self) -> None:
         """Restart the election timer."""
 
-    def hurry(self, part: float) -> None:
+    def shorten_timeout(self, part: float) -> None:
         """Set the election timeout to the fraction `part` of the range between its minimum and maximum."""
 
     def campaign(self, term: int) -> None:
@@ -291,7 +291,7 @@ class PySyncObjElection(stock.SyncObj):  # type: ignore[misc]  # PySyncObj is un
     def reset_timer(self) -> None:
         self._SyncObj__raftElectionDeadline = self._monotonic() + self._SyncObj__generateRaftTimeout()
 
-    def hurry(self, part: float) -> None:
+    def shorten_timeout(self, part: float) -> None:
         shortest_s, longest_s = self._election_s
         self._timeout_s = shortest_s + part * (longest_s - shortest_s)
         self._SyncObj__raftElectionDeadline = self.heard_at + self._timeout_s

@@ -21,7 +21,7 @@ class Follower:
         leader's own disk.
         """
         self.acknowledged_at = 0.0
-        self.answered = 0
+        self.acked_round = 0
         """The newest heartbeat round that the peer has acknowledged."""
         self.heard_at = heard_at
         self.inflight_bytes = 0

@@ -13,7 +13,7 @@ from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, Position
 
-__all__ = ["forward", "forwarded"]
+__all__ = ["forward", "handle_forward"]
 
 
 async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) -> Position:
@@ -22,7 +22,7 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
     The index is 0 if no response arrives. Raises Unavailable if the leader refuses. See `Consensus.submit`.
     """
     term = engine.raft.term
-    answer = await engine.ask(
+    answer = await engine.call(
         leader, lambda number: Forward(number, term, entry), deadline, give_up=lambda: engine.raft.term != term
     )
     if answer is None:
@@ -32,14 +32,14 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
     return Position(answer.index, answer.term)
 
 
-def forwarded(engine: RaftNode, peer: str, message: Forward) -> None:
+def handle_forward(engine: RaftNode, peer: str, message: Forward) -> None:
     """Handle an entry forwarded by a peer that believes this node is the leader."""
     refused, position = "", Position(0, 0)
     try:
         check_entry(message.data)
     except MachineFault as error:
         refused = str(error)
-    if not engine.leads or message.term != engine.raft.term or engine.handing_over:
+    if not engine.leads or message.term != engine.raft.term or engine.transferring:
         refused = f"{engine.me} is no longer the leader"
     if not refused:
         position = engine.append(EntryKind.COMMAND, message.data)

@@ -18,13 +18,13 @@ from typing import Final, Literal
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.marks import Introduction, Marks
+from raftkv_consensus_pysyncobj.marks import Introduction, RollbackDetector
 from raftkv_consensus_pysyncobj.messages import Mark
-from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
+from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, PeerError
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_core.values import Finding
 
-__all__ = ["Greeting", "Hello", "Kind", "OtherDirectory", "OtherSecret", "lost_disk_message"]
+__all__ = ["Handshaker", "Hello", "Kind", "OtherDirectory", "OtherSecret", "lost_disk_message"]
 
 PROTOCOL: Final = 1
 PROTOCOL_NAME: Final = "raftkv-pysyncobj"
@@ -39,12 +39,12 @@ start.
 """
 
 
-class OtherDirectory(WireError):
+class OtherDirectory(PeerError):
     """The other end has a member's id but another data directory: its disk was lost, and with it the votes and
     acknowledgements that the member had given."""
 
 
-class OtherSecret(WireError):
+class OtherSecret(PeerError):
     """The peer rejected the cluster secret with which this node authenticated."""
 
 
@@ -98,7 +98,7 @@ _NONCE: Final = msgspec.msgpack.Decoder(bytes)
 
 
 @dataclass
-class Greeting:
+class Handshaker:
     """Runs the mutual authentication handshake between members. With an empty `secret`, any peer can authenticate."""
 
     context: ConsensusContext
@@ -110,25 +110,25 @@ class Greeting:
     """Whether this node is the only member."""
     previous_secret: bytes = b""
     """If set, peers may authenticate with this secret instead, and the response then uses it too."""
-    closed: str = ""
+    closed_reason: str = ""
     """If set, the reason for refusing every connection except those of kind "ask"."""
-    missed_by: str = ""
-    """A member with cluster data that connected while `closed` was set, and so considers this node a member."""
+    contacted_by: str = ""
+    """A member with cluster data that connected while `closed_reason` was set: it considers this node a member."""
     refusal: str = ""
     """Why the latest caller was refused; empty if it was admitted, or only called before this node had started."""
-    marks: Marks | None = None
+    rollback: RollbackDetector | None = None
     """The log rollback detector; None for trial connections."""
     check_clone: Callable[[Hello, float], Awaitable[str]] | None = None
-    """Returns the reason to reject a peer as a clone; see `Clones.check`."""
+    """Returns the reason to reject a peer as a clone; see `CloneDetector.check`."""
     process: bytes = b""
     """This process's id among peers: the nonce of its first handshake."""
 
     def _known_marks(self) -> dict[str, Mark]:
-        return self.marks.collect() if self.marks else {}
+        return self.rollback.collect() if self.rollback else {}
 
     def _introduce(self, nonce: bytes, mark: Mark | None) -> Introduction | None:
         self.process = self.process or nonce
-        return self.marks.introduce(self.process, mark) if self.marks else None
+        return self.rollback.introduce(self.process, mark) if self.rollback else None
 
     def proof(self, *parts: bytes | str, previous: bool = False) -> bytes:
         """Return an HMAC of `parts` that proves knowledge of the cluster secret, or of the `previous` secret.
@@ -138,7 +138,7 @@ class Greeting:
         secret = self.previous_secret if previous else self.secret
         return hmac.digest(secret, _encode([PROTOCOL_NAME, PROTOCOL, *parts]), hashlib.sha256)
 
-    async def greet(
+    async def initiate(
         self,
         connection: PeerConnection,
         node_id: str,
@@ -149,7 +149,7 @@ class Greeting:
     ) -> str:
         """Run the handshake as the side that dialled `address`; return the other end's data directory id.
 
-        Raises WireError.
+        Raises PeerError.
         """
         me = self.context.identity
         challenge = _NONCE.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
@@ -164,22 +164,25 @@ class Greeting:
         connection.send_bytes(_encode(hello))
         welcome = _WELCOME.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
         if welcome.refused and welcome.introduction is None:
-            error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else WireError
+            error = OtherSecret if welcome.refused.startswith(SECRETS_DIFFER) else PeerError
             raise error(f"{node_id} refused: {welcome.refused}")
         directory = welcome.directory_id
         proof = self.proof("welcome", nonce, challenge, node_id, me.node_id, directory, previous=previous)
         if not hmac.compare_digest(welcome.proof, proof):
-            raise WireError(f"{node_id} does not know the cluster's secret")
-        if kind != "ask" and self.is_other(node_id, directory):
+            raise PeerError(f"{node_id} does not know the cluster's secret")
+        if kind != "ask" and self.has_other_directory(node_id, directory):
             raise OtherDirectory(lost_disk_message(node_id))
-        if kind != "ask" and self.marks:
-            refused = self.marks.meet(node_id, directory, mark, welcome.introduction, address) or welcome.refused
+        if kind != "ask" and self.rollback:
+            refused = (
+                self.rollback.check_handshake(node_id, directory, mark, welcome.introduction, address)
+                or welcome.refused
+            )
             if refused:
-                raise WireError(f"{node_id} and this node refused each other: {refused}")
+                raise PeerError(f"{node_id} and this node refused each other: {refused}")
         connection.process = welcome.introduction.process if welcome.introduction else b""
         return directory
 
-    def is_other(self, node_id: str, directory_id: str) -> bool:
+    def has_other_directory(self, node_id: str, directory_id: str) -> bool:
         """Return whether a node's data directory differs from the one recorded for the member with its id."""
         known = self.directory_of(node_id)
         return bool(known and directory_id and known != directory_id)
@@ -212,19 +215,19 @@ class Greeting:
         mine = self.history_id()
         return bool(history_id) and (history_id != mine if mine else self.is_alone())
 
-    async def receive(self, connection: PeerConnection) -> Hello:
-        """Run the handshake as the listening side. Raises WireError."""
+    async def accept(self, connection: PeerConnection) -> Hello:
+        """Run the handshake as the listening side. Raises PeerError."""
         me = self.context.identity
         challenge = self.context.random.randbytes(NONCE_BYTES)
         marks, challenged_at = self._known_marks(), self.context.clock.monotonic()
         connection.send_bytes(_encode(challenge))
         hello = _HELLO.decode(await connection.receive_bytes(HANDSHAKE_BYTES_MAX))
-        said = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
+        signed = hello.nonce, hello.node_id, hello.to, hello.kind, hello.directory_id, hello.history_id
         previous = bool(self.previous_secret) and hmac.compare_digest(
-            hello.proof, self.proof("hello", challenge, *said, previous=True)
+            hello.proof, self.proof("hello", challenge, *signed, previous=True)
         )
         refused = ""
-        if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *said))):
+        if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed))):
             refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
         elif hello.protocol != PROTOCOL:
             refused = f"the protocol is {PROTOCOL}, yours {hello.protocol}: run one release on every node"
@@ -242,22 +245,22 @@ class Greeting:
         proof = b"" if refused else self.proof("welcome", *parts, previous=previous)
         mark = marks.get(hello.node_id)
         introduction = None if refused else self._introduce(challenge, mark)
-        if not refused and hello.kind != "ask" and self.marks:
-            refused = self.marks.meet(hello.node_id, hello.directory_id, mark, hello.introduction, None)
-        self.refusal = "" if refused == self.closed else refused
+        if not refused and hello.kind != "ask" and self.rollback:
+            refused = self.rollback.check_handshake(hello.node_id, hello.directory_id, mark, hello.introduction, None)
+        self.refusal = "" if refused == self.closed_reason else refused
         connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:
-            raise WireError(f"{hello.node_id or 'somebody'} was refused: {refused}")
+            raise PeerError(f"{hello.node_id or 'somebody'} was refused: {refused}")
         return hello
 
     def _refusal_reason(self, hello: Hello) -> str:
-        if self.closed:
+        if self.closed_reason:
             if hello.history_id:
-                self.missed_by = hello.node_id
-            return self.closed
+                self.contacted_by = hello.node_id
+            return self.closed_reason
         if self._has_other_epoch(hello.history_id):
             return (
                 f"this cluster's history is not {hello.history_id.hex()}: a cluster that was restored or recovered "
                 "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
-        return lost_disk_message(hello.node_id) if self.is_other(hello.node_id, hello.directory_id) else ""
+        return lost_disk_message(hello.node_id) if self.has_other_directory(hello.node_id, hello.directory_id) else ""

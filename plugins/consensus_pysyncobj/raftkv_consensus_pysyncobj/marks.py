@@ -18,18 +18,20 @@ import msgspec
 
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Mark
-from raftkv_consensus_pysyncobj.places import Meeting, Places
+from raftkv_consensus_pysyncobj.places import DialAddresses, Meeting
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import ConsensusContext, Finding, Position, Refusal
 from raftkv_core.interfaces.log import Log
 
-__all__ = ["Introduction", "Marks"]
+__all__ = ["Introduction", "RollbackDetector"]
 
-LOSS_SHOWN_S: Final = 3_600.0
+FINDING_TTL_S: Final = 3_600.0
 """How long a loss of entries that `sync = false` permits is still reported."""
-_RECOVER: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
-_FORGET: Final = "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
+_RECOVER_ADVICE: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
+_FORGET_ADVICE: Final = (
+    "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
+)
 
 
 class Introduction(msgspec.Struct, array_like=True, frozen=True):
@@ -54,33 +56,33 @@ class _Saved(msgspec.Struct):
     """The address at which each member was last reached. Release 0.1.6 ignores and drops this field."""
 
 
-class Peers(Protocol):
-    """The part of `RaftNode` that log rollback detection (`Marks`) needs to reach the other members."""
+class _Engine(Protocol):
+    """The part of `RaftNode` that log rollback detection (`RollbackDetector`) needs to reach the other members."""
 
     membership: Membership
-    places: Places
+    dial_addresses: DialAddresses
 
-    def hang_up(self, node_id: str) -> None: ...
+    def reconnect_peer(self, node_id: str) -> None: ...
 
 
-class Marks:
+class RollbackDetector:
     """Tracks the newest committed entry that each member has synced (its mark), to detect log rollbacks."""
 
-    def __init__(self, context: ConsensusContext, log: Log, peers: Peers) -> None:
-        self._peers = peers
+    def __init__(self, context: ConsensusContext, log: Log, peers: _Engine) -> None:
+        self._engine = peers
         self._context = context
         self._log = log
         self._me = context.identity.node_id
         self._raft: Raft | None = None
         self._stop_node: Callable[[str], None]
         self._marks: dict[str, Mark] = {}
-        self._met = {self._me: (context.identity.directory_id, context.syncs)}
+        self._directories = {self._me: (context.identity.directory_id, context.syncs)}
         """The data directory of each member's process, and whether it syncs its log."""
         self._processes: dict[str, bytes] = {}
         """The process of each peer that was admitted last."""
         self._addresses: dict[str, str] = {}
         """The address at which each peer's process was dialled. The address that a peer advertises proves nothing."""
-        self.copies: set[tuple[str, bytes]] = set()
+        self.suspects: set[tuple[str, bytes]] = set()
         """Processes, with their node ids, that contradicted this log and have not responded at a member's address."""
         self._refusal = Refusal("", "", "")
         """Why this node no longer participates in the cluster."""
@@ -88,7 +90,7 @@ class Marks:
         """Members whose rollback reports were dismissed, and that must be reached before this node votes; "" means
         all.
         """
-        self._cleared_by = {self._me}
+        self._verified = {self._me}
         """Members reached at their listed addresses since startup."""
         self._saved = b""
         self._save_failed = False
@@ -102,7 +104,7 @@ class Marks:
         """
         self._load()
         if self._refusal.reason:
-            raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET}")
+            raise DataDirectoryError(f"{self._refusal.reason}. {_FORGET_ADVICE}")
         if (own := self._marks.get(self._me)) and own.is_synced:
             raft.earlier_commit = own.index
         self._raft, self._stop_node = raft, stop_node
@@ -114,7 +116,7 @@ class Marks:
             self._context.logger.warning("the members' marks cannot be read, and are learned anew", reason=str(error))
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
         self._marks, self._forgotten = saved.marks, saved.forgotten
-        self._peers.places.meetings = saved.meetings
+        self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
         if loss := self._check_own(self._marks.get(self._me)):
             raise DataDirectoryError(f"{loss}. The node's own records show this, and they cannot be forgotten")
@@ -126,7 +128,9 @@ class Marks:
             return None
         confirm(self._refusal)
         saved = _Saved(
-            self._marks, forgotten=[*self._forgotten, self._refusal.witness], meetings=self._peers.places.meetings
+            self._marks,
+            forgotten=[*self._forgotten, self._refusal.witness],
+            meetings=self._engine.dial_addresses.meetings,
         )
         try:
             await self._context.notes.save(msgspec.msgpack.encode(saved))
@@ -134,18 +138,18 @@ class Marks:
             raise DataDirectoryError(f"the change cannot be saved: {error}; correct that, and retry") from error
         return self._refusal
 
-    def awaited(self) -> list[str]:
+    def awaited_witnesses(self) -> list[str]:
         """Return the members that this node must reach before it votes, after `raftkv forget-witness`."""
         if not self._forgotten:
             return []
-        if not (members := self._peers.membership.now):  # they were lost with the store
+        if not (members := self._engine.membership.latest):  # they were lost with the store
             return ["the other members"]
-        unmet = members.keys() - self._cleared_by
+        unmet = members.keys() - self._verified
         return sorted(unmet if "" in self._forgotten else unmet.intersection(self._forgotten))
 
     # ---------------------------------------------------------------- learning
 
-    def note_link(self, node_id: str, address: str, process: bytes) -> None:
+    def record_link(self, node_id: str, address: str, process: bytes) -> None:
         """Record the address and process at which a peer was reached.
 
         From now on, all of its messages come from that process.
@@ -153,21 +157,21 @@ class Marks:
         assert self._raft is not None
         self._raft.synced.pop(node_id, None)
         self._processes[node_id], self._addresses[node_id] = process, address
-        if self._is_witness(node_id):
-            self._cleared_by.add(node_id)
+        if self._is_at_listed_address(node_id):
+            self._verified.add(node_id)
 
-    def _is_witness(self, node_id: str) -> bool:
-        return node_id == self._me or self._addresses.get(node_id) == self._peers.places.listed(node_id)
+    def _is_at_listed_address(self, node_id: str) -> bool:
+        return node_id == self._me or self._addresses.get(node_id) == self._engine.dial_addresses.listed(node_id)
 
     def collect(self) -> dict[str, Mark]:
         """Update each member's mark (its newest synced, committed entry), and return a copy of all marks."""
         if (raft := self._raft) is not None:
             raft.synced[self._me] = raft.term, self._log.synced_index
             for node_id, (term, synced) in raft.synced.items():
-                if not self._is_witness(node_id):
+                if not self._is_at_listed_address(node_id):
                     continue
                 index = min(synced, raft.commit)
-                directory_id, syncs = self._met.get(node_id, ("", False))
+                directory_id, syncs = self._directories.get(node_id, ("", False))
                 # After that term, another leader may have replaced the entries before they were committed.
                 if term == raft.term and directory_id and (entry_term := self._log.term_at(index)):
                     self._advance(node_id, Mark(directory_id, index, entry_term, syncs))
@@ -178,7 +182,7 @@ class Marks:
 
         Marks of members that run without fsync are ignored, because such a mark could outlive its entry.
         """
-        if not self._is_witness(leader):
+        if not self._is_at_listed_address(leader):
             return
         for node_id, mark in marks.items():
             if mark.is_synced and node_id != self._me:
@@ -196,10 +200,10 @@ class Marks:
         """
         if self._raft is None:
             return
-        if not self.awaited():
+        if not self.awaited_witnesses():
             self._forgotten = []
         data = msgspec.msgpack.encode(
-            _Saved(self.collect(), *self._refusal, self._forgotten, self._peers.places.meetings)
+            _Saved(self.collect(), *self._refusal, self._forgotten, self._engine.dial_addresses.meetings)
         )
         if data == self._saved:
             return
@@ -217,7 +221,7 @@ class Marks:
     def introduce(self, process: bytes, mark: Mark | None) -> Introduction:
         return Introduction(process, self._context.syncs, self._log.last, mark)
 
-    def meet(
+    def check_handshake(
         self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None, address: str | None
     ) -> str:
         """Check both sides of a handshake for a log rollback. Return the reason to reject the connection, or "".
@@ -229,11 +233,11 @@ class Marks:
         self._raft.synced.pop(node_id, None)  # an earlier process may have reported it, with other settings
         process = peer.process if peer else b""
         loss = self._check_own(peer.mark) if peer else ""
-        if address == self._peers.places.listed(node_id):
-            self.copies.discard((node_id, process))
+        if address == self._engine.dial_addresses.listed(node_id):
+            self.suspects.discard((node_id, process))
             if loss:
-                self._refuse(node_id, loss)
-        elif loss or (node_id, process) in self.copies:
+                self._stop_on_report(node_id, loss)
+        elif loss or (node_id, process) in self.suspects:
             self._reject_possible_clone(node_id, process)
             return (
                 f"{node_id} contradicts the log of {self._me}, and has not answered at that member's address; stop "
@@ -247,7 +251,7 @@ class Marks:
 
     def _check_peer(self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None) -> str:
         if peer is None:  # earlier releases do not say whether they sync
-            self._met.pop(node_id, None)
+            self._directories.pop(node_id, None)
             return ""
         if (
             mark
@@ -258,7 +262,7 @@ class Marks:
                 self._refused[node_id] = _refusal_finding(node_id, mark)
                 return _describe_loss(node_id, mark)
             self._marks.pop(node_id, None)
-        self._met[node_id] = directory_id, peer.syncs
+        self._directories[node_id] = directory_id, peer.syncs
         self._refused.pop(node_id, None)
         return ""
 
@@ -274,18 +278,18 @@ class Marks:
                 f"{_describe_loss(self._me, mark)}. If the member has a newer data directory elsewhere, run only "
                 "that one. Otherwise, if the other members have a leader, start a node with a new id "
                 f"and an empty data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no "
-                f"majority is left, {_RECOVER} on the newest"
+                f"majority is left, {_RECOVER_ADVICE} on the newest"
             )
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
         self._lost_at = self._context.clock.monotonic()
         self._marks.pop(self._me, None)
         return ""
 
-    def dismiss_copy(self, leader: str) -> bool:
+    def reject_if_clone(self, leader: str) -> bool:
         """Disconnect a conflicting leader that was not reached at its listed address, and return whether it was
         dropped.
         """
-        if self._is_witness(leader):
+        if self._is_at_listed_address(leader):
             return False
         self._reject_possible_clone(leader, self._processes[leader])
         return True
@@ -295,44 +299,46 @@ class Marks:
 
         If the same process responds at that address, it is trusted as the real member.
         """
-        if (node_id, process) not in self.copies:
-            self.copies.add((node_id, process))
+        if (node_id, process) not in self.suspects:
+            self.suspects.add((node_id, process))
             self._context.logger.warning("a peer contradicts this log; only the member's word counts", peer=node_id)
-            self._peers.hang_up(node_id)
+            self._engine.reconnect_peer(node_id)
 
     def refuse_divergence(self, leader: str, index: int) -> None:
         """Stop the node, because the leader's entry at `index` differs from the entry that was committed here."""
-        if self.dismiss_copy(leader):
+        if self.reject_if_clone(leader):
             return
-        self._refuse(
+        self._stop_on_report(
             leader,
             f"entry {index} of the leader is not the one that was committed here: logs have diverged. Other members "
             f"have lost data, and {self._me} may have the only copy of acknowledged writes, so keep its data "
-            f"directory. To go on from its data, {_RECOVER} here",
+            f"directory. To go on from its data, {_RECOVER_ADVICE} here",
         )
 
-    def _refuse(self, witness: str, reason: str) -> None:
+    def _stop_on_report(self, witness: str, reason: str) -> None:
         """Stop this node, because the peer `witness` has shown that its log lost or changed committed entries.
 
         The node also refuses later starts, unless its settings allow the loss of writes.
         """
-        address = self._peers.places.listed(witness)
+        address = self._engine.dial_addresses.listed(witness)
         reason = f"{reason}. The witness is {witness} at {address}"
         if self._context.syncs and not self._refusal.reason:
             self._refusal = Refusal(reason, witness, address)
-        self._stop_node(f"{reason}. {_FORGET}" if self._context.syncs else reason)
+        self._stop_node(f"{reason}. {_FORGET_ADVICE}" if self._context.syncs else reason)
 
     def findings(self) -> Iterator[Finding]:
-        yield from (finding for node_id, finding in self._refused.items() if node_id in self._peers.membership.now)
-        if awaited := self.awaited():
+        yield from (
+            finding for node_id, finding in self._refused.items() if node_id in self._engine.membership.latest
+        )
+        if awaited := self.awaited_witnesses():
             yield Finding(
                 "awaits_witness",
                 "warning",
                 f"does not vote until it has met {', '.join(awaited)}",
                 "Start each at the address that this node has for it. Remove a member that is gone for good; if no "
-                f"leader is left for that, {_RECOVER} on the newest",
+                f"leader is left for that, {_RECOVER_ADVICE} on the newest",
             )
-        if self._context.clock.monotonic() < self._lost_at + LOSS_SHOWN_S:
+        if self._context.clock.monotonic() < self._lost_at + FINDING_TTL_S:
             yield Finding(
                 "rolled_back",
                 "warning",
@@ -354,6 +360,6 @@ def _refusal_finding(node_id: str, mark: Mark) -> Finding:
         "critical",
         f"refuses a member: {_describe_loss(node_id, mark)}",
         f"If that was a copy of {node_id}, stop it and start the member. "
-        f"If no majority is left, {_RECOVER} on the newest. Otherwise replace {node_id} with a new node",
+        f"If no majority is left, {_RECOVER_ADVICE} on the newest. Otherwise replace {node_id} with a new node",
         f"raftkv members replace {node_id} NEW_ID ADDRESS",
     )

@@ -50,7 +50,7 @@ class Membership:
         return self._configs[-1].index if self._configs else 0
 
     @property
-    def now(self) -> dict[str, str]:
+    def latest(self) -> dict[str, str]:
         """Addresses of the members by node id."""
         return self._configs[-1].members if self._configs else {}
 
@@ -58,7 +58,7 @@ class Membership:
     def committed(self) -> dict[str, str]:
         """The members' addresses by node id, excluding membership changes that could still be undone.
 
-        Unlike in `now`, a change counts only once this node has applied it. The initial membership counts as soon as
+        Unlike in `latest`, a change counts only once this node has applied it. The initial membership counts once
         it is appended.
         """
         return self._configs[0].members if self._configs else {}
@@ -72,18 +72,18 @@ class Membership:
         """
         return self._configs[-1].directories if self._configs else {}
 
-    def begin(self, at: Position, stored: bytes) -> None:
+    def reset(self, at: Position, stored: bytes) -> None:
         """Initialize the membership from the store, without the changes in the log."""
         self._configs = [_Config(at.index, *decode_members(stored))] if stored else []
 
-    def note(self, entry: Entry) -> bool:
+    def observe(self, entry: Entry) -> bool:
         """Adopt the members in a log entry if it is a new membership change, and return whether it was."""
         if entry.kind != EntryKind.CONFIG or entry.index <= self.index:
             return False
         self._configs.append(_Config(entry.index, *decode_members(entry.data)))
         return True
 
-    def cut(self, index: int) -> bool:
+    def truncate(self, index: int) -> bool:
         """Forget entries from `index` on, which were truncated; return whether that undid a change."""
         known, self._configs = self._configs, [config for config in self._configs if config.index < index]
         return len(self._configs) < len(known)

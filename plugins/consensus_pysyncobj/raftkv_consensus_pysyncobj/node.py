@@ -12,12 +12,12 @@ from typing import Final
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Answer, Message
 from raftkv_consensus_pysyncobj.peer_connection import FRAME_BYTES_MAX
-from raftkv_consensus_pysyncobj.places import Places
+from raftkv_consensus_pysyncobj.places import DialAddresses
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
-from raftkv_consensus_pysyncobj.wire import Link, Wire
+from raftkv_consensus_pysyncobj.wire import Link, PeerTransport
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machine, Member, Position, Role
 
@@ -48,15 +48,15 @@ class RaftNode(ABC):
         self.membership = Membership()
         self.silence_s = max(SILENCE_MIN_S, 2 * settings.election_max_ms / 1_000)
         """A peer that is silent for this long counts as unreachable."""
-        self.wire = Wire(
+        self.peers = PeerTransport(
             context,
             context.secret,
             silence_s=self.silence_s,
             queue_bytes_max=QUEUE_FACTOR_MAX * settings.send_buffer_bytes + FRAME_BYTES_MAX,
             tls=settings,
         )
-        self.send = self.wire.send
-        self.handing_over = False
+        self.send = self.peers.send
+        self.transferring = False
         """Leadership is being transferred: nothing is appended, so that the successor can catch up fully."""
         self.adding: dict[str, str] = {}
         """Addresses of new members that are still catching up."""
@@ -65,12 +65,12 @@ class RaftNode(ABC):
         tell."""
         self._role: Role = "starting"
         self._alone = False
-        self.places = Places(context, self.membership)
+        self.dial_addresses = DialAddresses(context, self.membership)
         self._advertised: dict[str, str] = {}
         """Addresses that peers gave for themselves when they connected."""
         self._ids = itertools.count(int(context.clock.boottime() * 1e6))
         """Ids of requests. They start from the clock, so that a late response to an earlier process matches none."""
-        self._asked: dict[int, tuple[str, asyncio.Future[Answer | None]]] = {}
+        self._pending: dict[int, tuple[str, asyncio.Future[Answer | None]]] = {}
         self._waits: list[tuple[Callable[[], bool], float, asyncio.Future[bool]]] = []
         self._loop = asyncio.get_running_loop()
 
@@ -92,7 +92,7 @@ class RaftNode(ABC):
         """Schedule one step of the engine on the event loop, to process any state changes."""
 
     @abstractmethod
-    def tick_often(self) -> None:
+    def start_fast_ticks(self) -> None:
         """Step the engine every heartbeat interval, while this node is the leader or any task is waiting."""
 
     @abstractmethod
@@ -108,7 +108,7 @@ class RaftNode(ABC):
             return False
         future: asyncio.Future[bool] = self._loop.create_future()
         self._waits.append((condition, deadline, future))
-        self.tick_often()
+        self.start_fast_ticks()
         return await future
 
     def _check_waits(self) -> None:
@@ -140,28 +140,30 @@ class RaftNode(ABC):
         """Wait for a leader that this node can reach. Raises Unavailable."""
         if self._role in ("starting", "stopped"):
             raise Unavailable(f"the node is {self._role}; retry")
-        while (leader := self._reached_leader()) is None:  # a message may have unset the leader before this task ran
+        while (
+            leader := self._reachable_leader()
+        ) is None:  # a message may have unset the leader before this task ran
             # A refusal at the next heartbeat could be too late: the node would have reported the write as unknown.
             timer = self._loop.call_later(deadline - self.context.clock.monotonic() + TIMER_SLACK_S, self.wake)
             try:
-                if not await self.until(lambda: self._reached_leader() is not None, deadline):
+                if not await self.until(lambda: self._reachable_leader() is not None, deadline):
                     raise Unavailable(f"{self.me} cannot reach a leader; retry later")
             finally:
                 timer.cancel()
         return leader
 
-    def _reached_leader(self) -> str | None:
+    def _reachable_leader(self) -> str | None:
         """Return the leader if it can take this node's requests now."""
         leader = self.raft.election.leader if self._role == "follower" else None
         if leader is None:
             return None
         if leader == self.me:
-            can_be_asked = not self.handing_over
+            is_reachable = not self.transferring
         else:
-            can_be_asked = leader in self.wire.links and self.wire.links[leader].connected
-        return leader if can_be_asked else None
+            is_reachable = leader in self.peers.links and self.peers.links[leader].connected
+        return leader if is_reachable else None
 
-    async def ask(
+    async def call(
         self,
         peer: str,
         request: Callable[[int], Message],
@@ -179,7 +181,7 @@ class RaftNode(ABC):
         if not self.send(peer, request(number)):
             raise Unavailable(f"{peer} is not connected; retry")
         future: asyncio.Future[Answer | None] = self._loop.create_future()
-        self._asked[number] = peer, future
+        self._pending[number] = peer, future
         try:
             while not await self.until(lambda: future.done() or give_up(), min(deadline, self.deadline(resend_s))):
                 if self._role == "stopped" or self.deadline(0) >= deadline:
@@ -188,35 +190,35 @@ class RaftNode(ABC):
                 resend_s *= 2
             return future.result() if future.done() else None
         finally:
-            del self._asked[number]
+            del self._pending[number]
 
     # ---------------------------------------------------------------- members
 
     def members(self) -> Sequence[Member]:
-        return [Member(node_id, self._address(node_id)) for node_id in self.membership.now]
+        return [Member(node_id, self._address(node_id)) for node_id in self.membership.latest]
 
     def others(self) -> list[str]:
         """Ids of the members except this one."""
-        return [node_id for node_id in self.membership.now if node_id != self.me]
+        return [node_id for node_id in self.membership.latest if node_id != self.me]
 
-    def use_members(self) -> None:
+    def apply_membership(self) -> None:
         """Apply the current membership to Raft, and connect to the members."""
-        self.raft.set_members(self.me, self.membership.now)
-        self.wire.check_directories()
+        self.raft.set_members(self.me, self.membership.latest)
+        self.peers.check_directories()
         self.report_alone()
         self.link_members()
 
     def link_members(self) -> None:
-        if self.places.displaced_from:
+        if self.dial_addresses.unverified_address:
             return
         for node_id in self.others():
             if (link := self.link(node_id)).connected:
-                self.note_meeting(link)
+                self.record_meeting(link)
 
-    def note_meeting(self, link: Link) -> None:
+    def record_meeting(self, link: Link) -> None:
         """Record the address at which a member was reached, and stop dialling other addresses advertised for it."""
-        if link.node_id in self.membership.now:
-            self.places.note_meeting(link.node_id, link.address)
+        if link.node_id in self.membership.latest:
+            self.dial_addresses.record_meeting(link.node_id, link.address)
             link.addresses = self.addresses(link.node_id)
 
     def report_alone(self) -> None:
@@ -233,16 +235,16 @@ class RaftNode(ABC):
 
     def link(self, node_id: str) -> Link:
         """Return the outbound connection to a member, or to another node that has connected to this one."""
-        return self.wire.link(node_id, *self.addresses(node_id))
+        return self.peers.link(node_id, *self.addresses(node_id))
 
-    def hang_up(self, node_id: str) -> None:
-        self.wire.hang_up(node_id)
+    def reconnect_peer(self, node_id: str) -> None:
+        self.peers.reconnect_peer(node_id)
 
     def addresses(self, node_id: str) -> list[str]:
         """Return the addresses at which to dial a node, the likeliest first."""
-        return self.places.of(node_id, self._advertised.get(node_id))
+        return self.dial_addresses.candidates(node_id, self._advertised.get(node_id))
 
     def _address(self, node_id: str) -> str:
         """Address to show for a member."""
-        link = self.wire.links.get(node_id)
+        link = self.peers.links.get(node_id)
         return self.addresses(node_id)[0] if link is None else link.address

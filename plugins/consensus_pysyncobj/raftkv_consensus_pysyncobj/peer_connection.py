@@ -14,14 +14,14 @@ from raftkv_core.limits import ENTRY_BYTES_MAX
 from raftkv_server.ipc.frames import FrameProtocol
 
 __all__ = [
-    "BROKEN",
     "CLEAR_TEXT_HINT",
+    "CONNECTION_ERRORS",
     "FRAME_BYTES_MAX",
     "LENGTH_BYTES",
     "PeerConnection",
-    "SpeaksTls",
+    "PeerError",
     "Traffic",
-    "WireError",
+    "UnexpectedTls",
 ]
 
 LENGTH_BYTES: Final = 4
@@ -29,32 +29,32 @@ READ_BYTES: Final = 1 << 20
 FRAME_BYTES_MAX: Final = ENTRY_BYTES_MAX + (2 << 20)
 KEEPALIVE_S: Final = 1
 """Seconds between keepalive probes on an idle connection."""
-TLS_BEGIN: Final = b"\x16\x03"
+TLS_PREFIX: Final = b"\x16\x03"
 """The first bytes of a TLS handshake. No frame is that long."""
 CHALLENGE_BYTES_MAX: Final = 64
 CLEAR_TEXT_HINT: Final = "if only some members have tls_certificate_file, set tls_accept_clear_text on those"
 
-BROKEN: Final = (OSError, asyncio.TimeoutError, asyncio.IncompleteReadError)
+CONNECTION_ERRORS: Final = (OSError, asyncio.TimeoutError, asyncio.IncompleteReadError)
 """Errors that a lost connection raises."""
 
 
-class WireError(Exception):
+class PeerError(Exception):
     """The other end is not a RaftKV member, or broke the protocol."""
 
 
-class SpeaksTls(WireError):
+class UnexpectedTls(PeerError):
     """The peer started a TLS handshake where a plaintext frame was expected."""
 
 
 def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
-    """Take one frame off the buffer; None if it is not complete yet. Raises WireError if it is too large."""
+    """Take one frame off the buffer; None if it is not complete yet. Raises PeerError if it is too large."""
     if len(unread) < LENGTH_BYTES:
         return None
     size = int.from_bytes(unread[:LENGTH_BYTES], "big")
     if size > bytes_max:
-        if unread.startswith(TLS_BEGIN):
-            raise SpeaksTls("the other end speaks TLS, and this node has no tls_certificate_file")
-        raise WireError(f"a frame has {size} bytes; the limit is {bytes_max}")
+        if unread.startswith(TLS_PREFIX):
+            raise UnexpectedTls("the other end speaks TLS, and this node has no tls_certificate_file")
+        raise PeerError(f"a frame has {size} bytes; the limit is {bytes_max}")
     end = LENGTH_BYTES + size
     if len(unread) < end:
         return None
@@ -85,7 +85,7 @@ class PeerConnection:
         self.process = b""
         """Random id of the peer's process, if this node opened the connection; b"" before release 0.1.5."""
 
-    def end_when_silent(self, seconds: float) -> None:
+    def set_user_timeout(self, seconds: float) -> None:
         """Have the kernel close the connection when the other machine stops responding for `seconds`.
 
         A cut cable closes nothing: TCP alone would wait a quarter of an hour, and after an outage it would stay idle
@@ -110,7 +110,7 @@ class PeerConnection:
                 await self._read_more(READ_BYTES)
         except TlsError:
             raise
-        except (*BROKEN, WireError) as error:
+        except (*CONNECTION_ERRORS, PeerError) as error:
             raise TlsError(f"the other end does not speak TLS, or has left; {CLEAR_TEXT_HINT}") from error
         self._tls = session
         self._unread += session.decrypt(b"")
@@ -136,14 +136,14 @@ class PeerConnection:
         self._unread += more if self._tls is None else self._tls.decrypt(more)
 
     async def receive_bytes(self, bytes_max: int) -> bytes:
-        """Return the next frame's content. Raises WireError, OSError or asyncio.IncompleteReadError."""
+        """Return the next frame's content. Raises PeerError, OSError or asyncio.IncompleteReadError."""
         while (frame := _take_frame(self._unread, bytes_max)) is None:
             # Read whatever has arrived: waiting for the length and then for the rest took twice as long per frame.
             await self._read_more(min(READ_BYTES, bytes_max))
         self._traffic.received_bytes += LENGTH_BYTES + len(frame)
         return frame
 
-    async def give_to(self, protocol: FrameProtocol[Any, Any]) -> None:
+    async def attach_protocol(self, protocol: FrameProtocol[Any, Any]) -> None:
         """Transfer the connection and its buffered input to `protocol`, which only reads."""
         protocol.connection_made(self.transport)
         protocol.data_received(bytes(self._unread))

@@ -14,7 +14,7 @@ from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_core.addresses import Address
 from raftkv_core.interfaces.consensus import ConsensusContext, Finding
 
-__all__ = ["Meeting", "Places", "is_dialable"]
+__all__ = ["DialAddresses", "Meeting", "is_dialable"]
 
 
 class Meeting(NamedTuple):
@@ -24,7 +24,7 @@ class Meeting(NamedTuple):
     address: str
 
 
-class Places:
+class DialAddresses:
     """Chooses where to dial each peer, from the configuration, the membership and past connections."""
 
     def __init__(self, context: ConsensusContext, membership: Membership) -> None:
@@ -34,7 +34,7 @@ class Places:
         self.configured = {member.node_id: member.address for member in context.members}
         self.meetings: dict[str, Meeting] = {}
         """By node id. They are saved with the marks."""
-        self.displaced_from = ""
+        self.unverified_address = ""
         """This node's listed address, while it is unconfirmed that the node runs there.
 
         It dials no peer meanwhile.
@@ -42,30 +42,30 @@ class Places:
 
     def listed(self, node_id: str) -> str:
         """Return a member's configured or stored address; "" for a non-member."""
-        members = self._membership.now
+        members = self._membership.latest
         if members and node_id not in members:
             return ""
         if node_id == self._me and not self._context.lists_itself:
             return members.get(node_id, "")
         return self.configured.get(node_id) or members.get(node_id, "")
 
-    def of(self, node_id: str, named: str | None) -> list[str]:
+    def candidates(self, node_id: str, advertised: str | None) -> list[str]:
         """Return the addresses at which to dial `node_id`, in order.
 
         First comes the address from the configuration or the membership. Then comes the address at which the peer was
-        last reached, or the one that it advertised (`named`). A membership address that the configuration overrides
+        last reached, or the one that it `advertised`. A membership address that the configuration overrides
         is never included: if this node is a clone, the original cluster runs at that address.
         """
-        stored = self._membership.now.get(node_id)
-        listed, unlisted = self.configured.get(node_id, stored), named
+        stored = self._membership.latest.get(node_id)
+        listed, unlisted = self.configured.get(node_id, stored), advertised
         if stored is not None and (meeting := self.meetings.get(node_id)):
             unlisted = meeting.address if meeting.listed == listed else None
         known = listed, None if unlisted == stored else unlisted
         found = list(dict.fromkeys(address for address in known if address is not None))
         return [address for address in found if is_dialable(address)] or found
 
-    def note_meeting(self, node_id: str, address: str) -> None:
-        if node_id in self._membership.now:
+    def record_meeting(self, node_id: str, address: str) -> None:
+        if node_id in self._membership.latest:
             self.meetings[node_id] = Meeting(self.listed(node_id), address)
 
     def check_own_address(self) -> None:
@@ -75,27 +75,27 @@ class Places:
 
         Peers of release 0.1.6, and those that never reached the member, would trust the advertised address.
         """
-        listed, named = self.listed(self._me), self._context.advertise
-        if named != listed and self.meetings.get(self._me) != (listed, named) and is_dialable(named):
-            self.displaced_from = listed
+        listed, advertised = self.listed(self._me), self._context.advertise
+        if advertised != listed and self.meetings.get(self._me) != (listed, advertised) and is_dialable(advertised):
+            self.unverified_address = listed
 
     def confirm_own_address(self) -> None:
         """Record that a connection to this member has reached this process, which confirms its address."""
-        self.displaced_from = ""
-        self.note_meeting(self._me, self._context.advertise)
+        self.unverified_address = ""
+        self.record_meeting(self._me, self._context.advertise)
 
     def wrong_address(self) -> Finding:
-        named = self._context.advertise
+        advertised = self._context.advertise
         return Finding(
             "wrong_address",
             "critical",
-            f"it runs at {named} on the data of the member at {self.displaced_from}, so it waits",
+            f"it runs at {advertised} on the data of the member at {self.unverified_address}, so it waits",
             f'Stop it if it is a copy, or give it its own volume. If the member has moved, set "{self._me}" = '
-            f'"{named}" in cluster.members of every node, beside the other members, and restart them',
+            f'"{advertised}" in cluster.members of every node, beside the other members, and restart them',
         )
 
     def findings(self) -> Iterator[Finding]:
-        if self.displaced_from:
+        if self.unverified_address:
             yield self.wrong_address()
         for node_id, (listed, address) in self.meetings.items():
             if node_id != self._me and address != listed == self.listed(node_id):

@@ -11,22 +11,22 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_consensus_pysyncobj.bootstrap import BootstrapCheck
-from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, Changes
-from raftkv_consensus_pysyncobj.clones import Clones
+from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, ConfChanger
+from raftkv_consensus_pysyncobj.clones import CloneDetector
 from raftkv_consensus_pysyncobj.election import PySyncObjElection
-from raftkv_consensus_pysyncobj.forwards import forward, forwarded
-from raftkv_consensus_pysyncobj.marks import Marks
+from raftkv_consensus_pysyncobj.forwards import forward, handle_forward
+from raftkv_consensus_pysyncobj.marks import RollbackDetector
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, Question, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
-from raftkv_consensus_pysyncobj.peer_connection import WireError
+from raftkv_consensus_pysyncobj.peer_connection import PeerError
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
-from raftkv_consensus_pysyncobj.reads import answer_read, read_index
+from raftkv_consensus_pysyncobj.reads import handle_read_index, read_index
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
-from raftkv_consensus_pysyncobj.statuses import Statuses
+from raftkv_consensus_pysyncobj.statuses import PeerStatus
 from raftkv_consensus_pysyncobj.trial import try_members
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
@@ -63,8 +63,8 @@ DISK_STALL_TIMEOUTS: Final = 3
 and then, and the next leader may well share it."""
 MARKS_INTERVAL_S: Final = 1.0
 """How often the high-water marks are saved, and sent by the leader."""
-OWN_CALL_INTERVAL_S: Final = 1.0
-HAND_OVER_TIMEOUT_S: Final = 2.0
+SELF_DIAL_INTERVAL_S: Final = 1.0
+STEP_DOWN_TIMEOUT_S: Final = 2.0
 """Timeout for the leadership transfer at shutdown; after it, the other members hold an election."""
 
 
@@ -76,31 +76,31 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def __init__(self, context: ConsensusContext, settings: PySyncObjSettings) -> None:
         super().__init__(context, settings)
         self.snapshots = SnapshotTransfer(self)
-        self.changes = Changes(self)
-        self.statuses = Statuses(self)
+        self.confchange = ConfChanger(self)
+        self.statuses = PeerStatus(self)
         self.bootstrap_check = BootstrapCheck(self)
-        self.marks = self.wire.greeting.marks = Marks(context, self.log, self)
-        self.clones = Clones(self.wire, self.marks, self.places)
-        self.wire.greeting.check_clone = self.clones.check
-        self.wire.greeting.directory_of = lambda peer: self.membership.directories.get(peer, "")
-        self.wire.greeting.is_alone = lambda: list(self.membership.now) == [self.me]
-        self.wire.greeting.history_id = lambda: self.log.history_id
-        self.wire.standing = self.bootstrap_check.standing
-        self.wire.is_wanted = self._is_wanted
-        self.wire.is_member = lambda peer: peer in self.membership.now
+        self.rollback = self.peers.handshaker.rollback = RollbackDetector(context, self.log, self)
+        self.clones = CloneDetector(self.peers, self.rollback, self.dial_addresses)
+        self.peers.handshaker.check_clone = self.clones.check
+        self.peers.handshaker.directory_of = lambda peer: self.membership.directories.get(peer, "")
+        self.peers.handshaker.is_alone = lambda: list(self.membership.latest) == [self.me]
+        self.peers.handshaker.history_id = lambda: self.log.history_id
+        self.peers.bootstrap_status = self.bootstrap_check.encode_status
+        self.peers.is_wanted = self._is_wanted
+        self.peers.is_member = lambda peer: peer in self.membership.latest
         self._handlers: Mapping[type[Any], Callable[[str, Any], object]]
         self._reported: tuple[Any, ...] = ()
         """The role, term and leader last reported to the core."""
-        self._turn_is_due = False
+        self._step_is_due = False
         self._time_passed = False
-        self._ticks_often = False
+        self._ticks_fast = False
         self._applied = 0
         """Committed entries up to this index have been applied."""
-        self._applies = False
+        self._is_applying = False
         """Whether a background task is applying the entries that did not fit the first batch."""
         self._trim_to = 0
         """The index of the last `trim` while lagging members still need some of its entries; otherwise 0."""
-        self._leaving = False
+        self._stepping_down = False
         """Whether this node is transferring leadership because it may not lead."""
 
     # ---------------------------------------------------------------- lifecycle
@@ -108,16 +108,16 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
         if self.log.last_index:
             return False  # an earlier bootstrap was interrupted after its first entry
-        self.wire.greeting.closed = f"{self.me} is starting"
-        await self.wire.listen()
-        return await self.bootstrap_check.ask(members)
+        self.peers.handshaker.closed_reason = f"{self.me} is starting"
+        await self.peers.listen()
+        return await self.bootstrap_check.run(members)
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member]:
         addresses, directories = decode_members(engine_state)
         return [Member(node_id, addresses[node_id], directories.get(node_id, "")) for node_id in addresses]
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
-        return await self.marks.forget_witness(confirm)
+        return await self.rollback.forget_witness(confirm)
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
         log = self.log
@@ -133,69 +133,75 @@ class PySyncObjConsensus(RaftNode, Consensus):
         state = encode_members({member.node_id: member.address for member in members}, directories)
         first = Entry(base.index + 1, term, EntryKind.CONFIG, state)
         log.append([first])
-        self.membership.note(first)  # peers may ask for the members while the disk writes
+        self.membership.observe(first)  # peers may ask for the members while the disk writes
         await log.wait_flushed()
 
     async def start(self, machine: Machine) -> None:
         self.machine = machine
-        self.membership.begin(max(self.log.base, min(machine.applied, self.log.last)), machine.engine_state)
+        self.membership.reset(max(self.log.base, min(machine.applied, self.log.last)), machine.engine_state)
         self._scan_log()
         monotonic = self.context.clock.monotonic
         election = PySyncObjElection(
             self.me, self.log, self.settings, choice=self.context.random, monotonic=monotonic
         )
         self.raft = Raft(election, self.log, monotonic, machine.applied.index)
-        self.marks.start(self.raft, self._withdraw)
+        self.rollback.start(self.raft, self._stop_participating)
         self.replicator = Replicator(
             self.context,
             self.log,
             self.raft,
             self.settings,
-            marks=self.marks,
+            rollback=self.rollback,
             send=self.send,
-            queued_bytes=self.wire.queued_bytes,
-            needs_snapshot=self.snapshots.needed,
+            queued_bytes=self.peers.queued_bytes,
+            needs_snapshot=self.snapshots.start_sending,
             changed=self.wake,
             fatal=machine.fatal,
         )
         self.append = self.replicator.append
         self.rounds = Rounds(self.raft, self.context.clock, self.settings)
-        election.on_timeout = self.replicator.ask_for_election
+        election.on_timeout = self.replicator.request_prevotes
         self.raft.on_config = self._on_config
-        self.raft.on_cut = self._on_cut
+        self.raft.on_truncate = self._on_truncate
         self._handlers = {
             **self.replicator.handlers,
-            Answer: self._answered,
-            Forward: partial(forwarded, self),
-            ReadIndex: lambda peer, asked: self.context.spawn(answer_read(self, peer, asked), "read for a peer"),
-            Change: lambda peer, asked: self.context.spawn(self.changes.asked(peer, asked), "change for a peer"),
-            MembersAsked: self.statuses.asked,
-            Question: lambda peer, asked: self.context.spawn(self._answer_member(peer, asked), "answer for a peer"),
+            Answer: self._on_response,
+            Forward: partial(handle_forward, self),
+            ReadIndex: lambda peer, asked: self.context.spawn(
+                handle_read_index(self, peer, asked), "read for a peer"
+            ),
+            Change: lambda peer, asked: self.context.spawn(
+                self.confchange.handle_request(peer, asked), "change for a peer"
+            ),
+            MembersAsked: self.statuses.handle_request,
+            Question: lambda peer, asked: self.context.spawn(
+                self._handle_member_request(peer, asked), "answer for a peer"
+            ),
         }
-        self.log.on_synced = self._synced
-        self.wire.on_connected = self._connected
-        self.wire.on_message = self._received
-        self.wire.on_known = self._known
-        self.wire.on_snapshot = self.snapshots.receive
+        self.log.on_synced = self._on_synced
+        self.peers.on_connected = self._connected
+        self.peers.on_message = self._received
+        self.peers.on_inbound = self._on_inbound
+        self.peers.on_snapshot = self.snapshots.receive
         self._role = "follower"
         # a sole member may use any address, and a new member has no clone
         if self.others() and self.log.last_index > 1:
-            self.places.check_own_address()
-        await self.wire.listen()  # peers connect back when they are called, perhaps only once
-        if self.places.displaced_from:
-            self.context.spawn(self._seek_own_address(), "own address")
-        self.use_members()
-        self.wire.greeting.closed = ""
+            self.dial_addresses.check_own_address()
+        await self.peers.listen()  # peers connect back when they are called, perhaps only once
+        if self.dial_addresses.unverified_address:
+            self.context.spawn(self._verify_own_address(), "own address")
+        self.apply_membership()
+        self.peers.handshaker.closed_reason = ""
         election.reset_timer()
-        self.context.spawn(self._ticks(), "ticks")
-        self.context.spawn(self._keep_marks(), "marks")
-        self.tick_often()  # for waits from before the start
+        self.context.spawn(self._run_ticks(), "ticks")
+        self.context.spawn(self._save_marks_loop(), "marks")
+        self.start_fast_ticks()  # for waits from before the start
         self._report_role()
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
         if transfer and self.leads and self.others():
             with suppress(RequestError):  # without a successor, the other members hold an election
-                await self.changes.hand_over(None, min(HAND_OVER_TIMEOUT_S, deadline_s / 2))
+                await self.confchange.transfer(None, min(STEP_DOWN_TIMEOUT_S, deadline_s / 2))
         started = self._role != "starting"
         self._role = "stopped"
         if started:
@@ -204,33 +210,33 @@ class PySyncObjConsensus(RaftNode, Consensus):
         for _condition, _deadline, future in self._waits:
             if not future.done():
                 future.set_result(False)
-        for _peer, answer in self._asked.values():
+        for _peer, answer in self._pending.values():
             if not answer.done():
                 answer.set_result(None)
-        self.wire.close()
+        self.peers.close()
         self.log.close(deadline_s)
         try:
-            await self.wire.with_timeout(self.marks.save(), deadline_s / 4)
-        except WireError:
+            await self.peers.with_timeout(self.rollback.save(), deadline_s / 4)
+        except PeerError:
             self.context.logger.warning("the members' marks cannot be saved", reason="the disk does not answer")
 
-    def _withdraw(self, reason: str) -> None:
+    def _stop_participating(self, reason: str) -> None:
         """Stop the node, and neither vote nor change the log until it has exited."""
         self.replicator.stop()
-        self.wire.on_message = lambda _node_id, _message: None
-        self.wire.greeting.closed = f"{self.me} is stopping"
+        self.peers.on_message = lambda _node_id, _message: None
+        self.peers.handshaker.closed_reason = f"{self.me} is stopping"
         self.machine.fatal(reason)
 
     def _scan_log(self) -> None:
         index = self.log.first_index
         while index <= self.log.last_index:
             for entry in self.log.read(index, SCAN_BYTES):
-                self.membership.note(entry)
+                self.membership.observe(entry)
                 index = entry.index + 1
 
     # ---------------------------------------------------------------- timers and events
 
-    async def _ticks(self) -> None:
+    async def _run_ticks(self) -> None:
         """Wake a follower when its election timeout expires.
 
         An event may pick a new random timeout, but never one below the minimum.
@@ -242,22 +248,22 @@ class PySyncObjConsensus(RaftNode, Consensus):
             else:
                 await self._tick_within(shortest_s)
 
-    async def _keep_marks(self) -> None:
+    async def _save_marks_loop(self) -> None:
         while True:
             await self.context.clock.sleep(MARKS_INTERVAL_S)
             self.replicator.marks_due = True
-            await self.marks.save()
+            await self.rollback.save()
 
-    def tick_often(self) -> None:
-        if not self._ticks_often and self.started:
-            self._ticks_often = True
-            self.context.spawn(self._quick_ticks(), "heartbeats")
+    def start_fast_ticks(self) -> None:
+        if not self._ticks_fast and self.started:
+            self._ticks_fast = True
+            self.context.spawn(self._run_fast_ticks(), "heartbeats")
 
-    async def _quick_ticks(self) -> None:
+    async def _run_fast_ticks(self) -> None:
         while True:
             await self._tick_within(self.settings.heartbeat_ms / 1_000)
             if not (self.leads or self._waits):
-                self._ticks_often = False
+                self._ticks_fast = False
                 return
 
     async def _tick_within(self, limit_s: float) -> None:
@@ -267,12 +273,12 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.wake()
 
     def wake(self) -> None:
-        if not self._turn_is_due:
-            self._turn_is_due = True
-            self._loop.call_soon(self._turn)
+        if not self._step_is_due:
+            self._step_is_due = True
+            self._loop.call_soon(self._step)
 
-    def _turn(self) -> None:
-        self._turn_is_due = False
+    def _step(self) -> None:
+        self._step_is_due = False
         if self._role == "stopped":
             return
         try:
@@ -283,17 +289,17 @@ class PySyncObjConsensus(RaftNode, Consensus):
             replicator = self.replicator
             if not self.raft.leads:
                 return
-            if not replicator.may_lead and not self._leaving:
-                self._leaving = True
-                self.context.spawn(self._leave(), "handing over")
+            if not replicator.may_lead and not self._stepping_down:
+                self._stepping_down = True
+                self.context.spawn(self._give_up_leadership(), "handing over")
             if replicator.unsent:
                 replicator.begin_round()
             elif self.raft.commit != replicator.sent_commit:
                 replicator.send_commit()
             if replicator.lagging:
-                replicator.serve_lagging()
-        except Exception as error:  # noqa: BLE001 - `failed` logs it
-            self.replicator.failed("a turn", error)
+                replicator.send_to_lagging()
+        except Exception as error:  # noqa: BLE001 - `fail` logs it
+            self.replicator.fail("a turn", error)
 
     def _tick(self) -> None:
         raft = self.raft
@@ -310,23 +316,23 @@ class PySyncObjConsensus(RaftNode, Consensus):
         raft = self.raft
         if raft.election.state != self._reported:
             self._report_role()
-        if raft.commit > self._applied and not self._applies and self._apply_run():
-            self._applies = True
+        if raft.commit > self._applied and not self._is_applying and self._apply_batch():
+            self._is_applying = True
             self.context.spawn(self._apply_rest(), "apply")
         if self._waits:
             self._check_waits()
 
-    def _synced(self, _index: int) -> None:
+    def _on_synced(self, _index: int) -> None:
         if self.raft.leads:
             try:
-                self.replicator.count()  # acknowledgements that were ahead of this disk count now
+                self.replicator.advance_commit()  # acknowledgements that were ahead of this disk count now
                 self._advance()
-            except Exception as error:  # noqa: BLE001 - `failed` logs it
-                self.replicator.failed("a sync of the log", error)
+            except Exception as error:  # noqa: BLE001 - `fail` logs it
+                self.replicator.fail("a sync of the log", error)
         elif self.raft.commit > self._applied:
             self.wake()  # acknowledgements to the leader leave before entries are applied
 
-    def _apply_run(self) -> bool:
+    def _apply_batch(self) -> bool:
         """Apply one batch of entries that are committed and synced on this node; return whether more are left."""
         raft, machine = self.raft, self.machine
         before, end = machine.applied.index, min(raft.commit, self.log.synced_index)
@@ -352,7 +358,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     async def _apply_rest(self) -> None:
         """Apply the remaining entries, letting other tasks run in between."""
-        while self._role != "stopped" and self._apply_run():
+        while self._role != "stopped" and self._apply_batch():
             if not self.machine.room:
                 await self.machine.wait_for_room()
             elif self.machine.applied.index != self._applied:
@@ -360,7 +366,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             else:
                 self._check_waits()
                 await self.context.clock.sleep(0)
-        self._applies = False
+        self._is_applying = False
 
     def _report_role(self) -> None:
         """Report role, term and leader to the core."""
@@ -368,9 +374,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self._reported = raft.election.state
         role = self._role if self._role == "stopped" else raft.election.role
         leader = None if role == "stopped" else raft.election.leader
-        self.snapshots.led_by(leader)
+        self.snapshots.on_leader_change(leader)
         if role == "leader":
-            self.tick_often()
+            self.start_fast_ticks()
         self.machine.on_role(role, raft.term, leader)
         self.report_alone()
 
@@ -392,7 +398,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return await forward(self, leader, entry, deadline)
 
     def place(self, entry: bytes) -> Position | None:
-        if self._role != "follower" or not self.raft.leads or self.handing_over:
+        if self._role != "follower" or not self.raft.leads or self.transferring:
             return None
         try:
             check_entry(entry)
@@ -403,7 +409,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     async def read_index(self, level: Level, timeout_s: float) -> int:
         return await read_index(self, level, self.deadline(timeout_s))
 
-    # ---------------------------------------------------------------- called by the wire
+    # ---------------------------------------------------------------- called by the peer transport
 
     def _received(self, peer: str, message: Message) -> None:
         if self._role == "stopped":
@@ -414,11 +420,11 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 self._advance()
             elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._reported:
                 self.wake()  # handle the batch's other messages first: on a follower, no request waits for a majority
-        except Exception as error:  # noqa: BLE001 - `failed` logs it
-            self.replicator.failed(f"a message of {peer}", error)
+        except Exception as error:  # noqa: BLE001 - `fail` logs it
+            self.replicator.fail(f"a message of {peer}", error)
 
-    def _answered(self, peer: str, answer: Answer) -> None:
-        asked = self._asked.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
+    def _on_response(self, peer: str, answer: Answer) -> None:
+        asked = self._pending.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
         if asked is not None and asked[0] == peer and not asked[1].done():
             asked[1].set_result(answer)
 
@@ -427,14 +433,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
             return
         self.raft.set_connected(peer, connected)
         if connected:
-            link = self.wire.links[peer]
-            self.marks.note_link(peer, link.address, link.process)
-            self.note_meeting(link)
+            link = self.peers.links[peer]
+            self.rollback.record_link(peer, link.address, link.process)
+            self.record_meeting(link)
         if not connected and peer == self.raft.election.leader:
             self._hurry_election(peer)
         if not connected:
-            self.marks.collect()  # before the term ends
-            for asked, future in self._asked.values():
+            self.rollback.collect()  # before the term ends
+            for asked, future in self._pending.values():
                 if asked == peer and not future.done():
                     future.set_result(None)
         self.send_soon()
@@ -445,89 +451,89 @@ class PySyncObjConsensus(RaftNode, Consensus):
         Members campaign in id order, the first as soon as the leader's lease expires. Pre-votes still protect a live
         leader.
         """
-        rivals = sorted(self.membership.now.keys() - {leader})
+        rivals = sorted(self.membership.latest.keys() - {leader})
         if self.me in rivals:
-            self.raft.election.hurry((rivals.index(self.me) + 0.1) / (len(rivals) + 1))
+            self.raft.election.shorten_timeout((rivals.index(self.me) + 0.1) / (len(rivals) + 1))
             self.context.spawn(self._tick_within(self.settings.election_max_ms / 1_000), "early election")
 
-    def _known(self, node_id: str, address: str) -> None:
+    def _on_inbound(self, node_id: str, address: str) -> None:
         """Open a connection back to a peer that has authenticated with the cluster secret, unless one is open."""
         if self._role == "stopped":
             return
-        self._advertised = {each: at for each, at in self._advertised.items() if each in self.wire.links}
+        self._advertised = {each: at for each, at in self._advertised.items() if each in self.peers.links}
         self._advertised[node_id] = address
         self._confirm_own_address()
         if node_id not in self.adding:  # `add_member` names the address of a new member
             self.link(node_id)
 
-    async def _seek_own_address(self) -> None:
+    async def _verify_own_address(self) -> None:
         """Dial this node's listed address, which may be an alias, until it is confirmed to reach this process."""
         has_warned = False
-        while (listed := self.places.displaced_from) and not await self.clones.is_own_address(listed):
-            if self.places.displaced_from and not has_warned:
-                finding, has_warned = self.places.wrong_address(), True
+        while (listed := self.dial_addresses.unverified_address) and not await self.clones.is_own_address(listed):
+            if self.dial_addresses.unverified_address and not has_warned:
+                finding, has_warned = self.dial_addresses.wrong_address(), True
                 self.context.logger.warning(finding.summary, remedy=finding.remedy)
-            await self.context.clock.sleep(OWN_CALL_INTERVAL_S)
+            await self.context.clock.sleep(SELF_DIAL_INTERVAL_S)
         self._confirm_own_address()
 
     def _confirm_own_address(self) -> None:
-        was_displaced = bool(self.places.displaced_from)
-        self.places.confirm_own_address()
-        if was_displaced and self.started:
+        was_unverified = bool(self.dial_addresses.unverified_address)
+        self.dial_addresses.confirm_own_address()
+        if was_unverified and self.started:
             self.link_members()
 
     # ---------------------------------------------------------------- members
 
     def member_statuses(self) -> Sequence[MemberStatus]:
-        return self.statuses.here()
+        return self.statuses.local_view()
 
     def connected_peers(self) -> Sequence[str]:
-        return [node_id for node_id, link in self.wire.links.items() if link.connected]
+        return [node_id for node_id, link in self.peers.links.items() if link.connected]
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
-        return await self.statuses.of_leader(timeout_s)
+        return await self.statuses.leader_view(timeout_s)
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
         return await self.statuses.description_of(node_id, timeout_s)
 
     async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:
-        answer = await self.ask(node_id, lambda number: Question(number, request), self.deadline(timeout_s))
+        answer = await self.call(node_id, lambda number: Question(number, request), self.deadline(timeout_s))
         if answer is None:
             raise Unavailable(f"{node_id} did not answer; retry")
         return answer.data
 
-    async def _answer_member(self, peer: str, question: Question) -> None:
+    async def _handle_member_request(self, peer: str, question: Question) -> None:
         if self.context.answer_member is not None:
             self.send(peer, Answer(question.id, 0, 0, "", "", await self.context.answer_member(question.data)))
 
     async def try_connections(self, context: ConsensusContext, settings: PySyncObjSettings) -> Mapping[str, str]:
         configured = {member.node_id: [member.address] for member in context.members}
-        members = {each: configured.get(each) or self.addresses(each) for each in self.membership.now}
-        others = {node_id: places for node_id, places in (members or configured).items() if node_id != self.me}
+        members = {each: configured.get(each) or self.addresses(each) for each in self.membership.latest}
+        others = {node_id: addresses for node_id, addresses in (members or configured).items() if node_id != self.me}
         return await try_members(context, settings, others)
 
     async def add_member(self, member: Member, timeout_s: float) -> None:
-        await self.changes.ask(ADD, member.node_id, member.address, timeout_s)
+        await self.confchange.request(ADD, member.node_id, member.address, timeout_s)
 
     async def remove_member(self, node_id: str, timeout_s: float) -> None:
-        await self.changes.ask(REMOVE, node_id, "", timeout_s)
+        await self.confchange.request(REMOVE, node_id, "", timeout_s)
 
     async def transfer_leadership(self, node_id: str | None, timeout_s: float) -> None:
-        await self.changes.ask(TRANSFER, node_id or "", "", timeout_s)
+        await self.confchange.request(TRANSFER, node_id or "", "", timeout_s)
 
     def _is_wanted(self, node_id: str) -> bool:
         """Whether to keep connecting to a node: members and those being added, or any node while the members are
         unknown."""
-        members = self.membership.now
+        members = self.membership.latest
         return not members or node_id in members or node_id in self.adding
 
     def _on_config(self, entry: Entry) -> None:
-        if self.membership.note(entry):
-            self.use_members()
+        if self.membership.observe(entry):
+            self.apply_membership()
 
-    def _on_cut(self, index: int) -> None:
-        if self.membership.cut(index):
-            self.use_members()
+    def _on_truncate(self, index: int) -> None:
+        if self.membership.truncate(index):
+            self.apply_membership()
 
     # ---------------------------------------------------------------- the rest
 
@@ -539,23 +545,23 @@ class PySyncObjConsensus(RaftNode, Consensus):
         metrics = {**self.log.figures(), **self.statuses.metrics()}
         leader = None if role == "stopped" else raft.election.leader
         reason = "" if leader is not None else self._explain_no_leader()
-        refusals = {node_id: link.refusal for node_id, link in self.wire.links.items()}
+        refusals = {node_id: link.refusal for node_id, link in self.peers.links.items()}
         findings = (
-            *self.marks.findings(),
+            *self.rollback.findings(),
             *self.clones.findings(),
-            *self.places.findings(),
-            *self.wire.greeting.findings(refusals),
+            *self.dial_addresses.findings(),
+            *self.peers.handshaker.findings(refusals),
         )
         return ConsensusStatus(role, raft.term, leader, raft.commit, self.log.last_index, metrics, reason, findings)
 
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
-        if awaited := self.marks.awaited():
+        if awaited := self.rollback.awaited_witnesses():
             return f"it does not vote until it has met {', '.join(awaited)}"
         # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
-        links = sorted(self.wire.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
-        if not links and not self.membership.now:
-            if refusal := self.wire.greeting.refusal:
+        links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
+        if not links and not self.membership.latest:
+            if refusal := self.peers.handshaker.refusal:
                 return f"a member called and was refused: {refusal}"
             return (
                 f"no member has called {self.me} yet: that happens when the cluster is bootstrapped or "
@@ -577,14 +583,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
             self.raft.election.step_down(self.raft.term)
             self.wake()
 
-    async def _leave(self) -> None:
+    async def _give_up_leadership(self) -> None:
         """Give up leadership because this node must not lead: transfer it, or step down if that fails."""
         term = self.raft.term
         with suppress(RequestError):  # without a successor, the other members hold an election
-            await self.changes.hand_over(None, HAND_OVER_TIMEOUT_S)
+            await self.confchange.transfer(None, STEP_DOWN_TIMEOUT_S)
         if self.leads_in(term):
             self.raft.election.step_down(term)
-        self._leaving = False
+        self._stepping_down = False
 
     def trim(self, index: int) -> None:
         trimmable = self.snapshots.trimmable(index)

@@ -42,7 +42,7 @@ class Raft:
         """Monotonic time of the newest round."""
         self.on_config: Callable[[Entry], None] = lambda _entry: None
         """Called when a membership entry is appended; it is in force from then on."""
-        self.on_cut: Callable[[int], None] = lambda _index: None
+        self.on_truncate: Callable[[int], None] = lambda _index: None
         """Called after the entries from this index on were truncated."""
 
     def _copy_election(self) -> None:
@@ -53,10 +53,10 @@ class Raft:
         follower = self.followers.get(node_id)
         return 0 if follower is None else min(follower.acknowledged, self._log.synced_index)
 
-    def cut(self, index: int) -> None:
+    def truncate(self, index: int) -> None:
         """Truncate the log from `index` on."""
         self._log.truncate(index)
-        self.on_cut(index)
+        self.on_truncate(index)
 
     def begin_term(self) -> None:
         """Reset the followers' replication progress. A new leader calls this before it appends its first entry."""

@@ -13,7 +13,7 @@ from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 
-__all__ = ["answer_read", "read_index"]
+__all__ = ["handle_read_index", "read_index"]
 
 RETRY_INTERVAL_S: Final = 0.05
 """Backoff before retrying a refused request at the same leader. The election of a new leader cuts it short."""
@@ -24,27 +24,29 @@ async def read_index(engine: RaftNode, level: Level, deadline: float) -> int:
     while True:
         leader, term = await engine.find_leader(deadline), engine.raft.term
 
-        def over(leader: str = leader, term: int = term) -> bool:
+        def leader_changed(leader: str = leader, term: int = term) -> bool:
             return engine.raft.term != term or engine.raft.election.leader != leader
 
         try:
             if leader == engine.me:
-                return await _lead(engine, level, deadline)
-            return await _ask(engine, leader, level, deadline, over)
+                return await _confirm_index(engine, level, deadline)
+            return await _request_index(engine, leader, level, deadline, leader_changed)
         except Unavailable:
-            await engine.until(over, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
+            await engine.until(leader_changed, min(deadline, engine.deadline(RETRY_INTERVAL_S)))
             if engine.deadline(0) >= deadline:
                 raise
 
 
-async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, over: Callable[[], bool]) -> int:
+async def _request_index(
+    engine: RaftNode, leader: str, level: Level, deadline: float, leader_changed: Callable[[], bool]
+) -> int:
     left_ms = max(1, int((deadline - engine.context.clock.monotonic()) * 1_000))
     # The response travels on the leader's connection to this node, and is lost if that connection breaks.
-    answer = await engine.ask(
+    answer = await engine.call(
         leader,
         lambda number: ReadIndex(number, level == "lease", left_ms, engine.raft.term),
         deadline,
-        give_up=over,
+        give_up=leader_changed,
         resend_s=engine.settings.election_max_ms / 1_000,
     )
     if answer is None:
@@ -54,7 +56,7 @@ async def _ask(engine: RaftNode, leader: str, level: Level, deadline: float, ove
     return answer.index
 
 
-async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
+async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confirmed_by: str = "") -> int:
     """Confirm leadership, and return the read index.
 
     The peer `confirmed_by` was in this term after the read began.
@@ -71,14 +73,14 @@ async def _lead(engine: RaftNode, level: Level, deadline: float, confirmed_by: s
         return index
     # begin at once: waiting for the next event loop iteration would delay the read
     engine.replicator.begin_read_round()
-    asked = raft.round
-    await engine.until(lambda: not engine.leads_in(term) or rounds.agreed() >= asked, deadline)
-    if not engine.leads_in(term) or rounds.agreed() < asked:
+    read_round = raft.round
+    await engine.until(lambda: not engine.leads_in(term) or rounds.quorum_round() >= read_round, deadline)
+    if not engine.leads_in(term) or rounds.quorum_round() < read_round:
         raise Unavailable("no majority is answering the leader; retry")
     return index
 
 
-async def answer_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
+async def handle_read_index(engine: RaftNode, peer: str, message: ReadIndex) -> None:
     """Handle a read from a peer that believes this node is the leader."""
     index, refused = 0, ""
     try:
@@ -86,7 +88,7 @@ async def answer_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
             raise Unavailable(f"{engine.me} is no longer the leader")
         level: Level = "lease" if message.lease else "linearizable"
         confirmed_by = peer if message.term == engine.raft.term else ""
-        index = await _lead(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
+        index = await _confirm_index(engine, level, engine.deadline(message.timeout_ms / 1_000), confirmed_by)
     except RequestError as error:
         refused = str(error)
     engine.send(peer, Answer(message.id, index, 0, refused, ""))

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_consensus_pysyncobj.marks import Marks
+from raftkv_consensus_pysyncobj.marks import RollbackDetector
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Beat, Commit, Message, Newer
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
@@ -62,14 +62,14 @@ class Replicator(Votes):
         raft: Raft,
         settings: PySyncObjSettings,
         *,
-        marks: Marks,
+        rollback: RollbackDetector,
         send: Callable[[str, Message], bool],
         queued_bytes: Callable[[str], int],
         needs_snapshot: Callable[[str], None],
         changed: Callable[[], None],
         fatal: Callable[[str], None],
     ) -> None:
-        super().__init__(context, log, raft, settings, send, marks=marks)
+        super().__init__(context, log, raft, settings, send, rollback=rollback)
         self._election.on_elected = self._on_elected
         self._heartbeat_s = settings.heartbeat_ms / 1_000
         self._queued_bytes = queued_bytes
@@ -93,8 +93,8 @@ class Replicator(Votes):
         self.sent_commit = 0
         self._led_by: tuple[Any, ...] = ()
         """The leader and term being followed, and the election's `state` after it learned of them."""
-        self._agreed_term = self._agreed_index = 0
-        """This log is known to match that of the leader of `_agreed_term`, up to `_agreed_index`."""
+        self._matched_term = self._matched_index = 0
+        """This log is known to match that of the leader of `_matched_term`, up to `_matched_index`."""
         self._newest_ack = Ack(0, 0, True, 0)
         """The newest acknowledgement; it may still wait for the disk."""
         self.lagging: set[str] = set()
@@ -107,16 +107,16 @@ class Replicator(Votes):
         }
 
     def _once_synced(self, work: Callable[[], object]) -> None:
-        self._log.barrier(partial(self._is_synced, work))
+        self._log.barrier(partial(self._run_after_sync, work))
 
-    def _is_synced(self, work: Callable[[], object]) -> None:
+    def _run_after_sync(self, work: Callable[[], object]) -> None:
         if not self._stopped:
             try:
                 work()
-            except Exception as error:  # noqa: BLE001 - `failed` logs it
-                self.failed("a sync of the log", error)
+            except Exception as error:  # noqa: BLE001 - `fail` logs it
+                self.fail("a sync of the log", error)
 
-    def failed(self, on: str, error: Exception) -> None:
+    def fail(self, on: str, error: Exception) -> None:
         """Stop the node after a bug. Call it from an `except` block. PySyncObj may have stopped halfway through a
         change, and only replaying the log repairs that."""
         self._context.logger.exception("the engine failed", on=on)
@@ -136,7 +136,7 @@ class Replicator(Votes):
         if not self.raft.leads:
             self._election.tick()
         elif (now := self._context.clock.monotonic()) > self.next_deadline:
-            if self._hears_majority(now):
+            if self._has_active_quorum(now):
                 self.begin_round()
             else:
                 self._election.resign()
@@ -149,13 +149,13 @@ class Replicator(Votes):
         log, raft, entries = self._log, self.raft, append.entries
         raft.synced[peer] = append.term, append.commit  # a leader commits only what it has synced
         if append.marks:
-            self._marks.merge(peer, append.marks)
+            self._rollback.merge(peer, append.marks)
         if self.installing:
             self._send(peer, Ack(append.term, append.round, False, 0))
             return
         end = append.prev_index + len(entries)  # entries after this may exist here, and stay
         if (append.prev_index, append.prev_term) != log.last:  # otherwise all of them are new
-            new = self._compare(peer, append)
+            new = self._resolve_conflicts(peer, append)
             if new is None:
                 return
             entries = new
@@ -164,16 +164,16 @@ class Replicator(Votes):
             for entry in entries:
                 if entry.kind == EntryKind.CONFIG:
                     raft.on_config(entry)
-        if self._agreed_term != append.term:  # within its term a leader only appends, so matched entries stay
-            self._agreed_term, self._agreed_index = append.term, 0
-        self._agreed_index = max(end, self._agreed_index)
+        if self._matched_term != append.term:  # within its term a leader only appends, so matched entries stay
+            self._matched_term, self._matched_index = append.term, 0
+        self._matched_index = max(end, self._matched_index)
         raft.commit = max(raft.commit, min(append.commit, end))
         if log.waiting_s > self._election_max_s / 4:  # a sign of life that does not wait for the slow disk
             self._send(peer, Ack(append.term, append.round, False, 0))
         ack = self._newest_ack = Ack(append.term, append.round, True, end)
         self._once_synced(partial(self._acknowledge, peer, ack))
 
-    def _compare(self, peer: str, append: Append) -> list[Entry] | None:
+    def _resolve_conflicts(self, peer: str, append: Append) -> list[Entry] | None:
         """Truncate conflicting entries, and return the received entries that the log lacks.
 
         Returns None if they cannot be appended.
@@ -182,7 +182,7 @@ class Replicator(Votes):
         committed = max(raft.commit, raft.earlier_commit)
         if prev > log.last_index or (prev >= log.base.index and log.term_at(prev) != append.prev_term):
             if prev <= committed:
-                self._marks.refuse_divergence(peer, prev)
+                self._rollback.refuse_divergence(peer, prev)
             else:
                 self._send(peer, Ack(append.term, append.round, False, self._conflict_index(prev)))
             return None
@@ -192,10 +192,10 @@ class Replicator(Votes):
             known += 1
         new = append.entries[known:]
         if new and new[0].index <= committed:
-            self._marks.refuse_divergence(peer, new[0].index)
+            self._rollback.refuse_divergence(peer, new[0].index)
             return None
         if new and new[0].index <= log.last_index:
-            raft.cut(new[0].index)
+            raft.truncate(new[0].index)
         return new
 
     def _acknowledge(self, peer: str, ack: Ack) -> None:
@@ -220,8 +220,8 @@ class Replicator(Votes):
 
     def _on_commit(self, peer: str, commit: Commit) -> None:
         raft = self.raft
-        if self._led_by == (peer, commit.term, self._election.state) and self._agreed_term == commit.term:
-            raft.commit = max(raft.commit, min(commit.index, self._agreed_index))
+        if self._led_by == (peer, commit.term, self._election.state) and self._matched_term == commit.term:
+            raft.commit = max(raft.commit, min(commit.index, self._matched_index))
             raft.synced[peer] = commit.term, commit.index
 
     def _follow(self, peer: str, term: int) -> bool:
@@ -232,7 +232,7 @@ class Replicator(Votes):
                 self._send(peer, Newer(raft.term))
                 return False
             if raft.leads and term == raft.term:
-                if not self._marks.dismiss_copy(peer):
+                if not self._rollback.reject_if_clone(peer):
                     self._fatal(f"{peer} also leads in term {term}")
                 return False
             self._takeover = False
@@ -268,7 +268,7 @@ class Replicator(Votes):
         if kind == EntryKind.CONFIG:
             raft.on_config(entry)
         if raft.followers:
-            if self.throttle.accounts:
+            if self.throttle.buckets:
                 self.throttle.written(len(data))
             self.unsent = True
             self._changed()
@@ -290,10 +290,10 @@ class Replicator(Votes):
                 self._send(peer, self._probe(follower) or Beat(raft.term, raft.round))
                 continue
             if append is None or append.prev_index != follower.next - 1:  # most followers lack the same entries
-                append, size = self._entries(follower.next)
+                append, size = self._build_append(follower.next)
                 if self.marks_due and append is not None:
-                    append.marks = self._marks.collect()
-            self._serve(follower, append, size)
+                    append.marks = self._rollback.collect()
+            self._send_append(follower, append, size)
         self.marks_due = False
 
     def begin_read_round(self) -> None:
@@ -307,17 +307,17 @@ class Replicator(Votes):
         self.rounds_begun += 1
         self.raft.round = max(self.raft.round + 1, int(self._context.clock.boottime() * ROUNDS_PER_SECOND))
 
-    def serve_lagging(self) -> None:
+    def send_to_lagging(self) -> None:
         """Send the next batch of entries to each lagging follower that flow control no longer holds back."""
         for peer in [peer for peer in self.raft.followers if peer in self.lagging]:
             follower = self.raft.followers[peer]
             if not self._must_wait(follower):
                 self.lagging.discard(peer)
-                append, size = self._entries(follower.next)
+                append, size = self._build_append(follower.next)
                 if follower.connected and (append is None or size):
-                    self._serve(follower, append, size)
+                    self._send_append(follower, append, size)
 
-    def _entries(self, first: int) -> tuple[Append | None, int]:
+    def _build_append(self, first: int) -> tuple[Append | None, int]:
         """Return a message with entries from `first` on, and their size; None if the log no longer has them.
 
         Limited to one batch: the rest follows in the next step, so that other peers need not wait for all of it.
@@ -330,7 +330,7 @@ class Replicator(Votes):
         size = sum([len(entry.data) for entry in entries])
         return Append(raft.term, raft.round, first - 1, prev_term, raft.commit, entries), size
 
-    def _serve(self, follower: Follower, append: Append | None, size: int) -> None:
+    def _send_append(self, follower: Follower, append: Append | None, size: int) -> None:
         peer = follower.node_id
         if append is None:
             self._send(peer, Beat(self.raft.term, self.raft.round))
@@ -379,13 +379,13 @@ class Replicator(Votes):
         wait_s = self.throttle.wait_s(peer)
         if wait_s:
             voters, commit = self.raft.voters, self.raft.commit
-            lately = self._context.clock.monotonic() - self._election_max_s
-            there = [
+            cutoff = self._context.clock.monotonic() - self._election_max_s
+            current = [
                 each
                 for each in voters
-                if each.node_id != peer and each.acknowledged_at > lately and each.next > commit
+                if each.node_id != peer and each.acknowledged_at > cutoff and each.next > commit
             ]
-            if len(there) < (len(voters) + 1) // 2:
+            if len(current) < (len(voters) + 1) // 2:
                 return 0.0
         return wait_s
 
@@ -396,8 +396,8 @@ class Replicator(Votes):
         follower = raft.followers.get(peer)
         if ack.term != raft.term or not raft.leads or follower is None:
             return
-        if follower.answered < ack.round <= raft.round:
-            follower.answered = ack.round
+        if follower.acked_round < ack.round <= raft.round:
+            follower.acked_round = ack.round
             self.round_trips += 1
             self.round_trips_s += self._context.clock.boottime() - ack.round / ROUNDS_PER_SECOND
         follower.heard_at = self._context.clock.monotonic()
@@ -409,14 +409,14 @@ class Replicator(Votes):
             while follower.inflight and follower.inflight[0][0] <= ack.index:
                 follower.inflight_bytes -= follower.inflight.popleft()[1]
             if ack.index > raft.commit:
-                self.count()
+                self.advance_commit()
         elif ack.index:
             follower.rewind(ack.index)
         if follower.next <= self._log.last_index and (ack.matched or ack.index):
             self.lagging.add(peer)
             self._changed()
 
-    def count(self) -> None:
+    def advance_commit(self) -> None:
         """Advance the commit index to the last entry that is durable on a majority, including this leader.
 
         Only entries of the current term are counted; committing one also commits all earlier entries.
@@ -426,7 +426,7 @@ class Replicator(Votes):
         if agreed > raft.commit and agreed >= raft.term_start:
             raft.commit = agreed
 
-    def _hears_majority(self, now: float) -> bool:
+    def _has_active_quorum(self, now: float) -> bool:
         """Whether a majority has responded within an election timeout."""
         return quorum_value([each.heard_at for each in self.raft.voters], now) > now - self._election_max_s
 

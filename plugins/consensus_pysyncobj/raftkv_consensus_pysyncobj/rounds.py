@@ -24,9 +24,9 @@ class Rounds:
         self._lease_s = settings.election_min_ms / 1_000 * (1 - settings.clock_drift_percent / 100)
         self._given_up_in = -1
 
-    def agreed(self) -> int:
+    def quorum_round(self) -> int:
         """Return the newest heartbeat round acknowledged by a quorum, including this node."""
-        return quorum_value([voter.answered for voter in self._raft.voters], self._raft.round)
+        return quorum_value([voter.acked_round for voter in self._raft.voters], self._raft.round)
 
     def is_majority_with(self, peer: str) -> bool:
         """Return whether this leader and the peer form a quorum, so that the peer's reads need no heartbeat round."""
@@ -37,7 +37,9 @@ class Rounds:
         """Return whether the leader's read lease is valid, meaning that no other leader can have been elected yet."""
         if self._given_up_in == self._raft.term:
             return False
-        return not self._raft.voters or self._clock.boottime() < self.agreed() / ROUNDS_PER_SECOND + self._lease_s
+        return (
+            not self._raft.voters or self._clock.boottime() < self.quorum_round() / ROUNDS_PER_SECOND + self._lease_s
+        )
 
     def give_up_lease(self) -> None:
         """Serve no more lease reads in this term, so that a successor need not wait for the lease to end."""

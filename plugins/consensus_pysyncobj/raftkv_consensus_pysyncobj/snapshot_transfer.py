@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from raftkv_consensus_pysyncobj.node import RaftNode
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, FRAME_BYTES_MAX, PeerConnection, WireError
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, FRAME_BYTES_MAX, PeerConnection, PeerError
 from raftkv_core.errors import DataDirectoryError, RaftkvError
 from raftkv_core.interfaces.consensus import LogBudget, Position
 
@@ -49,7 +49,7 @@ class SnapshotTransfer:
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
         self._sending: set[str] = set()
-        self._labels: dict[str, int] = {}
+        self._sent_indexes: dict[str, int] = {}
         """Index of the snapshot last sent to each member that has not caught up yet."""
         self._backoffs_s: dict[str, float] = {}
         """The last backoff, for members that did not install their last snapshot."""
@@ -59,30 +59,30 @@ class SnapshotTransfer:
 
     # ---------------------------------------------------------------- the leader
 
-    def needed(self, peer: str) -> None:
+    def start_sending(self, peer: str) -> None:
         """Send a snapshot to a peer whose next entry is no longer in the log."""
         if peer not in self._sending:
             self._sending.add(peer)
-            self._engine.context.spawn(self._send_and_pause(peer), f"stream to {peer}")
+            self._engine.context.spawn(self._send_and_back_off(peer), f"stream to {peer}")
 
-    async def _send_and_pause(self, peer: str) -> None:
+    async def _send_and_back_off(self, peer: str) -> None:
         try:
             await self._send(peer)
-            await self._pause(peer)
+            await self._back_off(peer)
         finally:
             self._sending.discard(peer)
 
     async def _send(self, peer: str) -> None:
         engine = self._engine
         try:
-            link = engine.wire.links.get(peer)
+            link = engine.peers.links.get(peer)
             if link is None:
                 return
             term = engine.raft.term
-            connection = await engine.wire.connect(peer, link.address, "stream")
+            connection = await engine.peers.connect(peer, link.address, "stream")
             sending = asyncio.ensure_future(self._send_snapshot(connection, term, peer))
             try:
-                while await engine.wire.with_timeout(connection.read_some(), SILENCE_S):
+                while await engine.peers.with_timeout(connection.read_some(), SILENCE_S):
                     pass
             finally:
                 sending.cancel()
@@ -90,10 +90,10 @@ class SnapshotTransfer:
                 await asyncio.gather(sending, return_exceptions=True)
             if not sending.cancelled() and (error := sending.exception()) is not None:
                 raise error
-        except (*BROKEN, WireError, RaftkvError) as error:
+        except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
 
-    async def _pause(self, peer: str) -> None:
+    async def _back_off(self, peer: str) -> None:
         """Wait before sending `peer` another snapshot.
 
         The wait grows if the last snapshot was not installed, because the peer may lack disk space. A peer that
@@ -101,15 +101,15 @@ class SnapshotTransfer:
         """
         engine = self._engine
         await engine.context.clock.sleep(RETRY_INTERVAL_S)
-        pause_s = min(2 * self._backoffs_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
-        label = self._labels.get(peer, 0)
+        backoff_s = min(2 * self._backoffs_s.pop(peer, RETRY_INTERVAL_S / 2), RETRY_INTERVAL_MAX_S)
+        label = self._sent_indexes.get(peer, 0)
 
         def is_over() -> bool:
             follower = engine.raft.followers.get(peer) if engine.leads else None
             return follower is None or not follower.connected or follower.acknowledged >= max(1, label)
 
-        if not await engine.until(is_over, engine.deadline(pause_s - RETRY_INTERVAL_S)):
-            self._backoffs_s[peer] = pause_s
+        if not await engine.until(is_over, engine.deadline(backoff_s - RETRY_INTERVAL_S)):
+            self._backoffs_s[peer] = backoff_s
 
     async def _send_snapshot(self, connection: PeerConnection, term: int, peer: str) -> None:
         """Send the snapshot. The receiver sends keepalives meanwhile, and closes the connection when it has installed
@@ -117,7 +117,7 @@ class SnapshotTransfer:
         engine = self._engine
         try:
             snapshot = await engine.machine.snapshot()
-            self._labels[peer] = snapshot.label.index
+            self._sent_indexes[peer] = snapshot.label.index
             try:
                 if engine.started:
                     engine.resume_trim()  # release the entries retained for an earlier snapshot that failed
@@ -147,11 +147,11 @@ class SnapshotTransfer:
         """Return how far the log may be trimmed, at most to `index`. A member that is receiving a snapshot needs the
         entries after it: without them it would need another one, and under load would never catch up."""
         engine, trimmable = self._engine, index
-        for peer, label in list(self._labels.items()):
-            if peer in self._sending or self._catches_up(peer):
+        for peer, label in list(self._sent_indexes.items()):
+            if peer in self._sending or self._is_catching_up(peer):
                 trimmable = min(trimmable, max(label, engine.raft.match(peer)))
             else:
-                del self._labels[peer]
+                del self._sent_indexes[peer]
         return min(self._retain_for_lagging(index), max(trimmable, engine.log.index_behind(self.budget.copy_bytes)))
 
     def _retain_for_lagging(self, index: int) -> int:
@@ -164,18 +164,18 @@ class SnapshotTransfer:
         if not (engine.started and budget.away_entries and budget.away_bytes):
             return index
         for peer in engine.others():
-            link, match = engine.wire.links.get(peer), engine.raft.match(peer) if engine.leads else 0
+            link, match = engine.peers.links.get(peer), engine.raft.match(peer) if engine.leads else 0
             if match >= max(1, log.base.index):
                 lowest = min(lowest, match)
             elif not match and (engine.leads or link is None or not link.connected):  # it may need any entry
                 lowest = 0
         return min(index, max(lowest, log.last_index - budget.away_entries, log.index_behind(budget.away_bytes)))
 
-    def _catches_up(self, peer: str) -> bool:
+    def _is_catching_up(self, peer: str) -> bool:
         raft = self._engine.raft
         follower = raft.followers.get(peer) if raft.leads else None
-        lately = self._engine.context.clock.monotonic() - SILENCE_S
-        return follower is not None and follower.heard_at > lately and follower.next <= raft.commit
+        cutoff = self._engine.context.clock.monotonic() - SILENCE_S
+        return follower is not None and follower.heard_at > cutoff and follower.next <= raft.commit
 
     # ---------------------------------------------------------------- the follower
 
@@ -186,7 +186,7 @@ class SnapshotTransfer:
         finally:
             keepalives.cancel()
 
-    def led_by(self, leader: str | None) -> None:
+    def on_leader_change(self, leader: str | None) -> None:
         """Stop receiving a snapshot when another node leads: the old sender may be dead, and no entries are accepted
         meanwhile."""
         if self._source is not None and leader not in (None, self._source[0]):
@@ -200,7 +200,7 @@ class SnapshotTransfer:
     async def _receive(self, peer: str, connection: PeerConnection) -> None:
         engine = self._engine
         header = _header.decode(
-            await engine.wire.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
+            await engine.peers.with_timeout(connection.receive_bytes(HEADER_BYTES_MAX), PREPARE_TIMEOUT_S)
         )
         replicator, machine = engine.replicator, engine.machine
         if replicator.installing or header.term < engine.raft.term or engine.raft.leads:
@@ -210,7 +210,7 @@ class SnapshotTransfer:
         before = machine.applied
         try:
             position = await machine.restore(self._chunks(connection))
-        except (*BROKEN, WireError, RaftkvError) as error:
+        except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
             engine.context.logger.warning("a stream was not taken", peer=peer, reason=str(error) or repr(error))
             return
         finally:
@@ -237,11 +237,11 @@ class SnapshotTransfer:
         log = engine.log
         if position.index >= log.base.index and log.term_at(position.index) != position.term:
             log.reset(position)
-            engine.membership.begin(position, engine.machine.engine_state)
-            engine.use_members()
+            engine.membership.reset(position, engine.machine.engine_state)
+            engine.apply_membership()
         engine.raft.commit = max(engine.raft.commit, position.index)
 
     async def _chunks(self, connection: PeerConnection) -> AsyncIterator[bytes]:
-        wire = self._engine.wire
-        while chunk := await wire.with_timeout(connection.receive_bytes(FRAME_BYTES_MAX), SILENCE_S):
+        peers = self._engine.peers
+        while chunk := await peers.with_timeout(connection.receive_bytes(FRAME_BYTES_MAX), SILENCE_S):
             yield chunk

@@ -14,7 +14,7 @@ from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus, Role
 from raftkv_server.ipc.frames import UNDECODABLE
 
-__all__ = ["Statuses"]
+__all__ = ["PeerStatus"]
 
 DESCRIBED: Final = "described"
 """The response code for a node description. Release 0.1.2 returns the members for that request, or rejects it."""
@@ -22,13 +22,13 @@ DESCRIBED: Final = "described"
 _decoder: Final = msgspec.msgpack.Decoder(list[MemberStatus])
 
 
-class Statuses:
+class PeerStatus:
     """Reports the status of all cluster members, from this node's own view or by querying the leader."""
 
     def __init__(self, engine: RaftNode) -> None:
         self._engine = engine
 
-    def here(self) -> list[MemberStatus]:
+    def local_view(self) -> list[MemberStatus]:
         """Return the status as far as this node knows it. Members that an uncommitted change would remove are still
         listed, and those that it would add count as learners."""
         engine = self._engine
@@ -40,7 +40,7 @@ class Statuses:
 
     def _status(self, node_id: str, address: str) -> MemberStatus:
         engine = self._engine
-        raft, link = engine.raft, engine.wire.links.get(node_id)
+        raft, link = engine.raft, engine.peers.links.get(node_id)
         mine = node_id == engine.me
         role: Role | None = None
         if node_id not in engine.membership.committed:
@@ -76,27 +76,27 @@ class Statuses:
             "elections": engine.replicator.elections,
             "terms_led": engine.replicator.terms_led,
             "committed_unapplied": max(0, engine.raft.commit - engine.machine.applied.index),
-            "send_queue_bytes": sum(map(engine.wire.queued_bytes, engine.wire.links)),
+            "send_queue_bytes": sum(map(engine.peers.queued_bytes, engine.peers.links)),
             "streams_installed": engine.installs,
-            "peer_sent_bytes": engine.wire.traffic.sent_bytes,
-            "peer_received_bytes": engine.wire.traffic.received_bytes,
+            "peer_sent_bytes": engine.peers.traffic.sent_bytes,
+            "peer_received_bytes": engine.peers.traffic.received_bytes,
             "peer_round_trips": engine.replicator.round_trips,
             "peer_round_trip_seconds": engine.replicator.round_trips_s,
         }
 
-    async def of_leader(self, timeout_s: float) -> Sequence[MemberStatus]:
+    async def leader_view(self, timeout_s: float) -> Sequence[MemberStatus]:
         """Return the members' statuses as the leader sees them, or the local view if no leader responds."""
         engine = self._engine
         leader = engine.raft.election.leader if engine.started else None
         if leader is not None and leader != engine.me:
-            return await self._ask_peer(leader, timeout_s) or self.here()
-        return self.here()
+            return await self._query_peer(leader, timeout_s) or self.local_view()
+        return self.local_view()
 
-    async def _ask_peer(self, peer: str, timeout_s: float) -> list[MemberStatus]:
+    async def _query_peer(self, peer: str, timeout_s: float) -> list[MemberStatus]:
         """Request the members' statuses from a peer; empty if it is not the leader, or gives no usable response."""
         engine = self._engine
         with suppress(Unavailable, *UNDECODABLE):
-            answer = await engine.ask(peer, MembersAsked, engine.deadline(timeout_s))
+            answer = await engine.call(peer, MembersAsked, engine.deadline(timeout_s))
             if answer is not None and not answer.refused:
                 return _decoder.decode(answer.data)
         return []
@@ -104,17 +104,17 @@ class Statuses:
     async def description_of(self, peer: str, timeout_s: float) -> bytes:
         """Request a peer's encoded node status. Implements `Consensus.ask_description`."""
         engine = self._engine
-        answer = await engine.ask(peer, lambda number: MembersAsked(~number), engine.deadline(timeout_s))
+        answer = await engine.call(peer, lambda number: MembersAsked(~number), engine.deadline(timeout_s))
         if answer is None:
             raise Unavailable(f"{peer} did not answer; retry")
         return answer.data if answer.code == DESCRIBED else b""
 
-    def asked(self, peer: str, message: MembersAsked) -> None:
+    def handle_request(self, peer: str, message: MembersAsked) -> None:
         """Respond to a peer's request for this node's status or, as the leader, for all members' statuses."""
         engine = self._engine
         if message.id < 0:
             engine.send(peer, Answer(message.id, 0, 0, "", DESCRIBED, engine.context.describe()))
             return
         refused = "" if engine.leads else f"{engine.me} is no longer the leader"
-        data = b"" if refused else msgspec.msgpack.encode(self.here())
+        data = b"" if refused else msgspec.msgpack.encode(self.local_view())
         engine.send(peer, Answer(message.id, 0, 0, refused, "", data))

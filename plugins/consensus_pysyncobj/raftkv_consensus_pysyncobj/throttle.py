@@ -20,7 +20,7 @@ EARNED_MAX_S: Final = 10.0
 
 
 @dataclass
-class _Account:
+class _Bucket:
     free_at: float
     """Monotonic time from which more may be sent."""
     earned_bytes: int = 0
@@ -41,30 +41,30 @@ class Throttle:
         self._clock = clock
         self._rate_bytes = rate_bytes
         self._burst_s = burst_s
-        self.accounts: dict[str, _Account] = {}
-        """Accounts of the members that were sent something lately."""
+        self.buckets: dict[str, _Bucket] = {}
+        """Token buckets of the members that were sent something lately."""
 
     def wait_s(self, peer: str) -> float:
         """Seconds until the peer may be sent more, unless new writes add to its allowance; 0.0: now."""
-        account = self.accounts.get(peer)
-        if account is None or account.earned_bytes:
+        bucket = self.buckets.get(peer)
+        if bucket is None or bucket.earned_bytes:
             return 0.0
-        return max(0.0, account.free_at - self._clock.monotonic())
+        return max(0.0, bucket.free_at - self._clock.monotonic())
 
     def sent(self, peer: str, size_bytes: int) -> None:
         """Subtract `size_bytes` of catch-up traffic from a peer's allowance."""
         burst_begin = self._clock.monotonic() - self._burst_s
-        account = self.accounts.setdefault(peer, _Account(burst_begin))
-        earned_bytes = min(account.earned_bytes, size_bytes)
-        account.earned_bytes -= earned_bytes
-        account.free_at = max(account.free_at, burst_begin) + (size_bytes - earned_bytes) / self._rate_bytes
+        bucket = self.buckets.setdefault(peer, _Bucket(burst_begin))
+        earned_bytes = min(bucket.earned_bytes, size_bytes)
+        bucket.earned_bytes -= earned_bytes
+        bucket.free_at = max(bucket.free_at, burst_begin) + (size_bytes - earned_bytes) / self._rate_bytes
 
     def written(self, size_bytes: int) -> None:
         """Increase every peer's catch-up allowance in proportion to `size_bytes` of new writes."""
         burst_begin = self._clock.monotonic() - self._burst_s
-        for peer, account in list(self.accounts.items()):
-            if account.free_at < burst_begin:
-                del self.accounts[peer]
+        for peer, bucket in list(self.buckets.items()):
+            if bucket.free_at < burst_begin:
+                del self.buckets[peer]
             else:
-                earned_bytes = account.earned_bytes + WRITE_RATE_FACTOR * size_bytes
-                account.earned_bytes = min(earned_bytes, round(EARNED_MAX_S * self._rate_bytes))
+                earned_bytes = bucket.earned_bytes + WRITE_RATE_FACTOR * size_bytes
+                bucket.earned_bytes = min(earned_bytes, round(EARNED_MAX_S * self._rate_bytes))

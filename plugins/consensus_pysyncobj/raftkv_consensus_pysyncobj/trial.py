@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
-from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
+from raftkv_consensus_pysyncobj.wire import PeerTransport
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_server.tls import MemberTlsSettings
 
@@ -23,18 +23,18 @@ async def try_members(
 
     Raises ConfigError for unusable files.
     """
-    wire = Wire(context, context.secret, silence_s=0, queue_bytes_max=0, tls=tls)  # it gets no links
+    peers = PeerTransport(context, context.secret, silence_s=0, queue_bytes_max=0, tls=tls)  # it gets no links
 
-    async def why_not(node_id: str) -> str:
+    async def dial_error(node_id: str) -> str:
         reasons = []
         for address in dict.fromkeys(members[node_id]):
             try:
-                (await wire.connect(node_id, address, "ask")).close()
-            except (*BROKEN, WireError) as error:
+                (await peers.connect(node_id, address, "ask")).close()
+            except (*CONNECTION_ERRORS, PeerError) as error:
                 reasons.append(f"{address}: {str(error) or type(error).__name__}")
             else:
                 return ""
         return "; ".join(reasons)
 
-    reasons = await asyncio.gather(*map(why_not, members))
+    reasons = await asyncio.gather(*map(dial_error, members))
     return {node_id: reason for node_id, reason in zip(members, reasons, strict=True) if reason}

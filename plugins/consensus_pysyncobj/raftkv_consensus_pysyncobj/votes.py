@@ -17,7 +17,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkv_consensus_pysyncobj.marks import Marks
+from raftkv_consensus_pysyncobj.marks import RollbackDetector
 from raftkv_consensus_pysyncobj.messages import Message, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
@@ -38,9 +38,9 @@ class Votes(ABC):
         settings: PySyncObjSettings,
         send: Callable[[str, Message], bool],
         *,
-        marks: Marks,
+        rollback: RollbackDetector,
     ) -> None:
-        self._marks = marks
+        self._rollback = rollback
         self.raft = raft
         self._election = raft.election
         self._election.send = self._send_synced
@@ -62,7 +62,7 @@ class Votes(ABC):
         """Whether this election is part of a leadership transfer."""
         self._votes: set[str] = set()
         self._prevotes: set[str] = set()
-        self._asked_term = 0
+        self._prevote_term = 0
         self.handlers: dict[type[Any], Callable[[str, Any], None]] = {
             Newer: self._on_newer,
             PreVote: self._on_prevote,
@@ -82,40 +82,48 @@ class Votes(ABC):
         self._once_synced(partial(self._send, peer, message))
 
     @property
-    def hears_leader(self) -> bool:
+    def has_live_leader(self) -> bool:
         """Return whether a leader's last message is so recent that its read lease may still be valid."""
         return self._context.clock.boottime() < self._heard_at + self._election_min_s
 
     def _may_campaign(self) -> bool:
-        return self.may_lead and not self._marks.awaited() and self._context.clock.monotonic() >= self.abstains_until
+        return (
+            self.may_lead
+            and not self._rollback.awaited_witnesses()
+            and self._context.clock.monotonic() >= self.abstains_until
+        )
 
-    def ask_for_election(self) -> None:
+    def request_prevotes(self) -> None:
         """No leader for an election timeout: send pre-vote requests."""
         if not self._may_campaign():
             return
         term = self.raft.term + 1
-        self._asked_term, self._prevotes = term, set()
+        self._prevote_term, self._prevotes = term, set()
         for peer in self._voters():
             self._send(peer, PreVote(term, self._log.last_index, self._log.last.term))
-        self._prevoted(self._me)
+        self._count_prevote(self._me)
 
     def _on_prevote(self, peer: str, request: PreVote) -> None:
         raft = self.raft
         if request.term <= raft.term:
             self._send(peer, Newer(raft.term))
-        elif self._marks.awaited():
+        elif self._rollback.awaited_witnesses():
             return
-        elif not raft.leads and not self.hears_leader and self._is_current(request.last_term, request.last_index):
+        elif not raft.leads and not self.has_live_leader and self._is_current(request.last_term, request.last_index):
             self._send(peer, PreVoted(request.term))
 
     def _on_prevoted(self, peer: str, vote: PreVoted) -> None:
-        if vote.term == self._asked_term == self.raft.term + 1 and peer in self._voters() and not self.hears_leader:
-            self._prevoted(peer)
+        if (
+            vote.term == self._prevote_term == self.raft.term + 1
+            and peer in self._voters()
+            and not self.has_live_leader
+        ):
+            self._count_prevote(peer)
 
-    def _prevoted(self, peer: str) -> None:
+    def _count_prevote(self, peer: str) -> None:
         self._prevotes.add(peer)
         if len(self._prevotes) == (len(self._voters()) + 1) // 2 + 1:
-            self._campaign(self._asked_term, takeover=False)
+            self._campaign(self._prevote_term, takeover=False)
 
     def _campaign(self, term: int, *, takeover: bool) -> None:
         self._takeover = takeover
@@ -134,7 +142,7 @@ class Votes(ABC):
             self._send(peer, Newer(raft.term))
             return
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
-        if ((raft.leads or self.hears_leader) and not is_takeover) or self._marks.awaited():
+        if ((raft.leads or self.has_live_leader) and not is_takeover) or self._rollback.awaited_witnesses():
             return
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:

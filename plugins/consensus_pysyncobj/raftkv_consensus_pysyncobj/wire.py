@@ -13,17 +13,24 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.handshake import Greeting, Hello, Kind, OtherDirectory, OtherSecret, lost_disk_message
+from raftkv_consensus_pysyncobj.handshake import (
+    Handshaker,
+    Hello,
+    Kind,
+    OtherDirectory,
+    OtherSecret,
+    lost_disk_message,
+)
 from raftkv_consensus_pysyncobj.messages import DECODER, Message
 from raftkv_consensus_pysyncobj.peer_connection import (
-    BROKEN,
     CLEAR_TEXT_HINT,
+    CONNECTION_ERRORS,
     FRAME_BYTES_MAX,
     LENGTH_BYTES,
     PeerConnection,
-    SpeaksTls,
+    PeerError,
     Traffic,
-    WireError,
+    UnexpectedTls,
 )
 from raftkv_consensus_pysyncobj.tls import TlsError
 from raftkv_core.addresses import Address
@@ -32,11 +39,11 @@ from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_server.ipc.frames import UNDECODABLE, FrameProtocol
 from raftkv_server.tls import MemberTlsSettings, Reloading
 
-__all__ = ["Link", "Wire"]
+__all__ = ["Link", "PeerTransport"]
 
 HANDSHAKE_TIMEOUT_S: Final = 2.0
 CONNECT_TIMEOUT_S: Final = 1.0
-CALL_BACK_TIMEOUT_S: Final = 5.0
+DIAL_BACK_TIMEOUT_S: Final = 5.0
 BACKOFF_S: Final = (0.02, 0.5)
 """Shortest and longest delay between attempts to connect."""
 LOG_INTERVAL_S: Final = 10.0
@@ -53,7 +60,7 @@ class Link:
     """This node's connection to one peer, which reconnects whenever it breaks. Messages that cannot be sent are
     dropped."""
 
-    def __init__(self, wire: Wire, node_id: str, addresses: Sequence[str]) -> None:
+    def __init__(self, peers: PeerTransport, node_id: str, addresses: Sequence[str]) -> None:
         self.node_id = node_id
         self.addresses = addresses
         """Addresses where the peer may be, the likeliest first."""
@@ -64,16 +71,16 @@ class Link:
         self.directory_id = ""
         """Data directory id of the peer, once it has connected."""
         self.process = b""
-        """Random id of the peer's process (`Greeting.process`), once it has connected."""
+        """Random id of the peer's process (`Handshaker.process`), once it has connected."""
         self.lost_disk = False
         """Whether the node there has another data directory than the member."""
-        self._wire = wire
+        self._peers = peers
         self.transport: Any = None
         """Set while the link is connected."""
         self.write: Callable[[bytes], None]
         """Sends bytes, while the link is connected."""
         self._closed = False
-        self.task = wire.context.spawn(self._keep_connected(), f"link to {node_id}")
+        self.task = peers.context.spawn(self._keep_connected(), f"link to {node_id}")
 
     @property
     def connected(self) -> bool:
@@ -82,9 +89,9 @@ class Link:
     def close(self) -> None:
         self._closed = True
         self.task.cancel()
-        self._lost()
+        self._on_disconnected()
 
-    def leads_to_other(self, hello: Hello) -> bool:
+    def reaches_other_process(self, hello: Hello) -> bool:
         """Return whether this link reaches the same member as the sender of `hello`, but in a different process."""
         is_same_member = (self.node_id, self.directory_id) == (hello.node_id, hello.directory_id)
         return self.connected and is_same_member and self.process != hello.process
@@ -93,7 +100,7 @@ class Link:
         """End the connection, so that the addresses are tried again."""
         if self.transport is not None:
             self.transport.abort()
-        self._lost()
+        self._on_disconnected()
 
     def _is_closed(self) -> bool:
         """Whether the link was closed. Checked in addition to cancelling: before Python 3.12, `asyncio.wait_for` can
@@ -105,15 +112,15 @@ class Link:
         while not self._is_closed():
             try:
                 connection = await self._connect()
-            except (*BROKEN, WireError) as error:
+            except (*CONNECTION_ERRORS, PeerError) as error:
                 self.lost_disk = isinstance(error, OtherDirectory)
-                self._refused(str(error) or type(error).__name__)
+                self._record_failure(str(error) or type(error).__name__)
                 if self._is_closed():
                     return  # another link may have replaced this one
-                if not self._wire.is_wanted(self.node_id):
-                    self._wire.links.pop(self.node_id, None)
+                if not self._peers.is_wanted(self.node_id):
+                    self._peers.links.pop(self.node_id, None)
                     return
-                await self._wire.context.clock.sleep(delay)
+                await self._peers.context.clock.sleep(delay)
                 delay = min(2 * delay, BACKOFF_S[1])
                 continue
             if self._is_closed():
@@ -125,11 +132,11 @@ class Link:
             self.directory_id, self.process = connection.directory_id, connection.process
             self.transport = connection.transport
             self.write = connection.write if connection.is_encrypted else self.transport.write
-            self._wire.note_connected(self)
+            self._peers.record_connected(self)
             with suppress(OSError):
                 await connection.until_closed()
-            self._lost()
-            await self._wire.context.clock.sleep(delay)
+            self._on_disconnected()
+            await self._peers.context.clock.sleep(delay)
 
     async def _connect(self) -> PeerConnection:
         """Try the peer's addresses in order.
@@ -139,32 +146,32 @@ class Link:
         errors: list[Exception] = []
         for address in self.addresses:
             try:
-                connection = await self._wire.connect(self.node_id, address, "messages")
-            except (*BROKEN, WireError) as error:
+                connection = await self._peers.connect(self.node_id, address, "messages")
+            except (*CONNECTION_ERRORS, PeerError) as error:
                 errors.append(error)
             else:
                 self.address = address
                 return connection
         raise next((error for error in errors if isinstance(error, OtherDirectory)), errors[0])
 
-    def _refused(self, reason: str) -> None:
+    def _record_failure(self, reason: str) -> None:
         if reason != self.refusal:
             self.refusal = reason
-            self._wire.context.logger.info(
+            self._peers.context.logger.info(
                 "a peer is not reached", peer=self.node_id, address=self.address, reason=reason
             )
 
-    def _lost(self) -> None:
+    def _on_disconnected(self) -> None:
         transport, self.transport = self.transport, None
         if transport is not None:
             transport.close()
-            self._wire.on_connected(self.node_id, False)
+            self._peers.on_connected(self.node_id, False)
 
 
 class _Inbox(FrameProtocol[list[Message], Message]):
     """Dispatches a member's messages as soon as they arrive; a reading task would have to wait to be scheduled."""
 
-    def __init__(self, wire: Wire, hello: Hello) -> None:
+    def __init__(self, peers: PeerTransport, hello: Hello) -> None:
         super().__init__(DECODER, frame_bytes_max=FRAME_BYTES_MAX)
         self.hello = hello
         self.ended: asyncio.Future[Exception] = self._loop.create_future()
@@ -173,19 +180,19 @@ class _Inbox(FrameProtocol[list[Message], Message]):
         It is a result and not an exception, because nobody awaits it if the connection breaks before its first
         message.
         """
-        self._wire = wire
+        self._peers = peers
 
     def data_received(self, data: bytes) -> None:
-        self._wire.traffic.received_bytes += len(data)
+        self._peers.traffic.received_bytes += len(data)
         super().data_received(data)
 
     def frame_received(self, frame: list[Message]) -> None:
         if not self.ended.done():
             for message in frame:
-                self._wire.on_message(self.hello.node_id, message)
+                self._peers.on_message(self.hello.node_id, message)
 
     def refuse(self, reason: str) -> None:
-        self.end(WireError(reason))
+        self.end(PeerError(reason))
 
     def eof_received(self) -> None:
         self.end(asyncio.IncompleteReadError(b"", None))
@@ -198,7 +205,7 @@ class _Inbox(FrameProtocol[list[Message], Message]):
             self.ended.set_result(error)
 
 
-class Wire:
+class PeerTransport:
     """All connections between this node and the other members."""
 
     def __init__(
@@ -221,9 +228,9 @@ class Wire:
         self.on_connected: Callable[[str, bool], None] = lambda _node_id, _connected: None
         self.on_message: Callable[[str, Message], None] = lambda _node_id, _message: None
         self.on_snapshot: Callable[[str, PeerConnection], Awaitable[None]]
-        self.on_known: Callable[[str, str], None] = lambda _node_id, _address: None
+        self.on_inbound: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""
-        self.standing: Callable[[], bytes] = lambda: b""
+        self.bootstrap_status: Callable[[], bytes] = lambda: b""
         """Returns the response for a node that asks whether this one belongs to a cluster."""
         self.is_wanted: Callable[[str], bool] = lambda _node_id: True
         """Whether to keep trying to connect to a peer."""
@@ -231,7 +238,7 @@ class Wire:
         self.links: dict[str, Link] = {}
         self.traffic = Traffic()
         self._linked = asyncio.Event()
-        self.greeting = Greeting(context, secret, previous_secret=context.previous_secret)
+        self.handshaker = Handshaker(context, secret, previous_secret=context.previous_secret)
         self._tls = Reloading(tls.tls_files, tls.tls_contexts) if tls.tls_certificate_file else None
         self._requires_tls = tls.requires_tls
         self._server: Any = None
@@ -279,7 +286,7 @@ class Wire:
         if link is not None:
             link.close()
 
-    def hang_up(self, node_id: str) -> None:
+    def reconnect_peer(self, node_id: str) -> None:
         """Close the connections to a peer in both directions, and redial at once."""
         for inbox in self._inboxes:
             if inbox.hello.node_id == node_id:
@@ -309,10 +316,10 @@ class Wire:
     def check_directories(self) -> None:
         """After a membership change, disconnect peers whose data directory id differs from the recorded id."""
         for inbox in self._inboxes:
-            if self.greeting.is_other(inbox.hello.node_id, inbox.hello.directory_id):
-                inbox.end(WireError(lost_disk_message(inbox.hello.node_id)))
+            if self.handshaker.has_other_directory(inbox.hello.node_id, inbox.hello.directory_id):
+                inbox.end(PeerError(lost_disk_message(inbox.hello.node_id)))
 
-    def note_connected(self, link: Link) -> None:
+    def record_connected(self, link: Link) -> None:
         self._drop_other_processes(link)
         self.on_connected(link.node_id, True)
         self._linked.set()
@@ -322,11 +329,11 @@ class Wire:
         reconnect.
         """
         for inbox in self._inboxes:
-            if link.leads_to_other(inbox.hello):
+            if link.reaches_other_process(inbox.hello):
                 inbox.end(ConnectionResetError())
 
     async def connect(self, node_id: str, address: str, kind: Kind) -> PeerConnection:
-        """Open a connection and run the handshake. Raises WireError or an error in BROKEN."""
+        """Open a connection and run the handshake. Raises PeerError or an error in CONNECTION_ERRORS."""
         try:
             return await self._connect_with_either_secret(node_id, address, kind, encrypt=True)
         except TlsError as error:
@@ -342,36 +349,36 @@ class Wire:
         try:
             return await self._connect(node_id, address, kind, encrypt=encrypt, previous=False)
         except OtherSecret:
-            if not self.greeting.previous_secret:
+            if not self.handshaker.previous_secret:
                 raise
             return await self._connect(node_id, address, kind, encrypt=encrypt, previous=True)
 
     async def _connect(
         self, node_id: str, address: str, kind: Kind, *, encrypt: bool, previous: bool
     ) -> PeerConnection:
-        async def greet() -> str:
+        async def initiate() -> str:
             if encrypt and self._tls is not None:
                 await connection.start_tls(self._tls.current().client, Address.parse(address).host)
-            return await self.greeting.greet(connection, node_id, kind, previous=previous, address=address)
+            return await self.handshaker.initiate(connection, node_id, kind, previous=previous, address=address)
 
         try:
             reader, writer = await self.context.network.connect(address, CONNECT_TIMEOUT_S)
         except (ValueError, ConfigError) as error:  # the name cannot be looked up
-            raise WireError(f"{address!r} is not a valid address ({error}); correct it") from error
+            raise PeerError(f"{address!r} is not a valid address ({error}); correct it") from error
         connection = PeerConnection(reader, writer, self.traffic)
         if kind == "messages":  # with a snapshot, both ends send keepalives themselves
-            connection.end_when_silent(self._silence_s)
+            connection.set_user_timeout(self._silence_s)
         try:
-            connection.directory_id = await self.with_timeout(greet(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
+            connection.directory_id = await self.with_timeout(initiate(), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}")
         except UNDECODABLE as error:
             connection.close()
-            raise WireError(f"the server at {address} is not a RaftKV member: {error}") from error
+            raise PeerError(f"the server at {address} is not a RaftKV member: {error}") from error
         except BaseException:
             connection.close()
             raise
         return connection
 
-    async def _receive_greeting(self, connection: PeerConnection) -> Hello:
+    async def _accept_handshake(self, connection: PeerConnection) -> Hello:
         """Run the handshakes as the listening side.
 
         A caller without TLS waits for the challenge, so a node that accepts both TLS and clear text sends the
@@ -379,50 +386,50 @@ class Wire:
         """
         if not self._requires_tls:
             try:
-                return await self.greeting.receive(connection)
-            except SpeaksTls:
+                return await self.handshaker.accept(connection)
+            except UnexpectedTls:
                 if self._tls is None:
                     raise
         assert self._tls is not None
         await connection.start_tls(self._tls.current().server, None)
-        return await self.greeting.receive(connection)
+        return await self.handshaker.accept(connection)
 
     async def _accept(self, reader: Any, writer: Any) -> None:
         connection = PeerConnection(reader, writer, self.traffic)
         self._accepted[connection] = asyncio.current_task()
         try:
             if len(self._accepted) > ACCEPTED_MAX:
-                raise WireError("too many connections")
+                raise PeerError("too many connections")
             hello = await self.with_timeout(
-                self._receive_greeting(connection), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
+                self._accept_handshake(connection), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
             )
             if hello.kind == "ask":
-                connection.send_bytes(self.standing())
+                connection.send_bytes(self.bootstrap_status())
                 await connection.drain()
                 await self.with_timeout(connection.until_closed(), HANDSHAKE_TIMEOUT_S)
                 return
-            self.on_known(hello.node_id, hello.address)
-            if not self._is_called_back(hello):
+            self.on_inbound(hello.node_id, hello.address)
+            if not self._is_dialled_back(hello):
                 hint = f"; {hello.node_id} cannot be called back at its listed address, and may be a copy"
-                await self.with_timeout(self._wait_for_call_back(hello), CALL_BACK_TIMEOUT_S, hint)
+                await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
             if hello.kind == "stream":
                 await self.on_snapshot(hello.node_id, connection)
             else:
-                connection.end_when_silent(self._silence_s)
+                connection.set_user_timeout(self._silence_s)
                 await self._receive(connection, hello)
         except TlsError as error:
-            self._log_ended(str(error))
-        except BROKEN:
+            self._log_closed(str(error))
+        except CONNECTION_ERRORS:
             pass  # the peer connects again
         except asyncio.CancelledError:
             pass  # cancelled by `close`; asyncio before Python 3.12 would report a cancelled handler as an error
-        except (WireError, *UNDECODABLE) as error:
-            self._log_ended(str(error))
+        except (PeerError, *UNDECODABLE) as error:
+            self._log_closed(str(error))
         finally:
             del self._accepted[connection]
             connection.close()
 
-    def _is_called_back(self, hello: Hello) -> bool:
+    def _is_dialled_back(self, hello: Hello) -> bool:
         """Return whether to accept an inbound peer's messages.
 
         A member must first be verified by dialling back; an unknown node is accepted, as it may send the entry that
@@ -432,9 +439,9 @@ class Wire:
         is_linked = link is not None and link.connected and link.process == hello.process
         return is_linked or not self.is_member(hello.node_id)
 
-    async def _wait_for_call_back(self, hello: Hello) -> None:
-        while not self._is_called_back(hello):
-            if (link := self.links.get(hello.node_id)) is not None and link.leads_to_other(hello):
+    async def _wait_for_dial_back(self, hello: Hello) -> None:
+        while not self._is_dialled_back(hello):
+            if (link := self.links.get(hello.node_id)) is not None and link.reaches_other_process(hello):
                 raise ConnectionResetError  # its next call is checked for a clone
             self._linked.clear()
             await self._linked.wait()
@@ -446,12 +453,12 @@ class Wire:
             self.check_directories()  # the members may have changed since the handshake
             if (link := self.links.get(hello.node_id)) is not None:  # and so may the link
                 self._drop_other_processes(link)
-            await connection.give_to(inbox)
+            await connection.attach_protocol(inbox)
             raise await inbox.ended
         finally:
             self._inboxes.remove(inbox)
 
-    def _log_ended(self, reason: str) -> None:
+    def _log_closed(self, reason: str) -> None:
         now = self.context.clock.monotonic()
         self._logged_at = {each: at for each, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
         if reason not in self._logged_at:
@@ -459,13 +466,13 @@ class Wire:
             self.context.logger.warning("a peer connection was ended", reason=reason)
 
     async def with_timeout(self, work: Coroutine[Any, Any, T], seconds: float, hint: str = "") -> T:
-        """Wait for `work` by the node's own clock. Raises WireError after `seconds`."""
+        """Wait for `work` by the node's own clock. Raises PeerError after `seconds`."""
         task = asyncio.ensure_future(work)
         timer = asyncio.ensure_future(self.context.clock.sleep(seconds))
         try:
             await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise WireError(f"the other end was silent for {seconds:g} s{hint}")
+                raise PeerError(f"the other end was silent for {seconds:g} s{hint}")
             return task.result()
         finally:
             task.cancel()

@@ -52,7 +52,7 @@ class Rig:
         await self.engine.start(self.machine)
         for peer in ("node2", "node3"):
             self.engine.raft.set_connected(peer, True)
-            self.engine.marks.note_link(peer, self.engine.places.listed(peer), b"process")
+            self.engine.rollback.record_link(peer, self.engine.dial_addresses.listed(peer), b"process")
         await asyncio.sleep(0)
 
     async def hear(self, peer: str, *messages: Message, wait_s: float = 0.02) -> list[Message]:

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import raftkv_consensus_pysyncobj
-from raftkv_consensus_pysyncobj.statuses import Statuses
+from raftkv_consensus_pysyncobj.statuses import PeerStatus
 
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry
@@ -45,5 +45,5 @@ def test_every_number_is_explained() -> None:
     page = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
     table = page.partition("## The engine `pysyncobj`")[2].partition("\n## ")[0]
     source = SOURCES.partition("def metrics(self)")[2].partition("async def")[0]
-    assert Statuses.metrics.__doc__ in source
+    assert PeerStatus.metrics.__doc__ in source
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == set(re.findall(r"\"(\w+)\":", source))

@@ -96,7 +96,7 @@ async def test_a_newcomer_counts_once_it_has_what_was_written_meanwhile(rig: Rig
     term = await rig.lead()
     await rig.hear("node3", Ack(term, 1, True, rig.engine.log.last_index))
     store = rig.engine.raft.commit
-    rig.engine.wire.links["node4"] = Reached()  # type: ignore[assignment]
+    rig.engine.peers.links["node4"] = Reached()  # type: ignore[assignment]
     adding = asyncio.ensure_future(rig.engine.add_member(Member("node4", Reached.address), 60.0))
     await asyncio.sleep(0)
     rig.engine.append(EntryKind.COMMAND, entry(9, term)[3])
@@ -104,9 +104,9 @@ async def test_a_newcomer_counts_once_it_has_what_was_written_meanwhile(rig: Rig
     assert rig.engine.raft.commit > store
     await rig.hear("node4", Ack(term, rig.engine.raft.round, True, store))
     assert rig.engine.raft.match("node4") == store
-    assert "node4" not in rig.engine.membership.now
+    assert "node4" not in rig.engine.membership.latest
     await rig.hear("node4", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
-    assert "node4" in rig.engine.membership.now
+    assert "node4" in rig.engine.membership.latest
     adding.cancel()
 
 
@@ -116,7 +116,7 @@ async def test_a_newcomer_that_went_away_is_not_waited_for(rig: Rig) -> None:
     meanwhile."""
     term = await rig.lead()
     await rig.hear("node3", Ack(term, 1, True, rig.engine.log.last_index))
-    rig.engine.wire.links["node4"] = link = Reached()  # type: ignore[assignment]
+    rig.engine.peers.links["node4"] = link = Reached()  # type: ignore[assignment]
     adding = asyncio.ensure_future(rig.engine.add_member(Member("node4", Reached.address), 600.0))
     for connected in (False, True, False):
         await node3_answers(rig, term, 5.0)
@@ -133,7 +133,7 @@ async def test_a_change_that_is_not_committed_is_not_told_as_made(rig: Rig) -> N
     know it. After that answer, an operator may delete a removed member's data, and a new member stops asking."""
     term = await rig.lead()
     await rig.hear("node3", Ack(term, 1, True, rig.engine.log.last_index))
-    rig.engine.wire.links["node4"] = Reached()  # type: ignore[assignment]
+    rig.engine.peers.links["node4"] = Reached()  # type: ignore[assignment]
 
     async def has_all(*peers: str) -> None:
         for peer in peers:
@@ -145,7 +145,7 @@ async def test_a_change_that_is_not_committed_is_not_told_as_made(rig: Rig) -> N
         while not changing.done():
             for peer in ("node3", "node4"):
                 await rig.hear(peer, Ack(term, rig.engine.raft.round, False, 0))
-            if "node4" not in rig.engine.membership.now:
+            if "node4" not in rig.engine.membership.latest:
                 await has_all("node4")
         return type(changing.exception())
 
@@ -158,7 +158,7 @@ async def test_a_change_that_is_not_committed_is_not_told_as_made(rig: Rig) -> N
         assert sorted(listed) == members
         assert await outcome(change()) is Unavailable
         await has_all("node3", "node4")
-    assert sorted(rig.engine.membership.now) == ["node1", "node3", "node4"]
+    assert sorted(rig.engine.membership.latest) == ["node1", "node3", "node4"]
 
 
 class NoStream:
@@ -189,10 +189,10 @@ async def test_a_stream_that_cannot_be_made_ends_at_once(rig: Rig) -> None:
     async def snapshot() -> None:
         raise StorageError("no snapshot today")
 
-    rig.engine.wire.connect = connect  # type: ignore[method-assign, assignment]
+    rig.engine.peers.connect = connect  # type: ignore[method-assign, assignment]
     rig.machine.snapshot = snapshot  # type: ignore[method-assign, assignment]
     for _ in range(2):
-        rig.engine.snapshots.needed("node2")
+        rig.engine.snapshots.start_sending("node2")
         await asyncio.sleep(0.3)
     assert len(made) == 2
     assert made[0].closed.is_set()
@@ -380,7 +380,7 @@ async def begin_stream(rig: Rig, length_bytes: int = 16 << 20) -> tuple[int, Pos
     async def snapshot() -> Store:
         return Store(label, length_bytes)
 
-    rig.engine.wire.connect = connect  # type: ignore[method-assign, assignment]
+    rig.engine.peers.connect = connect  # type: ignore[method-assign, assignment]
     rig.machine.snapshot = snapshot  # type: ignore[method-assign, assignment]
     rig.engine.raft.followers["node2"].next = 0
     return term, label, taken
@@ -533,7 +533,7 @@ async def test_a_member_that_refuses_streams_is_asked_less_often(rig: Rig) -> No
         return taken
 
     taken.close()
-    rig.engine.wire.connect = connect  # type: ignore[method-assign, assignment]
+    rig.engine.peers.connect = connect  # type: ignore[method-assign, assignment]
     await node3_answers(rig, term, 35.0)
     assert len(began) < 10
     assert 9 < began[-1] - began[-2] < 11
@@ -557,8 +557,8 @@ async def test_what_a_stream_brought_may_have_been_applied(rig: Rig) -> None:
     """This holds even if the store is not durable for lack of space. It may contain a write that was forwarded to the
     leader earlier; a client that hears "not applied" would send it again."""
     await rig.follow(entry(2, 5), commit=2)
-    rig.engine.wire.links["node2"].close()
-    rig.engine.wire.links["node2"] = Reached()  # type: ignore[assignment]
+    rig.engine.peers.links["node2"].close()
+    rig.engine.peers.links["node2"] = Reached()  # type: ignore[assignment]
     _index, _term, kind, data = entry(50, 5)
     waiting = asyncio.ensure_future(rig.engine.submit(data, 5.0))
     await asyncio.sleep(0.01)

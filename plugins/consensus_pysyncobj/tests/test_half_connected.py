@@ -13,8 +13,8 @@ from raftkv_core.errors import Unavailable
 async def test_read_is_retried_when_its_response_is_lost(rig):
     """A follower repeats its request within a second, although the read may wait for twenty."""
     await rig.follow(entry(2, 5), commit=2)
-    rig.engine.wire.drop("node2")
-    rig.engine.wire.links["node2"] = Reached()
+    rig.engine.peers.drop("node2")
+    rig.engine.peers.links["node2"] = Reached()
     read, requests = asyncio.ensure_future(rig.engine.read_index("linearizable", 20)), []
     for _ in range(10):
         await rig.hear("node2", Beat(5, 2), wait_s=0.1)
@@ -28,8 +28,8 @@ async def test_read_is_retried_when_its_response_is_lost(rig):
 async def test_late_response_completes_a_read_that_was_sent_again(rig):
     """On a link that is only slow, the response to the first request still counts after three seconds."""
     await rig.follow(entry(2, 5), commit=2)
-    rig.engine.wire.drop("node2")
-    rig.engine.wire.links["node2"] = Reached()
+    rig.engine.peers.drop("node2")
+    rig.engine.peers.links["node2"] = Reached()
     read, requests = asyncio.ensure_future(rig.engine.read_index("linearizable", 5)), []
     for _ in range(30):
         await rig.hear("node2", Beat(5, 2), wait_s=0.1)

@@ -16,23 +16,23 @@ def change(index: int, members: dict[str, str]) -> Entry:
 def test_the_newest_holds_and_is_taken_back_when_it_is_cut_off() -> None:
     """After a truncation, the membership before it is in force again. The first one can be truncated too."""
     membership = Membership()
-    assert membership.note(change(1, ONE))
-    assert membership.note(change(5, TWO))
-    assert not membership.note(Entry(6, 1, EntryKind.COMMAND, b""))
-    assert not membership.cut(6)
-    assert membership.now == TWO
-    assert membership.cut(5)
-    assert (membership.index, membership.now) == (1, ONE)
-    assert membership.cut(1)
-    assert membership.now == {}
+    assert membership.observe(change(1, ONE))
+    assert membership.observe(change(5, TWO))
+    assert not membership.observe(Entry(6, 1, EntryKind.COMMAND, b""))
+    assert not membership.truncate(6)
+    assert membership.latest == TWO
+    assert membership.truncate(5)
+    assert (membership.index, membership.latest) == (1, ONE)
+    assert membership.truncate(1)
+    assert membership.latest == {}
 
 
 def test_what_the_store_says_is_older_than_the_log() -> None:
     """Entries that the store already reflects are not counted again; of the applied ones, only the newest is kept."""
     membership = Membership()
-    membership.begin(Position(7, 1), encode_members(TWO))
-    assert not membership.note(change(7, ONE))
-    assert membership.note(change(9, THREE))
+    membership.reset(Position(7, 1), encode_members(TWO))
+    assert not membership.observe(change(7, ONE))
+    assert membership.observe(change(9, THREE))
     membership.applied(9)
-    assert not membership.cut(10)
-    assert (membership.index, membership.now) == (9, THREE)
+    assert not membership.truncate(10)
+    assert (membership.index, membership.latest) == (9, THREE)

@@ -14,7 +14,7 @@ import pytest
 from raftkv_consensus_pysyncobj.messages import Takeover
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
-from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_consensus_pysyncobj.wire import PeerTransport
 
 from raftkv_core.errors import IdentityMismatch, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Member, MemberStatus, Position
@@ -196,7 +196,7 @@ class TestMembers(Nodes):
         await gone.stop()
         await soon(leader.engine.remove_member(gone.node_id, SOON_S))
         for member in cluster.running:
-            links = engine_of(member).wire.links
+            links = engine_of(member).peers.links
             await until(lambda links=links: gone.node_id not in links, lambda: "it is tried again and again")
         del cluster.members[gone.node_id]
 
@@ -208,16 +208,16 @@ class TestMembers(Nodes):
         gone = cluster.others(leader)[0]
         await gone.stop()
         await soon(leader.engine.remove_member(gone.node_id, SOON_S))
-        links = engine_of(leader).wire.links
+        links = engine_of(leader).peers.links
         await until(lambda: gone.node_id not in links, lambda: "it is tried again and again")
-        listen = Wire.listen
+        listen = PeerTransport.listen
 
-        async def listen_late(wire: Wire) -> None:
+        async def listen_late(wire: PeerTransport) -> None:
             await asyncio.sleep(0.1)
             await listen(wire)
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Wire, "listen", listen_late)
+            patch.setattr(PeerTransport, "listen", listen_late)
             await gone.start()
         await until(lambda: gone.node_id in leader.engine.connected_peers(), lambda: "it is not called back")
         await soon(gone.engine.ask_description(leader.node_id, SOON_S))
@@ -230,7 +230,7 @@ class TestMembers(Nodes):
         leader = await cluster.leader()
         with pytest.raises(InvalidRequest, match=f"{leader.node_id} is a member already, at .*another id"):
             await soon(leader.engine.add_member(Member(leader.node_id, "127.0.0.1:9"), SOON_S))
-        assert leader.node_id not in engine_of(leader).wire.links
+        assert leader.node_id not in engine_of(leader).peers.links
 
     @on_cluster()
     async def test_a_new_node_says_that_nobody_calls_it(self, cluster: ClusterUnderTest) -> None:
@@ -275,7 +275,7 @@ class TestMembers(Nodes):
         await node.start()
         await asyncio.sleep(SOON_S)
         assert node.engine.status().leader is None
-        called = {address for link in engine_of(node).wire.links.values() for address in link.addresses}
+        called = {address for link in engine_of(node).peers.links.values() for address in link.addresses}
         assert called == {member.address for member in cluster.configured if member.node_id != node.node_id}
         await node.stop()
         cluster.configured = members
@@ -287,7 +287,7 @@ class TestMembers(Nodes):
         leader = await cluster.leader()
         newcomer, joining = cluster.add()
         await newcomer.start()
-        engine_of(leader).places.configured[joining.node_id] = "127.0.0.1:1"
+        engine_of(leader).dial_addresses.configured[joining.node_id] = "127.0.0.1:1"
         with pytest.raises(InvalidRequest, match=r"correct cluster\.members"):
             await soon(leader.engine.add_member(joining, SOON_S))
         assert joining not in leader.engine.members()
@@ -577,7 +577,7 @@ class TestBeginning(Nodes):
         await newcomer.start()
         cluster.network.slow(leader.node_id, slow.node_id, (0.5, 0.5))
         await soon(leader.engine.add_member(member, SOON_S))
-        await until(lambda: newcomer.node_id in engine_of(slow).wire.links, lambda: "the newcomer does not call")
+        await until(lambda: newcomer.node_id in engine_of(slow).peers.links, lambda: "the newcomer does not call")
         await asyncio.sleep(0.05)
         written = await leader.write()
         assert written.position is not None

@@ -71,10 +71,10 @@ async def test_c_part_that_is_new_is_taken(rig: Rig) -> None:
 async def test_a_leader_at_another_address_is_no_witness(rig: Rig) -> None:
     """A leader that may be a copy stops no node, changes no committed entry, and leaves no marks to accuse others."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
-    rig.engine.marks.note_link("node3", "127.0.0.1:1", b"copy")
+    rig.engine.rollback.record_link("node3", "127.0.0.1:1", b"copy")
     await rig.hear("node3", Append(6, 2, 1, 1, 1, [entry(2, 6)], {"node2": Mark("directory", 9, 6, True)}))
     assert rig.engine.log.last == Position(3, 5)
-    assert "node2" not in rig.engine.marks.collect()
+    assert "node2" not in rig.engine.rollback.collect()
     await rig.hear("node3", Beat(await rig.lead(), 1))
     assert not rig.machine.faults
 
@@ -306,8 +306,8 @@ async def test_a_leader_whose_disk_is_silent_leads_no_more(rig: Rig) -> None:
 @on_rig
 async def test_a_leader_that_is_gone_at_once_is_waited_for_again(rig: Rig) -> None:
     """A message may unset the leader before the waiting task runs; then it waits again."""
-    rig.engine.wire.links["node2"].close()
-    rig.engine.wire.links["node2"] = Reached()  # type: ignore[assignment]
+    rig.engine.peers.links["node2"].close()
+    rig.engine.peers.links["node2"] = Reached()  # type: ignore[assignment]
     looking = asyncio.ensure_future(rig.engine.find_leader(rig.engine.deadline(0.2)))
     await asyncio.sleep(0)
     rig.engine._received("node2", Append(5, 1, 1, 1, 1, []))
@@ -323,8 +323,8 @@ async def test_a_leader_that_is_gone_at_once_is_waited_for_again(rig: Rig) -> No
 async def test_a_member_that_the_leader_does_not_hear_is_away(rig: Rig) -> None:
     """It is still connected, as the kernel keeps the connection of a suspended process open."""
     for peer in ("node2", "node3"):
-        rig.engine.wire.links[peer].close()
-        rig.engine.wire.links[peer] = Reached()  # type: ignore[assignment]
+        rig.engine.peers.links[peer].close()
+        rig.engine.peers.links[peer] = Reached()  # type: ignore[assignment]
 
     def reached() -> list[str]:
         return [each.node_id for each in rig.engine.member_statuses() if each.reachable]
@@ -358,7 +358,7 @@ async def test_a_bug_after_a_sync_stops_the_node_too(rig: Rig) -> None:
     def broken() -> None:
         raise KeyError("a bug")
 
-    rig.engine.replicator.count = broken  # type: ignore[method-assign]
+    rig.engine.replicator.advance_commit = broken  # type: ignore[method-assign]
     rig.engine.append(EntryKind.COMMAND, entry(9, term)[3])
     await asyncio.sleep(0.02)
     assert rig.machine.faults == ["the engine failed on a sync of the log: KeyError('a bug')"]
@@ -403,8 +403,8 @@ async def test_a_refusal_without_a_witness_awaits_all_that_are_members(rig: Rig)
     await engine.bootstrap(rig.members, Position(0, 0))
     assert await engine.forget_witness(lambda _refusal: None) == ("lacks committed entry", "", "")
     await engine.start(rig.machine)
-    engine.marks.note_link("node2", rig.members[1].address, b"member")
-    engine.marks.note_link("node3", "127.0.0.1:1", b"copy")
+    engine.rollback.record_link("node2", rig.members[1].address, b"member")
+    engine.rollback.record_link("node3", "127.0.0.1:1", b"copy")
     await rig.follow()
     assert await rig.hear("node2", Takeover(5), wait_s=ELECTION_S) == []
     assert await rig.hear("node2", PreVote(6, 9, 5), VoteRequest(6, 9, 5, takeover=True)) == []

@@ -29,9 +29,9 @@ def test_a_majority_agrees_with_this_node() -> None:
     for others, agreed in ((0, True), (2, True), (4, False)):
         raft = leader_of(others)
         for voter in raft.voters[:1]:
-            voter.answered = raft.round
+            voter.acked_round = raft.round
         rounds = Rounds(raft, clock, PySyncObjSettings())
-        assert (rounds.agreed() == raft.round) == agreed
+        assert (rounds.quorum_round() == raft.round) == agreed
 
 
 @on_rig
@@ -40,9 +40,9 @@ async def test_answers_to_what_was_never_sent_count_nothing(rig: Rig) -> None:
     term = await rig.lead()
     newest = rig.engine.raft.round
     await rig.hear("node2", Ack(term, newest + ROUNDS_PER_SECOND, False, 0), wait_s=0)
-    assert rig.engine.rounds.agreed() == 0
+    assert rig.engine.rounds.quorum_round() == 0
     await rig.hear("node2", Ack(term, newest, False, 0), Ack(term, newest - 1, False, 0), wait_s=0)
-    assert rig.engine.rounds.agreed() == newest
+    assert rig.engine.rounds.quorum_round() == newest
 
 
 @on_rig
@@ -63,11 +63,11 @@ def test_a_lease_counts_from_the_sending() -> None:
     raft = leader_of(2)
     rounds = Rounds(raft, clock, PySyncObjSettings())
     assert not rounds.has_lease()
-    raft.voters[1].answered = raft.round
+    raft.voters[1].acked_round = raft.round
     assert rounds.has_lease()
     now[0] += 0.02
     assert not rounds.has_lease()
-    raft.round = raft.voters[1].answered = int(now[0] * ROUNDS_PER_SECOND)
+    raft.round = raft.voters[1].acked_round = int(now[0] * ROUNDS_PER_SECOND)
     assert rounds.has_lease()
     rounds.give_up_lease()
     assert not rounds.has_lease()
@@ -79,7 +79,7 @@ def test_more_clock_drift_shortens_the_lease() -> None:
     """Of the 300 ms before an election, `clock_drift_percent` is given up."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.2)
     raft = leader_of(2)
-    raft.voters[0].answered = raft.round
+    raft.voters[0].acked_round = raft.round
     assert Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=33)).has_lease()
     assert not Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=34)).has_lease()
 

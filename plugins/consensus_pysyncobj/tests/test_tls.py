@@ -14,7 +14,7 @@ import pytest
 from raftkv_consensus_pysyncobj.messages import Beat
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ, PySyncObjSettings
 from raftkv_consensus_pysyncobj.tls import TlsError, TlsSession
-from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_consensus_pysyncobj.wire import PeerTransport
 
 from raftkv_server.tls import MemberTlsSettings
 from raftkv_testing.simulation.context import Simulation
@@ -48,7 +48,7 @@ def call(caller: End, called: End, first: Any = lambda: None) -> Call:
         heard: list[Any] = []
         lives = [node.begin(members=simulation.members, on_fatal=heard.append) for node in nodes.values()]
         there, here = (
-            Wire(
+            PeerTransport(
                 replace(life.context, previous_secret=end.previous_secret),
                 end.secret,
                 silence_s=2.0,

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 import pytest
 import uvloop
-from raftkv_consensus_pysyncobj.handshake import HANDSHAKE_BYTES_MAX, Greeting, OtherDirectory
+from raftkv_consensus_pysyncobj.handshake import HANDSHAKE_BYTES_MAX, Handshaker, OtherDirectory
 from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
-from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, WireError
+from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, PeerError
 
 from plugins.consensus_pysyncobj.tests.wire_rig import QUEUE_BYTES_MAX, SECRET, SILENCE_S, Rig
 from raftkv_server.node.environment import SystemNetwork
@@ -100,7 +100,7 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
         PeerConnection.send_bytes(member, data)
 
     member.send_bytes = record  # type: ignore[method-assign]
-    await rig.wires[1].greeting.greet(member, "node1", "messages")
+    await rig.wires[1].handshaker.initiate(member, "node1", "messages")
     stranger = await rig.raw()
     await stranger.receive_bytes(HANDSHAKE_BYTES_MAX)
     stranger.send_bytes(sent[0])
@@ -111,7 +111,7 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
 
 def test_parts_of_a_proof_do_not_run_into_one() -> None:
     """A proof for one list of parts is not valid for another, wherever the borders are."""
-    rig_proof = Greeting(context=None, secret=SECRET).proof  # type: ignore[arg-type]
+    rig_proof = Handshaker(context=None, secret=SECRET).proof  # type: ignore[arg-type]
     assert rig_proof("hello", b"a\0b", "c") != rig_proof("hello", b"a", "b\0c")
     assert rig_proof("hello", b"a", "b") != rig_proof("welcome", b"a", "b")
 
@@ -127,7 +127,7 @@ async def test_what_is_no_member_is_told_as_that(rig: Rig) -> None:
         connection.close()
 
     await rig.wires[1].context.network.listen("127.0.0.1:9999", accept)
-    with pytest.raises(WireError, match="is not a RaftKV member"):
+    with pytest.raises(PeerError, match="is not a RaftKV member"):
         await rig.wires[0].connect("node2", "127.0.0.1:9999", "stream")
 
 
@@ -162,7 +162,7 @@ async def test_an_impostor_is_not_sent_anything(rig: Rig) -> None:
         connection.close()
 
     await rig.wires[1].context.network.listen("127.0.0.1:9999", accept)
-    with pytest.raises(WireError, match="does not know the cluster's secret"):
+    with pytest.raises(PeerError, match="does not know the cluster's secret"):
         await rig.wires[0].connect("node3", "127.0.0.1:9999", "messages")
 
 
@@ -210,7 +210,7 @@ async def test_frames_come_as_the_network_cuts_them(rig: Rig) -> None:
 async def test_messages_come_as_the_network_cuts_them(rig: Rig) -> None:
     """Each message is delivered once it is complete, and in order."""
     member = await rig.raw()
-    await rig.wires[1].greeting.greet(member, "node1", "messages")
+    await rig.wires[1].handshaker.initiate(member, "node1", "messages")
     frames = [msgspec.msgpack.encode([Beat(1, number)]) for number in range(4)]
     said = b"".join(len(frame).to_bytes(4, "big") + frame for frame in frames)
     for begin, end, whole in ((0, 3, 0), (3, 20, 1), (20, None, 4)):
@@ -223,7 +223,7 @@ async def test_messages_come_as_the_network_cuts_them(rig: Rig) -> None:
 async def test_who_was_let_in_before_the_members_were_known_is_judged_again(rig: Rig) -> None:
     """A node with another data directory than the member with its id is disconnected."""
     here, there = rig.wires
-    there.greeting.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
+    there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
     there.link("node1", rig.address)
     await asyncio.sleep(0.1)
     there.send("node1", Beat(1, 1))
@@ -231,7 +231,7 @@ async def test_who_was_let_in_before_the_members_were_known_is_judged_again(rig:
     here.check_directories()
     there.send("node1", Beat(1, 2))
     await asyncio.sleep(0.1)
-    here.greeting.directory_of = lambda _node_id: "old"
+    here.handshaker.directory_of = lambda _node_id: "old"
     here.check_directories()
     there.send("node1", Beat(1, 3))
     await asyncio.sleep(0.1)
@@ -243,16 +243,16 @@ async def test_who_was_let_in_before_the_members_were_known_is_judged_again(rig:
 async def test_who_is_greeted_while_the_members_change_is_judged_again(rig: Rig) -> None:
     """The members may change between the greeting and the first message, which is then ignored."""
     here, there = rig.wires
-    there.greeting.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
-    greeted = here.greeting.receive
+    there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
+    greeted = here.handshaker.accept
 
     async def receive(connection: PeerConnection) -> Any:
         hello = await greeted(connection)
-        here.greeting.directory_of = lambda _node_id: "old"
+        here.handshaker.directory_of = lambda _node_id: "old"
         here.check_directories()
         return hello
 
-    here.greeting.receive = receive  # type: ignore[method-assign]
+    here.handshaker.accept = receive  # type: ignore[method-assign]
     there.link("node1", rig.address)
     await asyncio.sleep(0.1)
     assert there.send("node1", Beat(1, 1))
@@ -286,7 +286,7 @@ async def test_both_ends_of_a_link_watch_the_other_machine(rig: Rig) -> None:
     signs of life."""
     watched: list[float] = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(PeerConnection, "end_when_silent", lambda _connection, seconds: watched.append(seconds))
+        patch.setattr(PeerConnection, "set_user_timeout", lambda _connection, seconds: watched.append(seconds))
         rig.wires[1].link("node1", rig.address)
         await asyncio.sleep(0.1)
         assert watched == [SILENCE_S, SILENCE_S]
@@ -366,7 +366,7 @@ def test_the_system_ends_a_connection_whose_other_machine_is_silent() -> None:
         port = server.sockets[0].getsockname()[1]  # type: ignore[attr-defined]
         reader, writer = await network.connect(f"127.0.0.1:{port}", 5.0)
         connection = PeerConnection(reader, writer)
-        connection.end_when_silent(SILENCE_S)
+        connection.set_user_timeout(SILENCE_S)
         its_socket = writer.get_extra_info("socket")
         found = (
             its_socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection
-from raftkv_consensus_pysyncobj.wire import Wire
+from raftkv_consensus_pysyncobj.wire import PeerTransport
 
 from raftkv_testing.simulation.context import Simulation
 
@@ -25,7 +25,7 @@ class Rig:
         self.wires = []
         for node, secret in zip(nodes.values(), secrets, strict=True):
             life = node.begin(members=simulation.members, on_fatal=self.heard.append)
-            wire = Wire(life.context, secret, silence_s=SILENCE_S, queue_bytes_max=QUEUE_BYTES_MAX)
+            wire = PeerTransport(life.context, secret, silence_s=SILENCE_S, queue_bytes_max=QUEUE_BYTES_MAX)
             wire.on_message = lambda peer, message: self.heard.append((peer, message))
             self.wires.append(wire)
             self.lines = life.log_lines if node.node_id == "node1" else self.lines

@@ -14,7 +14,7 @@ import grpc
 
 from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 from raftkv_consensus_sidecar_grpc.first_version import Tokens, propose
-from raftkv_consensus_sidecar_grpc.gathering import Gathering
+from raftkv_consensus_sidecar_grpc.gathering import ApplyBatcher
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import (
     StateMachineServicer,
@@ -26,7 +26,7 @@ from raftkv_consensus_sidecar_grpc.translate import entries_of, node_state
 from raftkv_core.errors import ConfigError, IdentityMismatch, RaftkvError, StreamInvalid
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, EntryKind, Machine, Position
 
-__all__ = ["Boundary"]
+__all__ = ["FsmService"]
 
 GRACE_S: Final = 0.5
 """Time for running calls to finish when the server stops."""
@@ -43,7 +43,7 @@ class _Refused(CallFailed):
         super().__init__(reason, grpc.StatusCode.FAILED_PRECONDITION)
 
 
-class Boundary(StateMachineServicer):
+class FsmService(StateMachineServicer):
     """Exposes the node's state machine to one sidecar at a time, identified by its session id."""
 
     def __init__(
@@ -61,11 +61,11 @@ class Boundary(StateMachineServicer):
         """The state machine; None while the node starts, and after it has stopped."""
         self._server: grpc.aio.Server | None = None
         self._applying = asyncio.Lock()
-        self.gathering = Gathering()
+        self.batcher = ApplyBatcher()
         self._installing: asyncio.Future[Position] | None = None
         self.session_id = ""
         """Session of the current sidecar; calls from earlier ones are refused."""
-        self.runs = 0
+        self.batches = 0
         """Number of apply requests with new entries since startup."""
         self.restores = 0
         """Snapshots installed since the start."""
@@ -91,27 +91,27 @@ class Boundary(StateMachineServicer):
         self.session_id = ""
         if self._server is not None:
             await self._server.stop(GRACE_S)
-        await self.settled()
+        await self.wait_for_install()
 
-    async def settled(self) -> None:
+    async def wait_for_install(self) -> None:
         """Wait until no snapshot is being installed, so that the state machine's position and storage are stable."""
         while self._installing is not None and not self._installing.done():
             await asyncio.wait((self._installing,))
 
-    def _note_installing(self, installing: asyncio.Future[Position]) -> None:
+    def _set_installing(self, installing: asyncio.Future[Position]) -> None:
         self._installing = installing
 
     # ---------------------------------------------------------------- calls
 
     async def Handshake(self, request: pb.HandshakeRequest, context: Context) -> pb.NodeState:
-        async def shake(machine: Machine) -> pb.NodeState:
+        async def handshake(machine: Machine) -> pb.NodeState:
             if request.protocol != PROTOCOL:
                 raise _Refused(f"this node speaks protocol {PROTOCOL}, the sidecar {request.protocol}: make sidecar")
             return node_state(machine)
 
-        return await self._serve(context, shake)
+        return await self._serve(context, handshake)
 
-    async def answer(self, kind: int, message: bytes) -> pb.NodeState:
+    async def handle_frame(self, kind: int, message: bytes) -> pb.NodeState:
         """Apply the committed entries in a request from the sidecar, and return the store's new position.
 
         `kind` and `message` are the type and payload of a frame (see frames.py). Raises CallFailed.
@@ -123,9 +123,9 @@ class Boundary(StateMachineServicer):
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
         request = pb.ApplyEntriesRequest.FromString(message)
         entries = entries_of(request.entries)
-        state = await self._do(machine, lambda machine: self._apply(machine, entries))
+        state = await self._run_handler(machine, lambda machine: self._apply(machine, entries))
         if request.is_all:
-            await self.gathering.pause_after(state.applied.index)
+            await self.batcher.pause_after(state.applied.index)
         return state
 
     async def MakeDurable(self, request: pb.MakeDurableRequest, context: Context) -> pb.NodeState:
@@ -138,7 +138,7 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, make)
 
     async def Snapshot(self, _request: pb.SnapshotRequest, context: Context) -> None:
-        machine = await self._begin(context)
+        machine = await self._authorize(context)
         stream = parts(machine)
         try:
             async for part in stream:
@@ -155,7 +155,7 @@ class Boundary(StateMachineServicer):
         return await self._serve(context, lambda machine: self._restore(machine, requests))
 
     async def Describe(self, request: pb.DescribeRequest, context: Context) -> pb.Description:
-        await self._begin(context)
+        await self._authorize(context)
         if request.question and self._context.answer_member is not None:
             return pb.Description(data=await self._context.answer_member(request.question))
         return pb.Description(data=self._context.describe())
@@ -168,7 +168,7 @@ class Boundary(StateMachineServicer):
         """
         if self._tokens is not None and (refusal := self._tokens.refusal(context.invocation_metadata() or ())):
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, refusal)
-        await self._machine(context)
+        await self._require_machine(context)
         return await propose(self._context.propose, command, context.time_remaining())
 
     # ---------------------------------------------------------------- implementation of the calls
@@ -187,15 +187,15 @@ class Boundary(StateMachineServicer):
                 machine.apply(missing[0].index - 1, missing)
                 if machine.applied == before:
                     raise _Refused("the node has failed and is stopping; its log says why")
-                self.runs += 1
+                self.batches += 1
                 self._on_applied(missing)
             return node_state(machine)
 
     async def _restore(self, machine: Machine, requests: AsyncIterator[pb.RestoreRequest]) -> pb.NodeState:
         before = machine.applied
         try:
-            await self.settled()  # an earlier sidecar's snapshot may still be installing
-            position = await install(machine, requests, self._note_installing)
+            await self.wait_for_install()  # an earlier sidecar's snapshot may still be installing
+            position = await install(machine, requests, self._set_installing)
         except (StreamInvalid, IdentityMismatch) as error:
             self._context.logger.warning("a stream was not taken", reason=str(error))
             raise _Refused(str(error)) from error
@@ -205,27 +205,27 @@ class Boundary(StateMachineServicer):
 
     # ---------------------------------------------------------------- shared by all calls
 
-    async def _begin(self, context: Context) -> Machine:
+    async def _authorize(self, context: Context) -> Machine:
         """Return the state machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session_id or sent != self.session_id:
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
-        return await self._machine(context)
+        return await self._require_machine(context)
 
-    async def _machine(self, context: Context) -> Machine:
+    async def _require_machine(self, context: Context) -> Machine:
         machine = self.machine
         if machine is None:
             await context.abort(grpc.StatusCode.UNAVAILABLE, STARTING)
         return machine
 
     async def _serve(self, context: Context, work: Callable[[Machine], Awaitable[T]]) -> T:
-        machine = await self._begin(context)
+        machine = await self._authorize(context)
         try:
-            return await self._do(machine, work)
+            return await self._run_handler(machine, work)
         except CallFailed as failed:
             return await context.abort(failed.code or grpc.StatusCode.UNKNOWN, str(failed))
 
-    async def _do(self, machine: Machine, work: Callable[[Machine], Awaitable[T]]) -> T:
+    async def _run_handler(self, machine: Machine, work: Callable[[Machine], Awaitable[T]]) -> T:
         """Run an RPC handler, converting its errors to CallFailed. An unexpected error also stops the node."""
         try:
             return await work(machine)

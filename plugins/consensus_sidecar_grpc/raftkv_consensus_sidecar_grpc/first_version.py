@@ -19,7 +19,7 @@ __all__ = ["Tokens", "propose"]
 
 TIMEOUT_S: Final = 5.0
 """Timeout for a caller without a deadline."""
-ANSWER_MARGIN_S: Final = 0.1
+RESPONSE_MARGIN_S: Final = 0.1
 """Time reserved for the outcome to reach the caller before its deadline."""
 
 
@@ -45,16 +45,16 @@ async def propose(
 ) -> pb.ApplyResponse:
     """Propose a command and return its outcome. `left_s` is the time until the caller gives up; None if it never
     does."""
-    timeout_s = TIMEOUT_S if left_s is None else max(0.001, min(TIMEOUT_S, left_s - ANSWER_MARGIN_S))
+    timeout_s = TIMEOUT_S if left_s is None else max(0.001, min(TIMEOUT_S, left_s - RESPONSE_MARGIN_S))
     try:
-        raise_for_status(await send(_encoded(command), timeout_s))
+        raise_for_status(await send(_encode_command(command), timeout_s))
     except RequestError as error:
         unknown = error.outcome == "unknown"
         return pb.ApplyResponse(outcome=pb.OUTCOME_UNKNOWN if unknown else pb.OUTCOME_NOT_APPLIED, error=str(error))
     return pb.ApplyResponse(success=True, outcome=pb.OUTCOME_DONE)
 
 
-def _encoded(command: pb.Command) -> bytes:
+def _encode_command(command: pb.Command) -> bytes:
     """Encode a command for the core. Raises InvalidRequest."""
     if command.data:
         raise InvalidRequest("`data` is not used: put the value into `value`")

@@ -1,7 +1,7 @@
 """The socket between node and sidecar, for calls made with every batch. proto/consensus.proto defines the frames.
 
-    wire = FrameSocket(answer)                            # its other end is the sidecar's standard input
-    message = await wire.ask(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), 1.0)
+    frames = FrameSocket(handler)                            # its other end is the sidecar's standard input
+    message = await frames.call(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), 1.0)
 
 A gRPC call would cost this process ten times as much.
 """
@@ -25,10 +25,10 @@ __all__ = ["MESSAGE_BYTES_MAX", "CallFailed", "FrameSocket"]
 MESSAGE_BYTES_MAX: Final = 8 << 20
 """Largest message between node and sidecar, with gRPC too."""
 
-_HEAD: Final = Struct(">IBI")
+_HEADER: Final = Struct(">IBI")
 _LENGTH_BYTES: Final = 4
 """Size of the length field, which the length does not include."""
-_COUNTED_BYTES: Final = _HEAD.size - _LENGTH_BYTES
+_COUNTED_BYTES: Final = _HEADER.size - _LENGTH_BYTES
 _NUMBERS: Final = 1 << 32
 
 _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
@@ -57,9 +57,9 @@ class CallFailed(RaftkvError):
 class FrameSocket(asyncio.Protocol):
     """The node's end of the framed request/response socket to the sidecar."""
 
-    def __init__(self, answer: Callable[[int, bytes], Awaitable[Message]]) -> None:
-        """`answer` handles each incoming request, given its kind and message. It may raise CallFailed with a code."""
-        self._answer = answer
+    def __init__(self, handler: Callable[[int, bytes], Awaitable[Message]]) -> None:
+        """`handler` serves each incoming request, given its kind and message. It may raise CallFailed with a code."""
+        self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         """None before the connection is made and after it is closed."""
@@ -69,22 +69,22 @@ class FrameSocket(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
         """The deadline timer. All requests share it, as a timer for each would slow a lone request down."""
         self._timer_due = inf
-        self._newest = 0
+        self._last_number = 0
         self._handler_tasks: set[asyncio.Task[None]] = set()
 
     # ---------------------------------------------------------------- sending
 
-    async def ask(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
+    async def call(self, kind: pb.Frame, request: Message, timeout_s: float) -> bytes:
         """Send a request and return the response message. Raises CallFailed."""
-        self._newest = number = (self._newest + 1) % _NUMBERS
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        self._pending_responses[number] = answer
+        self._last_number = number = (self._last_number + 1) % _NUMBERS
+        response: asyncio.Future[bytes] = self._loop.create_future()
+        self._pending_responses[number] = response
         self._deadlines[number] = deadline = self._loop.time() + timeout_s
         try:
             self._send(kind, number, request)
             if deadline < self._timer_due:
                 self._set_timer(deadline)
-            return await answer
+            return await response
         finally:
             del self._pending_responses[number], self._deadlines[number]
 
@@ -99,7 +99,7 @@ class FrameSocket(asyncio.Protocol):
         next_due = inf
         for number, deadline in self._deadlines.items():
             if deadline <= self._timer_due:
-                _give_up(self._pending_responses[number])
+                _fail_with_timeout(self._pending_responses[number])
             else:
                 next_due = min(next_due, deadline)
         self._set_timer(next_due)
@@ -108,15 +108,15 @@ class FrameSocket(asyncio.Protocol):
         if self._transport is None:
             raise CallFailed("the sidecar hung up")
         data = message.SerializeToString()
-        self._transport.write(_HEAD.pack(_COUNTED_BYTES + len(data), kind, number) + data)
+        self._transport.write(_HEADER.pack(_COUNTED_BYTES + len(data), kind, number) + data)
 
     # ---------------------------------------------------------------- receiving
 
     def data_received(self, data: bytes) -> None:
         received, start = self._received, 0
         received += data
-        while len(received) - start >= _HEAD.size:
-            length, kind, number = _HEAD.unpack_from(received, start)
+        while len(received) - start >= _HEADER.size:
+            length, kind, number = _HEADER.unpack_from(received, start)
             if not _COUNTED_BYTES <= length <= _COUNTED_BYTES + MESSAGE_BYTES_MAX:
                 self.close()  # this ends the sidecar, and the node starts another one
                 return
@@ -124,23 +124,23 @@ class FrameSocket(asyncio.Protocol):
             if end > len(received):
                 break
             try:
-                self._take(kind, number, bytes(memoryview(received)[start + _HEAD.size : end]))
+                self._dispatch(kind, number, bytes(memoryview(received)[start + _HEADER.size : end]))
             except DecodeError:
                 self.close()
                 return
             start = end
         del received[:start]
 
-    def _take(self, kind: int, number: int, message: bytes) -> None:
+    def _dispatch(self, kind: int, number: int, message: bytes) -> None:
         if kind in (pb.FRAME_ANSWER, pb.FRAME_FAILURE):
-            answer = self._pending_responses.get(number)
-            if answer is None or answer.done():
+            response = self._pending_responses.get(number)
+            if response is None or response.done():
                 return  # the caller has given up
             if kind == pb.FRAME_ANSWER:
-                answer.set_result(message)
+                response.set_result(message)
             else:
                 failure = pb.Failure.FromString(message)
-                answer.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
+                response.set_exception(CallFailed(failure.reason, _CODES.get(failure.code, grpc.StatusCode.UNKNOWN)))
             return
         task = self._loop.create_task(self._serve(kind, number, message))
         self._handler_tasks.add(task)
@@ -148,7 +148,7 @@ class FrameSocket(asyncio.Protocol):
 
     async def _serve(self, kind: int, number: int, message: bytes) -> None:
         try:
-            self._send(pb.FRAME_ANSWER, number, await self._answer(kind, message))
+            self._send(pb.FRAME_ANSWER, number, await self._handler(kind, message))
         except DecodeError:
             self.close()
         except CallFailed as error:
@@ -163,7 +163,7 @@ class FrameSocket(asyncio.Protocol):
     def connection_lost(self, _error: Exception | None) -> None:
         self.close()
 
-    def begin(self, line: bytes) -> None:
+    def send_configuration(self, line: bytes) -> None:
         """Send the sidecar its configuration, as one line that precedes all frames."""
         assert self._transport is not None
         self._transport.write(line)
@@ -175,13 +175,13 @@ class FrameSocket(asyncio.Protocol):
         self._transport.abort()
         self._transport = None
         self._set_timer(inf)
-        for answer in self._pending_responses.values():
-            if not answer.done():
-                answer.set_exception(CallFailed("the sidecar hung up"))
+        for response in self._pending_responses.values():
+            if not response.done():
+                response.set_exception(CallFailed("the sidecar hung up"))
         for task in self._handler_tasks:
             task.cancel()
 
 
-def _give_up(answer: asyncio.Future[bytes]) -> None:
-    if not answer.done():
-        answer.set_exception(CallFailed("the sidecar does not answer", grpc.StatusCode.DEADLINE_EXCEEDED))
+def _fail_with_timeout(response: asyncio.Future[bytes]) -> None:
+    if not response.done():
+        response.set_exception(CallFailed("the sidecar does not answer", grpc.StatusCode.DEADLINE_EXCEEDED))

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-__all__ = ["Gathering"]
+__all__ = ["ApplyBatcher"]
 
 PAUSE_S: Final = 0.02
 
 
-class Gathering:
+class ApplyBatcher:
     """Delays apply on an idle follower to build larger batches.
 
     Use it as a context manager around each request to the sidecar, which suspends the delay.
@@ -38,7 +38,7 @@ class Gathering:
     def __exit__(self, *_error: object) -> None:
         self._requests -= 1
 
-    def hurry_to(self, index: int) -> None:
+    def skip_pauses_until(self, index: int) -> None:
         """Suspend the batching delay until `index` is applied. Call this inside the `with` block."""
         self._awaited_index = max(self._awaited_index, index)
 

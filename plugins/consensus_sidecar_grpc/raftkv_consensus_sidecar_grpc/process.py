@@ -47,7 +47,7 @@ class ExitStatus(NamedTuple):
     reason: str
 
     @property
-    def is_final(self) -> bool:
+    def is_permanent(self) -> bool:
         """Whether a restarted sidecar would fail in the same way."""
         return self.status in (BAD_CONFIGURATION, STATE_MISMATCH)
 
@@ -72,15 +72,15 @@ class Child:
         self.refusal = ""
         """Why this sidecar and another member refuse each other, from its newest log line about it."""
         self.pid: Final = process.pid
-        self.ended: asyncio.Future[ExitStatus] = asyncio.ensure_future(self._end())
+        self.ended: asyncio.Future[ExitStatus] = asyncio.ensure_future(self._wait_for_exit())
 
     @classmethod
-    async def start(cls, command: Sequence[str], line: bytes, wire: FrameSocket, logger: Any) -> Child:
+    async def start(cls, command: Sequence[str], line: bytes, frames: FrameSocket, logger: Any) -> Child:
         """Start the process. Raises OSError if that fails."""
         ours, its = socket.socketpair()
         with its:
-            await asyncio.get_running_loop().create_unix_connection(lambda: wire, sock=ours)
-            wire.begin(line)  # if it ends at once, its exit status gives the reason
+            await asyncio.get_running_loop().create_unix_connection(lambda: frames, sock=ours)
+            frames.send_configuration(line)  # if it ends at once, its exit status gives the reason
             try:
                 # It joins the node's process group, which the supervisor clears when the node is gone.
                 process = await asyncio.create_subprocess_exec(
@@ -92,11 +92,11 @@ class Child:
                     limit=LINE_BYTES_MAX,
                 )
             except BaseException:
-                wire.close()
+                frames.close()
                 raise
         return cls(process, logger)
 
-    async def _end(self) -> ExitStatus:
+    async def _wait_for_exit(self) -> ExitStatus:
         reading = asyncio.ensure_future(self._read_log())
         status = await self._process.wait()
         await asyncio.wait((reading,), timeout=LOG_DRAIN_TIMEOUT_S)

@@ -42,7 +42,7 @@ class Proposals:
         request = pb.SubmitRequest(entries=[entry], timeout_ms=timeout_ms(timeout_s), until_ns=until_ns)
         self.sent += 1
         try:
-            (result,) = (await session.send(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
+            (result,) = (await session.call_framed(pb.FRAME_SUBMIT, request, pb.SubmitResponse, timeout_s)).results
         except CallFailed as error:
             raise (Unavailable if error.refused else OutcomeUnknown)(str(error)) from error
         if result.outcome == pb.OUTCOME_NOT_APPLIED:

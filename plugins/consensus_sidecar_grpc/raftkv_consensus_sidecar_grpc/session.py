@@ -1,9 +1,9 @@
 """One sidecar process and the calls to it, which end when the process does.
 
-session = await Session.begin(command, line, session_id=..., address=..., logger=...)
+session = await Session.spawn(command, line, session_id=..., address=..., logger=...)
 hello = await session.hello()
-answer = await session.ask(session.stub.ListMembers, pb.ListMembersRequest(timeout_ms=1_000), 1.0)
-answer = await session.send(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(timeout_ms=1_000), pb.ReadIndexResponse, 1.0)
+answer = await session.call(session.stub.ListMembers, pb.ListMembersRequest(timeout_ms=1_000), 1.0)
+answer = await session.call_framed(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, 1.0)
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv_consensus_sidecar_grpc.process import Child, ExitStatus
 from raftkv_consensus_sidecar_grpc.program import REMEDY
 from raftkv_core.errors import ConfigError
 
-__all__ = ["OPTIONS", "SESSION", "CallFailed", "NotStarted", "Session", "SidecarEnded"]
+__all__ = ["OPTIONS", "SESSION", "CallFailed", "NotStarted", "Session", "SidecarExited"]
 
 OPTIONS: Final = (
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -45,7 +45,7 @@ SESSION: Final = "raftkv-session"
 
 DEADLINE_MARGIN_S: Final = 0.5
 """How much longer a call's deadline is than the timeout in its request, so that the sidecar's error arrives first."""
-LAST_ANSWER_S: Final = 0.5
+LAST_RESPONSE_S: Final = 0.5
 """Time to read a response that was sent before the process exited."""
 
 PERMANENT_ERRNOS: Final = (
@@ -67,77 +67,77 @@ class NotStarted(CallFailed):
     """Error for a process that could not be created for now, for example for lack of memory."""
 
 
-class SidecarEnded(CallFailed):
+class SidecarExited(CallFailed):
     """Raised for calls to a sidecar process that has exited."""
 
-    def __init__(self, ending: ExitStatus) -> None:
-        super().__init__(str(ending))
-        self.ending = ending
+    def __init__(self, exit_status: ExitStatus) -> None:
+        super().__init__(str(exit_status))
+        self.exit_status = exit_status
 
 
 class Session:
     """One sidecar process, with its gRPC channel and its socket for frames."""
 
-    def __init__(self, child: Child, wire: FrameSocket, session_id: str, address: str) -> None:
+    def __init__(self, child: Child, frames: FrameSocket, session_id: str, address: str) -> None:
         self.child = child
-        self._wire = wire
+        self._frames = frames
         self._metadata = ((SESSION, session_id),)
         self._channel = grpc.aio.insecure_channel(address, options=(*OPTIONS, _NO_PROBES))
         self.stub: Any = RaftNodeStub(self._channel)
 
     @classmethod
-    async def begin(
+    async def spawn(
         cls,
         command: Sequence[str],
         line: bytes,
         *,
-        answer: Callable[[int, bytes], Awaitable[Message]],
+        handler: Callable[[int, bytes], Awaitable[Message]],
         session_id: str,
         address: str,
         logger: Any,
     ) -> Session:
         """Start a sidecar process with `command`, send it the configuration `line`, and return its session.
 
-        `answer` handles the requests that the sidecar sends to the node. Raises NotStarted, or ConfigError if the
+        `handler` serves the requests that the sidecar sends to the node. Raises NotStarted, or ConfigError if the
         program can never run.
         """
-        wire = FrameSocket(answer)
+        frames = FrameSocket(handler)
         try:
-            child = await Child.start(command, line, wire, logger)
+            child = await Child.start(command, line, frames, logger)
         except OSError as error:
             if error.errno in PERMANENT_ERRNOS:
                 raise ConfigError(f"the sidecar's program cannot be run: {error}. {REMEDY}") from error
             raise NotStarted(f"the sidecar could not be started: {error}") from error
-        return cls(child, wire, session_id, address)
+        return cls(child, frames, session_id, address)
 
     @property
-    def is_over(self) -> bool:
+    def has_exited(self) -> bool:
         return self.child.ended.done()
 
     async def hello(self) -> pb.HelloResponse:
         """Wait until the sidecar serves, and check its protocol. Raises CallFailed or ConfigError."""
-        answer: pb.HelloResponse = await self.ask(
+        response: pb.HelloResponse = await self.call(
             self.stub.Hello, pb.HelloRequest(protocol=PROTOCOL), None, wait_for_ready=True
         )
-        if answer.protocol != PROTOCOL:
+        if response.protocol != PROTOCOL:
             raise ConfigError(
-                f"the sidecar {answer.version} speaks protocol {answer.protocol}, this node {PROTOCOL}: both must "
+                f"the sidecar {response.version} speaks protocol {response.protocol}, this node {PROTOCOL}: both must "
                 "be from one release; in a source tree, run: make sidecar"
             )
-        return answer
+        return response
 
-    async def send(self, kind: pb.Frame, request: Message, answer: type[M], timeout_s: float) -> M:
-        """Make an RPC over the frame socket, which is cheaper than gRPC (`ask`). Used for per-batch calls."""
+    async def call_framed(self, kind: pb.Frame, request: Message, response_type: type[M], timeout_s: float) -> M:
+        """Make an RPC over the frame socket, which is cheaper than gRPC (`call`). Used for per-batch calls."""
         try:
-            return answer.FromString(await self._wire.ask(kind, request, timeout_s + DEADLINE_MARGIN_S))
+            return response_type.FromString(await self._frames.call(kind, request, timeout_s + DEADLINE_MARGIN_S))
         except CallFailed as error:
             if error.code is None:  # the process is ending, and its exit status gives the reason
-                await asyncio.wait((self.child.ended,), timeout=LAST_ANSWER_S)
-                if self.is_over:
-                    raise SidecarEnded(self.child.ended.result()) from error
+                await asyncio.wait((self.child.ended,), timeout=LAST_RESPONSE_S)
+                if self.has_exited:
+                    raise SidecarExited(self.child.ended.result()) from error
             raise
 
-    async def ask(
+    async def call(
         self,
         method: Callable[..., Awaitable[A]],
         request: object,
@@ -151,29 +151,29 @@ class Session:
         """
         deadline_s = None if timeout_s is None else timeout_s + DEADLINE_MARGIN_S
         call = asyncio.ensure_future(
-            self._call(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
+            self._invoke(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
         )
-        return await self._unless_over(call)
+        return await self._wait_unless_exited(call)
 
-    async def _call(self, method: Callable[..., Awaitable[A]], request: object, **options: Any) -> A:
+    async def _invoke(self, method: Callable[..., Awaitable[A]], request: object, **options: Any) -> A:
         return await method(request, metadata=self._metadata, **options)
 
-    async def _unless_over(self, call: asyncio.Future[T]) -> T:
+    async def _wait_unless_exited(self, call: asyncio.Future[T]) -> T:
         """Wait for a call's result. Raises CallFailed, also if the process ends first."""
         ended = self.child.ended
         try:
             await asyncio.wait((call, ended), return_when=asyncio.FIRST_COMPLETED)
             if not call.done():
-                await asyncio.wait((call,), timeout=LAST_ANSWER_S)
+                await asyncio.wait((call,), timeout=LAST_RESPONSE_S)
             if not call.done():
-                raise SidecarEnded(ended.result())
+                raise SidecarExited(ended.result())
             return call.result()
         except grpc.aio.AioRpcError as error:
             # the process may be exiting: its exit status gives the reason
             if error.code() is grpc.StatusCode.UNAVAILABLE:
-                await asyncio.wait((ended,), timeout=LAST_ANSWER_S)
+                await asyncio.wait((ended,), timeout=LAST_RESPONSE_S)
             if ended.done():
-                raise SidecarEnded(ended.result()) from error
+                raise SidecarExited(ended.result()) from error
             raise CallFailed(error.details() or error.code().name, error.code()) from error
         finally:
             call.cancel()
@@ -182,12 +182,14 @@ class Session:
         """Yield the responses of a server-streaming call. Raises CallFailed."""
         call = method(request, metadata=self._metadata)
         try:
-            while (answer := await self._unless_over(asyncio.ensure_future(call.read()))) is not grpc.aio.EOF:
-                yield answer
+            while (
+                response := await self._wait_unless_exited(asyncio.ensure_future(call.read()))
+            ) is not grpc.aio.EOF:
+                yield response
         finally:
             call.cancel()
 
     async def close(self) -> None:
         """Close the connections after the sidecar has exited."""
-        self._wire.close()
+        self._frames.close()
         await self._channel.close()

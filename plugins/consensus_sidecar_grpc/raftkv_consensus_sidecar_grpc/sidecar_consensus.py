@@ -27,24 +27,24 @@ from dataclasses import replace
 from typing import Final, TypeVar
 
 from raftkv_consensus_sidecar_grpc import fork as _fork  # noqa: F401 - before gRPC
-from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.boundary import FsmService
 from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.program import find_program
 from raftkv_consensus_sidecar_grpc.proposals import Proposals
-from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarEnded
-from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, refusal
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarExited
+from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, startup_error
 from raftkv_consensus_sidecar_grpc.translate import (
     entries_of,
     finding_of,
     member_status,
     members_of,
-    members_to,
+    members_to_proto,
     metrics_of,
     observers_of,
     position_of,
-    position_to,
+    position_to_proto,
     role_of,
     timeout_ms,
 )
@@ -87,62 +87,62 @@ class SidecarConsensus(Consensus):
 
     def __init__(self, context: ConsensusContext, settings: SidecarSettings) -> None:
         self.context = context
-        self.boundary = Boundary(context, self._applied, settings.token_file)
-        self._gathering = self.boundary.gathering
+        self.fsm_service = FsmService(context, self._on_applied, settings.token_file)
+        self._batcher = self.fsm_service.batcher
         self._is_watched = False
-        self.proposals = Proposals(context, self._serving)
-        self.supervisor = Supervisor(context, settings, self.boundary, watch=self._watch, lost=self._lost)
-        self._known = pb.Status(role=pb.ROLE_STARTING)
+        self.proposals = Proposals(context, self._require_session)
+        self.supervisor = Supervisor(context, settings, self.fsm_service, watch=self._watch, lost=self._clear_role)
+        self._status = pb.Status(role=pb.ROLE_STARTING)
         """The sidecar's newest status."""
-        self._known_metrics: Mapping[str, int | float] = {}
+        self._status_metrics: Mapping[str, int | float] = {}
         """The metrics of that status. They are converted once, because `status` is called far more often."""
-        self._missed = 0
+        self._missed_statuses = 0
         """Number of statuses in a row that did not arrive."""
         self._members_at = 0
         """Index of the newest membership entry applied here."""
         self._keep = settings.keep_entries, settings.keep_bytes
         self._budget: tuple[Session, LogBudget] | None = None
         """The budget that was last sent, and to which sidecar."""
-        self._heard = asyncio.Event()
+        self._has_status = asyncio.Event()
         self._reported: tuple[Role, int, str | None] | None = None
 
     # ---------------------------------------------------------------- before a start
 
     async def ask_before_bootstrap(self, members: Sequence[Member]) -> bool:
-        request = pb.AskBeforeBootstrapRequest(members=members_to(members))
+        request = pb.AskBeforeBootstrapRequest(members=members_to_proto(members))
         while True:
-            session, hello = await self.supervisor.begin()
+            session, hello = await self.supervisor.spawn_first()
             if hello.begun:
                 return False  # an earlier bootstrap was interrupted
             try:
-                answer: pb.AskBeforeBootstrapResponse = await session.ask(
+                response: pb.AskBeforeBootstrapResponse = await session.call(
                     session.stub.AskBeforeBootstrap, request, None
                 )
-            except SidecarEnded as error:  # the other members may take hours to respond
-                await self.supervisor.begin_again(error)
+            except SidecarExited as error:  # the other members may take hours to respond
+                await self.supervisor.prepare_respawn(error)
             except CallFailed as error:
-                raise refusal(error) from error
+                raise startup_error(error) from error
             else:
-                return bool(answer.bootstrap)
+                return bool(response.bootstrap)
 
     async def bootstrap(self, members: Sequence[Member], base: Position) -> None:
-        session, _hello = await self.supervisor.begin()
-        request = pb.BootstrapRequest(members=members_to(members), base=position_to(base))
+        session, _hello = await self.supervisor.spawn_first()
+        request = pb.BootstrapRequest(members=members_to_proto(members), base=position_to_proto(base))
         try:
-            await session.ask(session.stub.Bootstrap, request, None)
+            await session.call(session.stub.Bootstrap, request, None)
         except CallFailed as error:
-            raise refusal(error) from error
+            raise startup_error(error) from error
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
-        session, _hello = await self.supervisor.begin()
+        session, _hello = await self.supervisor.spawn_first()
         try:
-            found: pb.Refusal = await session.ask(session.stub.ForgetWitness, pb.ForgetWitnessRequest(), None)
+            found: pb.Refusal = await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(), None)
             if not found.reason:
                 return None
             confirm(stored := Refusal(found.reason, found.witness, found.address))
-            await session.ask(session.stub.ForgetWitness, pb.ForgetWitnessRequest(confirmed=True), None)
+            await session.call(session.stub.ForgetWitness, pb.ForgetWitnessRequest(confirmed=True), None)
         except CallFailed as error:
-            raise refusal(error) from error
+            raise startup_error(error) from error
         return stored
 
     async def surviving_members(self, engine_state: bytes) -> Sequence[Member]:
@@ -150,21 +150,21 @@ class SidecarConsensus(Consensus):
         if engine_state:
             membership.ParseFromString(engine_state)
         else:  # no membership change since the cluster began, or since it changed to this engine
-            _session, hello = await self.supervisor.begin()
+            _session, hello = await self.supervisor.spawn_first()
             membership = hello.membership
         return [
             Member(each.node_id, each.address, each.directory_id) for each in membership.members if not each.learner
         ]
 
     async def surviving_log(self) -> SurvivingLog | None:
-        session, hello = await self.supervisor.begin()
+        session, hello = await self.supervisor.spawn_first()
 
         async def read(from_index: int) -> AsyncIterator[Sequence[Entry]]:
             try:
                 async for part in session.stream(session.stub.ReadLog, pb.ReadLogRequest(from_index=from_index)):
                     yield entries_of(part.entries)
             except CallFailed as error:
-                raise refusal(error) from error
+                raise startup_error(error) from error
 
         return SurvivingLog(
             begun=hello.begun,
@@ -178,160 +178,162 @@ class SidecarConsensus(Consensus):
     # ---------------------------------------------------------------- lifecycle
 
     async def start(self, machine: Machine) -> None:
-        session, hello = await self.supervisor.begin()
-        self.boundary.machine = machine
-        self._known.membership.CopyFrom(hello.membership)
+        session, hello = await self.supervisor.spawn_first()
+        self.fsm_service.machine = machine
+        self._status.membership.CopyFrom(hello.membership)
         try:
             await self.supervisor.start(session)
         except CallFailed as error:
-            raise refusal(error) from error
-        await self.supervisor.keep_running(self._heard)
+            raise startup_error(error) from error
+        await self.supervisor.keep_running(self._has_status)
 
     async def stop(self, *, transfer: bool, deadline_s: float) -> None:
         await self.supervisor.stop(transfer=transfer, deadline_s=deadline_s)
-        await self.boundary.close()
-        self._known.role = pb.ROLE_STOPPED
-        self._heard.set()
+        await self.fsm_service.close()
+        self._status.role = pb.ROLE_STOPPED
+        self._has_status.set()
         self._report_role()
-        self.boundary.machine = None
+        self.fsm_service.machine = None
 
-    def _serving(self) -> Session:
+    def _require_session(self) -> Session:
         """Return the sidecar's session.
 
         Raises Unavailable if it is down, or unresponsive and would run requests late.
         """
         session = self.supervisor.serving
-        if session is None or self.boundary.machine is None or self._is_silent():
-            reason = "the node is stopping" if self.supervisor.stopping else self._reason()
+        if session is None or self.fsm_service.machine is None or self._is_silent():
+            reason = "the node is stopping" if self.supervisor.stopping else self._explain_no_leader()
             raise Unavailable(f"{reason}; retry")
         return session
 
     async def _watch(self, session: Session) -> None:
         """Consume the sidecar's status stream until the process exits."""
-        self.context.spawn(self._notice_silence(session), "silence")
-        while not session.is_over:
+        self.context.spawn(self._detect_silence(session), "silence")
+        while not session.has_exited:
             try:
                 async for status in session.stream(session.stub.Watch, pb.WatchRequest()):
                     self._on_status(session, status)
             except CallFailed as error:
-                if not session.is_over:
+                if not session.has_exited:
                     self.context.logger.warning("the sidecar does not say how it is", reason=str(error))
             await self.context.clock.sleep(WATCH_RETRY_INTERVAL_S)
 
-    async def _notice_silence(self, session: Session) -> None:
+    async def _detect_silence(self, session: Session) -> None:
         """Log a warning and forget the known leader when the sidecar stops sending its periodic status.
 
         This counts missed statuses instead of time: if this process was suspended, statuses are waiting to be read.
         """
-        self._missed = 0
+        self._missed_statuses = 0
         while not (await asyncio.wait((session.child.ended,), timeout=STATUS_INTERVAL_S))[0]:
-            self._missed += 1
+            self._missed_statuses += 1
             if (
-                self._missed == MISSED_STATUSES_MAX
+                self._missed_statuses == MISSED_STATUSES_MAX
                 and self.supervisor.serving is session
                 and not self.supervisor.stopping
             ):
                 self.context.logger.warning("the sidecar is silent", pid=session.child.pid, check="stalls")
-                self._lost()
+                self._clear_role()
 
     def _is_silent(self) -> bool:
-        return self._missed >= MISSED_STATUSES_MAX
+        return self._missed_statuses >= MISSED_STATUSES_MAX
 
     def _on_status(self, session: Session, status: pb.Status) -> None:
         if self.supervisor.serving is session and not self.supervisor.stopping:
             if self._is_silent():
                 self.context.logger.info("the sidecar is heard again", pid=session.child.pid)
-            self._missed = 0
-            status.term = max(status.term, self._known.term)
+            self._missed_statuses = 0
+            status.term = max(status.term, self._status.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
-                status.membership.CopyFrom(self._known.membership)
-            self._known, self._known_metrics = status, metrics_of(status.figures)
+                status.membership.CopyFrom(self._status.membership)
+            self._status, self._status_metrics = status, metrics_of(status.figures)
             if status.leader:
                 session.child.refusal = ""
             self._report_role()
-            self._heard.set()
+            self._has_status.set()
 
-    def _lost(self) -> None:
+    def _clear_role(self) -> None:
         """Clear the known role and leader until the next status, because the sidecar exited or is unresponsive."""
-        self._known.role = pb.ROLE_STARTING
-        self._known.leader = ""
-        for status in self._known.members:
+        self._status.role = pb.ROLE_STARTING
+        self._status.leader = ""
+        for status in self._status.members:
             if not status.member.observer:
                 status.role = pb.ROLE_UNSPECIFIED
         self._report_role()
 
     def _report_role(self) -> None:
         """Report changes of role, term and leader to the state machine."""
-        known = self._known
+        known = self._status
         reported = (role_of(known.role) or "starting", known.term, self._leader())
-        if reported != self._reported and self.boundary.machine is not None:
+        if reported != self._reported and self.fsm_service.machine is not None:
             self._reported = reported
-            self._allow_gathering()
-            self.boundary.machine.on_role(*reported)
+            self._update_batching()
+            self.fsm_service.machine.on_role(*reported)
 
     def _leader(self) -> str | None:
-        return (self._known.leader or None) if self._known.role != pb.ROLE_STOPPED else None
+        return (self._status.leader or None) if self._status.role != pb.ROLE_STOPPED else None
 
-    def _applied(self, entries: Sequence[Entry]) -> None:
+    def _on_applied(self, entries: Sequence[Entry]) -> None:
         """Update the cached member list from any membership changes among the entries just applied."""
         for entry in entries:
             if entry.kind == EntryKind.CONFIG:
-                self._known.membership.ParseFromString(entry.data)
+                self._status.membership.ParseFromString(entry.data)
                 self._members_at = entry.index
 
     # ---------------------------------------------------------------- requests
 
     async def submit(self, entry: bytes, timeout_s: float) -> Position | None:
-        with self._gathering:
+        with self._batcher:
             position = await self.proposals.submit(entry, timeout_s)
-            self._gathering.hurry_to(position.index)
+            self._batcher.skip_pauses_until(position.index)
         return position
 
     async def read_index(self, level: Level, timeout_s: float) -> int:
         if level != "linearizable":
             raise Unavailable(f"consensus 'sidecar' has no {level} reads; use linearizable ones")
-        session = self._serving()
+        session = self._require_session()
         request = pb.ReadIndexRequest(timeout_ms=timeout_ms(timeout_s))
         try:
-            with self._gathering:
-                answer = await session.send(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
-                self._gathering.hurry_to(answer.index)
+            with self._batcher:
+                response = await session.call_framed(pb.FRAME_READ_INDEX, request, pb.ReadIndexResponse, timeout_s)
+                self._batcher.skip_pauses_until(response.index)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
-        if not answer.index:
-            raise Unavailable(answer.reason if "; retry" in answer.reason else f"{answer.reason}; retry")
-        return int(answer.index)
+        if not response.index:
+            raise Unavailable(response.reason if "; retry" in response.reason else f"{response.reason}; retry")
+        return int(response.index)
 
     def set_watched(self, is_watched: bool) -> None:
         self._is_watched = is_watched
-        self._allow_gathering()
+        self._update_batching()
 
-    def _allow_gathering(self) -> None:
-        follows = self._known.role in (pb.ROLE_FOLLOWER, pb.ROLE_OBSERVER) and bool(self._known.leader)
-        self._gathering.allow(follows and not self._is_watched)
+    def _update_batching(self) -> None:
+        follows = self._status.role in (pb.ROLE_FOLLOWER, pb.ROLE_OBSERVER) and bool(self._status.leader)
+        self._batcher.allow(follows and not self._is_watched)
 
     # ---------------------------------------------------------------- status
 
     def status(self) -> ConsensusStatus:
-        known = self._known
+        known = self._status
         # The sidecar's status may be older than the entries that it has delivered.
-        applied = 0 if self.boundary.machine is None else self.boundary.machine.applied.index
+        applied = 0 if self.fsm_service.machine is None else self.fsm_service.machine.applied.index
         commit = max(known.commit_index, applied)
         last = max(known.last_index, commit)
-        metrics = {**self._known_metrics, **self._metrics(last)}
+        metrics = {**self._status_metrics, **self._metrics(last)}
         role = role_of(known.role) or "starting"
         findings = tuple(map(finding_of, known.findings))
-        return ConsensusStatus(role, known.term, self._leader(), commit, last, metrics, self._reason(), findings)
+        return ConsensusStatus(
+            role, known.term, self._leader(), commit, last, metrics, self._explain_no_leader(), findings
+        )
 
-    def _reason(self) -> str:
+    def _explain_no_leader(self) -> str:
         """Explain why the leader is unknown; empty if it is known or the sidecar gives no reason."""
         if self.supervisor.serving is None:
             return self.supervisor.reason
         if self._is_silent():
             return f"the sidecar, process {self.supervisor.serving.child.pid}, is silent"
-        if self._known.leader:
+        if self._status.leader:
             return ""
-        if self._known.figures.get("certificate_left_seconds", 1) <= 0:
+        if self._status.figures.get("certificate_left_seconds", 1) <= 0:
             return "this member's certificate or its authority has expired; replace the files, no restart is needed"
         return self.supervisor.serving.child.refusal
 
@@ -341,19 +343,19 @@ class SidecarConsensus(Consensus):
             "last_index": last_index,
             "sidecar_restarts": self.supervisor.restarts,
             "submitted_entries": self.proposals.sent,
-            "applied_runs": self.boundary.runs,
-            "streams_installed": self.boundary.restores,
+            "applied_runs": self.fsm_service.batches,
+            "streams_installed": self.fsm_service.restores,
         }
 
     def members(self) -> Sequence[Member]:
-        return self._with_configured_addresses(members_of(self._known.membership))
+        return self._with_configured_addresses(members_of(self._status.membership))
 
     def observers(self) -> Sequence[Member]:
-        return self._with_configured_addresses(observers_of(self._known.membership))
+        return self._with_configured_addresses(observers_of(self._status.membership))
 
     def member_statuses(self) -> Sequence[MemberStatus]:
         """Return the members' statuses, adding members missing from the sidecar's list, which may be a second old."""
-        reported = map(member_status, self._known.members)
+        reported = map(member_status, self._status.members)
         found = {each.node_id: each for each in (*super().member_statuses(), *reported)}
         ordered = sorted(found.values(), key=lambda each: (each.role in ("observer", "learner"), each.node_id))
         return self._with_configured_addresses(ordered)
@@ -369,27 +371,27 @@ class SidecarConsensus(Consensus):
 
     async def ask_member_statuses(self, timeout_s: float) -> Sequence[MemberStatus]:
         try:
-            session = self._serving()
+            session = self._require_session()
             request = pb.ListMembersRequest(timeout_ms=timeout_ms(timeout_s))
-            answer: pb.ListMembersResponse = await session.ask(session.stub.ListMembers, request, timeout_s)
+            response: pb.ListMembersResponse = await session.call(session.stub.ListMembers, request, timeout_s)
         except (CallFailed, Unavailable):
             return self.member_statuses()
-        return self._with_configured_addresses([member_status(status) for status in answer.members])
+        return self._with_configured_addresses([member_status(status) for status in response.members])
 
     async def ask_description(self, node_id: str, timeout_s: float) -> bytes:
         return await self.ask_member(node_id, b"", timeout_s)
 
     async def ask_member(self, node_id: str, request: bytes, timeout_s: float) -> bytes:
-        session = self._serving()
+        session = self._require_session()
         asked = pb.DescribeMemberRequest(node_id=node_id, timeout_ms=timeout_ms(timeout_s), question=request)
         try:
-            answer: pb.Description = await session.ask(session.stub.DescribeMember, asked, timeout_s)
+            response: pb.Description = await session.call(session.stub.DescribeMember, asked, timeout_s)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
-        return bytes(answer.data)
+        return bytes(response.data)
 
     async def try_connections(self, context: ConsensusContext, settings: SidecarSettings) -> Mapping[str, str] | None:
-        membership = self._known.membership
+        membership = self._status.membership
         members = [*members_of(membership), *observers_of(membership)] or context.members
         others = {each.node_id: each.address for each in members if each.node_id != context.identity.node_id}
         unused = "unix:/unused"
@@ -412,30 +414,30 @@ class SidecarConsensus(Consensus):
 
     async def _change(self, request: pb.ChangeRequest, timeout_s: float) -> None:
         """Send a membership change or leadership transfer to the sidecar, which forwards it to the leader."""
-        session = self._serving()
+        session = self._require_session()
         request.timeout_ms = timeout_ms(timeout_s)
         try:
-            with self._gathering:
-                answer: pb.ChangeResponse = await session.ask(session.stub.Change, request, timeout_s)
+            with self._batcher:
+                response: pb.ChangeResponse = await session.call(session.stub.Change, request, timeout_s)
         except CallFailed as error:
             if error.refused:
                 raise Unavailable(str(error)) from error
             raise OutcomeUnknown(f"{error}; list the members to see if the change was made") from error
-        if answer.outcome == pb.OUTCOME_DONE:
+        if response.outcome == pb.OUTCOME_DONE:
             return
-        if answer.outcome != pb.OUTCOME_NOT_APPLIED:
-            raise OutcomeUnknown(answer.reason)
-        if answer.code:
-            raise InvalidRequest(answer.reason, code=answer.code)
-        raise Unavailable(answer.reason)
+        if response.outcome != pb.OUTCOME_NOT_APPLIED:
+            raise OutcomeUnknown(response.reason)
+        if response.code:
+            raise InvalidRequest(response.reason, code=response.code)
+        raise Unavailable(response.reason)
 
     def refuse_to_lead(self, reason: str) -> None:
         self.supervisor.refuse_to_lead(reason)
 
     async def step_down(self, abstain_s: float) -> None:
-        session = self._serving()
+        session = self._require_session()
         try:
-            await session.ask(session.stub.StepDown, pb.StepDownRequest(abstain_ms=timeout_ms(abstain_s)), abstain_s)
+            await session.call(session.stub.StepDown, pb.StepDownRequest(abstain_ms=timeout_ms(abstain_s)), abstain_s)
         except CallFailed as error:
             raise Unavailable(f"{error}; retry") from error
 
@@ -447,22 +449,22 @@ class SidecarConsensus(Consensus):
     def set_log_budget(self, budget: LogBudget) -> None:
         session = self.supervisor.serving
         away = (given if own < 0 else min(own, given) for own, given in zip(self._keep, budget, strict=False))
-        budget = LogBudget(*map(_rounded, (*away, budget.copy_bytes)))
+        budget = LogBudget(*map(_round_down, (*away, budget.copy_bytes)))
         if session is not None and self._budget != (session, budget):
             self._budget = session, budget
             self.context.spawn(self._trim(session, pb.TrimRequest(budget=pb.LogBudget(**budget._asdict()))), "trim")
 
     async def _trim(self, session: Session, request: pb.TrimRequest) -> None:
         try:
-            await session.ask(session.stub.Trim, request, None)
+            await session.call(session.stub.Trim, request, None)
         except CallFailed as error:
-            if not session.is_over:
+            if not session.has_exited:
                 self.context.logger.warning(
                     "the sidecar's log was not trimmed", index=request.index, reason=str(error), check="log_growth"
                 )
 
 
-def _rounded(number: int) -> int:
+def _round_down(number: int) -> int:
     """Round down to four significant bits, so that small fluctuations do not change the result."""
     shift = max(0, number.bit_length() - 4)
     return number >> shift << shift

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.translate import position_to
+from raftkv_consensus_sidecar_grpc.translate import position_to_proto
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.consensus import Machine, Position
 
@@ -22,7 +22,7 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
     """Yield a snapshot's header, then exactly as many bytes as it announces. Raises StorageError."""
     snapshot = await machine.snapshot()
     try:
-        label, left = position_to(snapshot.label), snapshot.length_bytes
+        label, left = position_to_proto(snapshot.label), snapshot.length_bytes
         yield pb.SnapshotResponse(header=pb.StreamHeader(label=label, length_bytes=left))
         async for chunk in snapshot.chunks():
             left -= len(chunk)
@@ -39,29 +39,29 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
 async def install(
     machine: Machine,
     requests: AsyncIterator[pb.RestoreRequest],
-    begun: Callable[[asyncio.Future[Position]], object] = lambda _installing: None,
+    on_started: Callable[[asyncio.Future[Position]], object] = lambda _installing: None,
 ) -> Position:
     """Install an incoming snapshot once it is complete. If it breaks off earlier, the store stays as it was.
 
-    `begun` is called with the task that installs the snapshot. That task may outlive this call, and nothing else may
+    `on_started` receives the task that installs the snapshot. That task may outlive this call, and nothing else may
     be installed before it is done.
 
     Raises StreamInvalid, IdentityMismatch or StorageError.
     """
     chunks: asyncio.Queue[bytes | BaseException | None] = asyncio.Queue(QUEUED_CHUNKS_MAX)
 
-    async def fed() -> AsyncIterator[bytes]:
+    async def read_chunks() -> AsyncIterator[bytes]:
         while (chunk := await chunks.get()) is not None:
             if isinstance(chunk, BaseException):
                 raise chunk
             yield chunk
 
     # A separate task: once the snapshot is complete, a lost client must not interrupt the switch to the new store.
-    installing = asyncio.ensure_future(machine.restore(fed()))
+    installing = asyncio.ensure_future(machine.restore(read_chunks()))
     installing.add_done_callback(lambda done: done.cancelled() or done.exception())  # mark the error as retrieved
-    begun(installing)
+    on_started(installing)
     try:
-        left = await _header(requests)
+        left = await _read_header(requests)
         async for request in requests:
             left -= len(request.chunk)
             if left < 0 or request.WhichOneof("part") != "chunk":
@@ -80,7 +80,7 @@ async def install(
     return await asyncio.shield(installing)
 
 
-async def _header(requests: AsyncIterator[pb.RestoreRequest]) -> int:
+async def _read_header(requests: AsyncIterator[pb.RestoreRequest]) -> int:
     """Read the header and return the snapshot's length."""
     async for request in requests:
         if request.WhichOneof("part") == "header":

@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import grpc
 
-from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.boundary import FsmService
 from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, ExitStatus
 from raftkv_consensus_sidecar_grpc.program import REMEDY, find_program
-from raftkv_consensus_sidecar_grpc.session import CallFailed, NotStarted, Session, SidecarEnded
+from raftkv_consensus_sidecar_grpc.session import CallFailed, NotStarted, Session, SidecarExited
 from raftkv_consensus_sidecar_grpc.sockets import Sockets
 from raftkv_consensus_sidecar_grpc.translate import node_state, timeout_ms
 from raftkv_core.errors import (
@@ -31,7 +31,7 @@ from raftkv_core.errors import (
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.consensus import ConsensusContext
 
-__all__ = ["Supervisor", "refusal"]
+__all__ = ["Supervisor", "startup_error"]
 
 BACKOFF_MIN_S: Final = 0.1
 BACKOFF_MAX_S: Final = 5.0
@@ -43,7 +43,7 @@ FIRST_START_ATTEMPTS: Final = 4
 REFUSE_TIMEOUT_S: Final = 5.0
 """Timeout for telling a sidecar that it must not lead. Normally that takes no time."""
 
-HAND_OVER_SHARE: Final = 0.5
+TRANSFER_SHARE: Final = 0.5
 EXIT_SHARE: Final = 0.75
 """Fractions of the shutdown timeout by which the sidecar must transfer leadership, and exit. Then it is killed."""
 
@@ -55,7 +55,7 @@ class Supervisor:
         self,
         context: ConsensusContext,
         settings: SidecarSettings,
-        boundary: Boundary,
+        fsm_service: FsmService,
         *,
         watch: Callable[[Session], Coroutine[Any, Any, None]],
         lost: Callable[[], None],
@@ -66,7 +66,7 @@ class Supervisor:
         """
         self._context = context
         self._settings = settings
-        self._boundary = boundary
+        self._fsm_service = fsm_service
         self._watch = watch
         self._on_lost = lost
         self._configuration = Configuration(context, settings)
@@ -74,9 +74,9 @@ class Supervisor:
         self._program_stamp = self._stamp_program()
         self.stopping = False
         self._sockets: Sockets | None = None
-        self._begun: tuple[Session, pb.HelloResponse] | None = None
+        self._first: tuple[Session, pb.HelloResponse] | None = None
         self._session: Session | None = None
-        self._began_at = 0.0
+        self._spawned_at = 0.0
         self._backoff_s = BACKOFF_MIN_S
         self._supervising: asyncio.Task[None] | None = None
         self.serving: Session | None = None
@@ -89,57 +89,63 @@ class Supervisor:
 
     # ---------------------------------------------------------------- the first sidecar
 
-    async def begin(self) -> tuple[Session, pb.HelloResponse]:
+    async def spawn_first(self) -> tuple[Session, pb.HelloResponse]:
         """Return a sidecar process whose Raft has not started yet.
 
         Raises ConfigError, IdentityMismatch or Unavailable.
         """
         tries = 0
-        while self._begun is None:
+        while self._first is None:
             tries += 1
             try:
-                self._begun = await self._new_session()
-            except SidecarEnded as error:
+                self._first = await self._new_session()
+            except SidecarExited as error:
                 # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
-                if error.ending.is_final or error.ending.status == BAD_ADDRESS or tries == FIRST_START_ATTEMPTS:
-                    raise refusal(error) from error
-                self._check_disk_space(error.ending)
+                if (
+                    error.exit_status.is_permanent
+                    or error.exit_status.status == BAD_ADDRESS
+                    or tries == FIRST_START_ATTEMPTS
+                ):
+                    raise startup_error(error) from error
+                self._check_disk_space(error.exit_status)
                 await self._back_off()
             except NotStarted as error:
                 if tries == FIRST_START_ATTEMPTS:
                     raise Unavailable(str(error)) from error
                 await self._back_off()
-        return self._begun
+        return self._first
 
-    async def begin_again(self, ended: SidecarEnded) -> None:
+    async def prepare_respawn(self, ended: SidecarExited) -> None:
         """Back off for a respawn after the sidecar exited before starting Raft.
 
         Raises if the failure is permanent.
         """
-        if ended.ending.is_final:
-            raise refusal(ended) from ended
-        self._context.logger.error("the sidecar ended", status=ended.ending.status, reason=ended.ending.reason)
-        self._begun = None
+        if ended.exit_status.is_permanent:
+            raise startup_error(ended) from ended
+        self._context.logger.error(
+            "the sidecar ended", status=ended.exit_status.status, reason=ended.exit_status.reason
+        )
+        self._first = None
         await self._back_off()
 
-    def _check_disk_space(self, ending: ExitStatus) -> None:
+    def _check_disk_space(self, exit_status: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
         The core then serves its data, and restarts once there is free space.
         """
         directory = self._context.directory
-        if ending.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
-            raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {ending.reason}")
+        if exit_status.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
+            raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {exit_status.reason}")
 
     async def start(self, session: Session) -> None:
         """Start Raft in the sidecar, from the state machine's applied position. Raises CallFailed."""
-        machine = self._boundary.machine
+        machine = self._fsm_service.machine
         assert machine is not None
-        await self._boundary.settled()
+        await self._fsm_service.wait_for_install()
         reported = self._refusal
         if reported is not None:  # before it could campaign
             await self._refuse_to_lead(session, reported)
-        await session.ask(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
+        await session.call(session.stub.Start, pb.StartRequest(state=node_state(machine)), None)
         self.serving = session
         if self._refusal is not None and reported is None:  # the refusal came during the start
             await self._refuse_to_lead(session, self._refusal)
@@ -159,18 +165,18 @@ class Supervisor:
         try:
             await self._refuse_to_lead(session, reason)
         except CallFailed as error:
-            if not session.is_over:
+            if not session.has_exited:
                 self._session_failed(session, error)
 
     async def _refuse_to_lead(self, session: Session, reason: str) -> None:
         request = pb.RefuseToLeadRequest(reason=reason)
-        await session.ask(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
+        await session.call(session.stub.RefuseToLead, request, REFUSE_TIMEOUT_S)
 
     async def _new_session(self) -> tuple[Session, pb.HelloResponse]:
-        context, machine = self._context, self._boundary.machine
+        context, machine = self._context, self._fsm_service.machine
         if self._sockets is None:
             self._sockets = Sockets(context.directory, self._settings)
-            await self._boundary.listen(self._sockets.node)
+            await self._fsm_service.listen(self._sockets.node)
             self._sockets.protect()
             if self._settings.tcp and not self._settings.token_file:
                 context.logger.warning(
@@ -181,18 +187,18 @@ class Supervisor:
         await self._close()
         self._sockets.clear()
         session_id = context.random.randbytes(16).hex()
-        self._began_at = context.clock.monotonic()
+        self._spawned_at = context.clock.monotonic()
         line = self._configuration.line(
             session=session_id,
             cluster_id=b"" if machine is None else machine.cluster_id,
             sidecar_address=self._sockets.sidecar,
             node_address=self._sockets.node,
         )
-        self._boundary.session_id = session_id
-        session = self._session = await Session.begin(
+        self._fsm_service.session_id = session_id
+        session = self._session = await Session.spawn(
             [str(self._program), "run"],
             line,
-            answer=self._boundary.answer,
+            handler=self._fsm_service.handle_frame,
             session_id=session_id,
             address=self._sockets.sidecar,
             logger=context.logger,
@@ -205,37 +211,37 @@ class Supervisor:
 
     # ---------------------------------------------------------------- restarts
 
-    async def keep_running(self, heard: asyncio.Event) -> None:
+    async def keep_running(self, has_status: asyncio.Event) -> None:
         """Start the task that restarts the sidecar whenever it exits.
 
-        Returns once `heard` is set, which signals the sidecar's first status report, or after a fatal failure.
+        Returns once `has_status` is set, which signals the sidecar's first status report, or after a fatal failure.
         """
         self._supervising = self._context.spawn(self._supervise(), "sidecar")
-        hearing = asyncio.ensure_future(heard.wait())
-        await asyncio.wait((hearing, self._supervising), return_when=asyncio.FIRST_COMPLETED)
-        hearing.cancel()
+        waiting = asyncio.ensure_future(has_status.wait())
+        await asyncio.wait((waiting, self._supervising), return_when=asyncio.FIRST_COMPLETED)
+        waiting.cancel()
 
     async def _supervise(self) -> None:
         """Replace each sidecar that exits, until the node stops or a replacement would fail too."""
         while True:
             assert self._session is not None
-            ending = await asyncio.shield(self._session.child.ended)
+            exit_status = await asyncio.shield(self._session.child.ended)
             if self.stopping:
                 return
-            self._lost(ending)
-            if ending.is_final or not await self._restart():
+            self._on_exit(exit_status)
+            if exit_status.is_permanent or not await self._restart():
                 return
             self.restarts += 1
 
-    def _lost(self, ending: ExitStatus) -> None:
+    def _on_exit(self, exit_status: ExitStatus) -> None:
         self.serving = None
-        self.reason = f"{ending}; another one is started"
+        self.reason = f"{exit_status}; another one is started"
         self._on_lost()
-        if ending.is_final:
-            self._fatal(str(ending))
+        if exit_status.is_permanent:
+            self._fatal(str(exit_status))
         else:
             self._context.logger.error(
-                "the sidecar ended", status=ending.status, reason=ending.reason, check="crashes"
+                "the sidecar ended", status=exit_status.status, reason=exit_status.reason, check="crashes"
             )
 
     async def _restart(self) -> bool:
@@ -253,7 +259,7 @@ class Supervisor:
             except NotStarted as error:
                 self._context.logger.error("there is no sidecar", reason=str(error), check="crashes")
                 continue
-            except SidecarEnded:
+            except SidecarExited:
                 pass  # `_supervise` handles it
             except (CallFailed, ConfigError) as error:
                 if isinstance(error, ConfigError) or error.refused:
@@ -271,8 +277,8 @@ class Supervisor:
         return found.st_ino, found.st_mtime_ns
 
     def _fatal(self, reason: str) -> None:
-        assert self._boundary.machine is not None
-        self._boundary.machine.fatal(reason)
+        assert self._fsm_service.machine is not None
+        self._fsm_service.machine.fatal(reason)
 
     def _session_failed(self, session: Session, error: RaftkvError) -> None:
         self._context.logger.error("the sidecar does not answer, so it is ended", reason=str(error))
@@ -281,7 +287,7 @@ class Supervisor:
     async def _back_off(self) -> None:
         """Wait before the next restart. The backoff doubles each time, unless the last sidecar ran for long."""
         clock = self._context.clock
-        if clock.monotonic() - self._began_at >= HEALTHY_AFTER_S:
+        if clock.monotonic() - self._spawned_at >= HEALTHY_AFTER_S:
             self._backoff_s = BACKOFF_MIN_S
         await clock.sleep(self._backoff_s)
         self._backoff_s = min(BACKOFF_MAX_S, 2 * self._backoff_s)
@@ -296,29 +302,31 @@ class Supervisor:
             self._supervising.cancel()  # otherwise it could start another sidecar
             await asyncio.wait((self._supervising,))
         session = self._session
-        if session is not None and not session.is_over:
-            await self._end(session, transfer, deadline_s)
+        if session is not None and not session.has_exited:
+            await self._shut_down(session, transfer, deadline_s)
         self.serving = None
         await self._close()
         if self._sockets is not None:
             self._sockets.remove()
 
-    async def _end(self, session: Session, transfer: bool, deadline_s: float) -> None:
+    async def _shut_down(self, session: Session, transfer: bool, deadline_s: float) -> None:
         clock = self._context.clock
         deadline = clock.monotonic() + EXIT_SHARE * deadline_s
-        hand_over_s = HAND_OVER_SHARE * deadline_s
+        transfer_s = TRANSFER_SHARE * deadline_s
         try:
-            request = pb.StopRequest(transfer=transfer, timeout_ms=timeout_ms(hand_over_s))
-            await session.ask(session.stub.Stop, request, hand_over_s)
+            request = pb.StopRequest(transfer=transfer, timeout_ms=timeout_ms(transfer_s))
+            await session.call(session.stub.Stop, request, transfer_s)
         except CallFailed:
             session.child.terminate()
         await asyncio.wait((session.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
-        if not session.is_over:
+        if not session.has_exited:
             self._context.logger.warning("the sidecar did not end in time, so it is killed")
             session.child.kill()
-        ending = await session.child.ended
-        if ending.status > 0:
-            self._context.logger.error("the sidecar did not stop well", status=ending.status, reason=ending.reason)
+        exit_status = await session.child.ended
+        if exit_status.status > 0:
+            self._context.logger.error(
+                "the sidecar did not stop well", status=exit_status.status, reason=exit_status.reason
+            )
 
     async def _close(self) -> None:
         """Kill the current sidecar if it still runs, and close its connections.
@@ -327,29 +335,33 @@ class Supervisor:
         """
         session, self._session = self._session, None
         if session is not None:
-            if not session.is_over:
+            if not session.has_exited:
                 session.child.kill()
             await session.child.ended
             await session.close()
 
 
-def refusal(error: CallFailed) -> RaftkvError:
+def startup_error(error: CallFailed) -> RaftkvError:
     """Convert a sidecar RPC that failed during startup into the error that stops the node."""
-    if isinstance(error, SidecarEnded):
-        ending = error.ending
-        if ending.status == BAD_CONFIGURATION:
+    if isinstance(error, SidecarExited):
+        exit_status = error.exit_status
+        if exit_status.status == BAD_CONFIGURATION:
             remedy = (
                 f"; it is from a different release than this node. {REMEDY}"
-                if "unknown field" in ending.reason
+                if "unknown field" in exit_status.reason
                 else ""
             )
-            return ConfigError(f"the sidecar refused its configuration: {ending.reason}{remedy}")
-        if ending.status == BAD_ADDRESS:
+            return ConfigError(f"the sidecar refused its configuration: {exit_status.reason}{remedy}")
+        if exit_status.status == BAD_ADDRESS:
             return ConfigError(
-                f"the sidecar cannot listen: {ending.reason}; free the port or choose another: node.raft_bind for "
+                f"the sidecar cannot listen: {exit_status.reason}; free the port or choose another: node.raft_bind for "
                 "bind, [consensus.sidecar] sidecar_bind for sidecar_address"
             )
-        return IdentityMismatch(ending.reason) if ending.is_final else Unavailable(f"{ending}; see the log above")
+        return (
+            IdentityMismatch(exit_status.reason)
+            if exit_status.is_permanent
+            else Unavailable(f"{exit_status}; see the log above")
+        )
     if error.refused:
         return IdentityMismatch(str(error))
     if error.code is grpc.StatusCode.OUT_OF_RANGE:

@@ -13,12 +13,12 @@ __all__ = [
     "finding_of",
     "member_status",
     "members_of",
-    "members_to",
+    "members_to_proto",
     "metrics_of",
     "node_state",
     "observers_of",
     "position_of",
-    "position_to",
+    "position_to_proto",
     "role_of",
     "timeout_ms",
 ]
@@ -43,7 +43,7 @@ def position_of(position: pb.Position) -> Position:
     return Position(position.index, position.term)
 
 
-def position_to(position: Position) -> pb.Position:
+def position_to_proto(position: Position) -> pb.Position:
     return pb.Position(index=position.index, term=position.term)
 
 
@@ -61,7 +61,7 @@ def observers_of(membership: pb.Membership) -> list[Member]:
     return [Member(each.node_id, each.address, is_observer=True) for each in membership.members if each.observer]
 
 
-def members_to(members: Sequence[Member]) -> list[pb.Member]:
+def members_to_proto(members: Sequence[Member]) -> list[pb.Member]:
     return [
         pb.Member(node_id=member.node_id, address=member.address, directory_id=member.directory_id)
         for member in members
@@ -94,8 +94,8 @@ def node_state(machine: Machine) -> pb.NodeState:
     """Return the store's current position and identity."""
     history_id = machine.history_id
     return pb.NodeState(
-        applied=position_to(machine.applied),
-        durable=position_to(machine.durable),
+        applied=position_to_proto(machine.applied),
+        durable=position_to_proto(machine.durable),
         history_id=history_id,
         cluster_id=machine.cluster_id.hex() if history_id else "",
     )

@@ -20,17 +20,17 @@ TIMEOUT_S: Final = 60.0
 """Timeout of a dry run. The sidecar itself gives up on a member after `peer_timeout_ms`, at most 30 seconds."""
 
 
-class _Verdict(msgspec.Struct):
+class _Result(msgspec.Struct):
     refusal: str = ""
     unreached: dict[str, str] = {}
 
 
 def check_files(program: Path, files: Mapping[str, str]) -> None:
     """Raise ConfigError if Go cannot use the TLS files."""
-    verdict = _ask(program, {"tls": files})
-    if verdict is not None and verdict.refusal:
+    result = _run(program, {"tls": files})
+    if result is not None and result.refusal:
         raise ConfigError(
-            f"[consensus.sidecar] the sidecar cannot use its TLS files ({verdict.refusal}); it needs keys of RSA, "
+            f"[consensus.sidecar] the sidecar cannot use its TLS files ({result.refusal}); it needs keys of RSA, "
             "Ed25519, or the curve P-256, P-384 or P-521"
         )
 
@@ -41,22 +41,22 @@ def try_members(program: Path, line: bytes, members: Mapping[str, str]) -> dict[
     Returns None if the sidecar binary cannot run the test. Blocks. Raises ConfigError if a sidecar would reject the
     configuration.
     """
-    verdict = _ask(program, {"config": msgspec.Raw(line), "members": members})
-    if verdict is not None and verdict.refusal:
-        raise ConfigError(f"the sidecar would refuse its configuration: {verdict.refusal}")
-    return None if verdict is None else verdict.unreached
+    result = _run(program, {"config": msgspec.Raw(line), "members": members})
+    if result is not None and result.refusal:
+        raise ConfigError(f"the sidecar would refuse its configuration: {result.refusal}")
+    return None if result is None else result.unreached
 
 
-def _ask(program: Path, question: Mapping[str, Any]) -> _Verdict | None:
+def _run(program: Path, request: Mapping[str, Any]) -> _Result | None:
     """Run `raftkv-sidecar try`, and return its result; None if the binary is too old to have that command."""
     try:
         ended = subprocess.run(  # noqa: S603 - the configured program
-            [program, "try"], input=msgspec.json.encode(question), capture_output=True, timeout=TIMEOUT_S, check=False
+            [program, "try"], input=msgspec.json.encode(request), capture_output=True, timeout=TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ConfigError(f"the sidecar's program cannot be run: {error}") from error
     if ended.stdout.startswith(b"{"):
-        return msgspec.json.decode(ended.stdout, type=_Verdict)
+        return msgspec.json.decode(ended.stdout, type=_Result)
     if ended.stderr.startswith(b"usage: "):
         return None
     raise ConfigError(f"the sidecar's program {program} ends with status {ended.returncode}; install it again")

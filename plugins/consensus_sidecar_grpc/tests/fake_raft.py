@@ -331,7 +331,7 @@ class FakeSidecar(services.RaftNodeServicer):
 
     async def apply(self, entries: list[pb.Entry]) -> pb.NodeState:
         request = pb.ApplyEntriesRequest(prev_index=entries[0].index - 1, entries=entries)
-        return pb.NodeState.FromString(await self.wire.ask(pb.FRAME_APPLY_ENTRIES, request, 3_600))
+        return pb.NodeState.FromString(await self.wire.call(pb.FRAME_APPLY_ENTRIES, request, 3_600))
 
     async def misbehave(self, entries: list[pb.Entry]) -> None:
         """Send entries that the node must refuse, and a call with an earlier session."""

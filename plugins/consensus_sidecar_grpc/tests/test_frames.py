@@ -33,7 +33,7 @@ async def wire_to(other: asyncio.Protocol, answer: Answer | None = None) -> Asyn
 
 async def ask(wire: FrameSocket, number: int, timeout_s: float = 60.0) -> pb.ReadIndexResponse:
     request = pb.ReadIndexRequest(timeout_ms=number)
-    return pb.ReadIndexResponse.FromString(await wire.ask(pb.FRAME_READ_INDEX, request, timeout_s))
+    return pb.ReadIndexResponse.FromString(await wire.call(pb.FRAME_READ_INDEX, request, timeout_s))
 
 
 def test_each_gets_its_answer() -> None:

@@ -6,22 +6,22 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from raftkv_consensus_sidecar_grpc.gathering import Gathering
+from raftkv_consensus_sidecar_grpc.gathering import ApplyBatcher
 
 PAUSE = "raftkv_consensus_sidecar_grpc.gathering.PAUSE_S"
 
 
 @pytest.fixture
-def gathering(monkeypatch: pytest.MonkeyPatch) -> Gathering:
+def batcher(monkeypatch: pytest.MonkeyPatch) -> ApplyBatcher:
     monkeypatch.setattr(PAUSE, 3_600)
-    made = Gathering()
+    made = ApplyBatcher()
     made.allow(True)
     return made
 
 
-def pauses(gathering: Gathering, index: int, meanwhile: Callable[[], object] = lambda: None) -> bool:
+def pauses(batcher: ApplyBatcher, index: int, meanwhile: Callable[[], object] = lambda: None) -> bool:
     async def scenario() -> bool:
-        pause = asyncio.ensure_future(gathering.pause_after(index))
+        pause = asyncio.ensure_future(batcher.pause_after(index))
         await asyncio.sleep(0)
         meanwhile()
         await asyncio.sleep(0)
@@ -30,24 +30,24 @@ def pauses(gathering: Gathering, index: int, meanwhile: Callable[[], object] = l
     return asyncio.run(scenario())
 
 
-def test_a_request_gets_its_entry_without_a_pause(gathering: Gathering) -> None:
+def test_a_request_gets_its_entry_without_a_pause(batcher: ApplyBatcher) -> None:
     """There is none while the leader is asked, nor until the index of its answer is applied."""
-    with gathering:
-        assert not pauses(gathering, 5)
-        gathering.hurry_to(7)
-    assert not pauses(gathering, 6)
-    assert pauses(gathering, 7)
-    assert not pauses(gathering, 7, gathering.__enter__)
+    with batcher:
+        assert not pauses(batcher, 5)
+        batcher.skip_pauses_until(7)
+    assert not pauses(batcher, 6)
+    assert pauses(batcher, 7)
+    assert not pauses(batcher, 7, batcher.__enter__)
 
 
-def test_a_watch_or_an_election_ends_the_pause(gathering: Gathering) -> None:
+def test_a_watch_or_an_election_ends_the_pause(batcher: ApplyBatcher) -> None:
     """And no other begins."""
-    assert pauses(gathering, 1)
-    assert not pauses(gathering, 2, lambda: gathering.allow(False))
-    assert not pauses(gathering, 3)
+    assert pauses(batcher, 1)
+    assert not pauses(batcher, 2, lambda: batcher.allow(False))
+    assert not pauses(batcher, 3)
 
 
-def test_a_pause_ends_by_itself(gathering: Gathering, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pause_ends_by_itself(batcher: ApplyBatcher, monkeypatch: pytest.MonkeyPatch) -> None:
     """Stale reads see new entries although nobody asks for them."""
     monkeypatch.setattr(PAUSE, 0.001)
-    assert asyncio.run(asyncio.wait_for(gathering.pause_after(1), 60)) is None
+    assert asyncio.run(asyncio.wait_for(batcher.pause_after(1), 60)) is None

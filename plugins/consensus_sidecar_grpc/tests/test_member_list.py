@@ -16,7 +16,7 @@ def test_it_has_the_voters_that_the_sidecar_has_not_reported_yet(tmp_path):
 
             def listed(*reported):
                 term, membership = place.engine.status().term, pb.Membership(members=[a, b, c])
-                place.engine._known = pb.Status(term=term, leader="b", membership=membership, members=reported)
+                place.engine._status = pb.Status(term=term, leader="b", membership=membership, members=reported)
                 return [(each.node_id, each.role, each.reachable) for each in place.engine.member_statuses()]
 
             assert listed() == [("a", "follower", None), ("b", "leader", None), ("c", "follower", None)]

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import Position
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OneNode:
-    monkeypatch.setattr(session, "LAST_ANSWER_S", 20.0)  # the test needs the reason, however late it arrives
+    monkeypatch.setattr(session, "LAST_RESPONSE_S", 20.0)  # the test needs the reason, however late it arrives
     return OneNode(tmp_path)
 
 

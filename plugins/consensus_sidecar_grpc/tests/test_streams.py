@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
-from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.boundary import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.snapshot_chunks import CHUNK_BYTES_MAX, QUEUED_CHUNKS_MAX, install, parts
 
@@ -119,8 +119,8 @@ def test_a_client_that_is_gone_after_the_end_stops_nothing() -> None:
 
 def test_a_broken_link_is_no_fault_of_the_sender() -> None:
     """gRPC would log a traceback, which the doctor asks the user to report."""
-    boundary = Boundary(Mock(), Mock())
-    boundary._begin = AsyncMock(return_value=Machine([b"data"], 4))  # type: ignore[method-assign]
+    boundary = FsmService(Mock(), Mock())
+    boundary._authorize = AsyncMock(return_value=Machine([b"data"], 4))  # type: ignore[method-assign]
     context = AsyncMock(**{"write.side_effect": grpc.aio.InternalError})
     asyncio.run(boundary.Snapshot(pb.SnapshotRequest(), context))
     context.write.assert_awaited_once()
@@ -131,7 +131,7 @@ def test_one_is_installed_after_the_other() -> None:
     anything that needs the machine's position or closes storage."""
 
     async def scenario() -> None:
-        boundary = Boundary(Mock(), Mock())
+        boundary = FsmService(Mock(), Mock())
         first, second = Machine(), Machine()
         ended = asyncio.ensure_future(boundary._restore(first, sent(header(5), chunk(b"first"))))
         await still()

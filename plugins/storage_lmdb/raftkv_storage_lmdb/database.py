@@ -23,15 +23,15 @@ from raftkv_core.interfaces.storage import TABLES
 from raftkv_core.system import can_map, open_file, read_at
 from raftkv_storage_lmdb.environment import (
     DATA_NAME,
-    fill_up_file,
+    extend_short_file,
     open_environment,
     storage_errors,
     to_storage_error,
 )
-from raftkv_storage_lmdb.heads import IS_SUPPORTED, Heads, LeafSizes
+from raftkv_storage_lmdb.heads import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.read_ahead import ReadAhead
-from raftkv_storage_lmdb.space import Pages, Room, measure
+from raftkv_storage_lmdb.space import Pages, WriteBudget, measure
 from raftkv_storage_lmdb.transactions import LmdbRead, LmdbWrite
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Database:
         try:
             with storage_errors(f"opening the tables in {folder / DATA_NAME}"):
                 if not readonly:
-                    fill_up_file(self._env, folder)
+                    extend_short_file(self._env, folder)
                 self._tables = {name: self._env.open_db(name.encode(), create=create) for name in TABLES}
                 self._file = open_file(folder / DATA_NAME, os.O_RDONLY)
         except StorageError:
@@ -103,8 +103,8 @@ class Database:
             self.reads.add(read)
             return read
 
-    def write(self, room: Callable[[Pages], Room]) -> LmdbWrite:
-        """Begin the write transaction. `room` computes its space budget from the current page counts."""
+    def write(self, budget: Callable[[Pages], WriteBudget]) -> LmdbWrite:
+        """Begin the write transaction. `budget` computes its space budget from the current page counts."""
         with storage_errors("beginning a write transaction"):
             with self.lock:
                 if self._closed:
@@ -117,7 +117,7 @@ class Database:
                 undo.callback(self.end_write)
                 txn = self._env.begin(write=True)
                 undo.callback(txn.abort)  # or `close` would wait for it for ever
-                left = room(measure(self._env, txn, self._tables.values()))
+                left = budget(measure(self._env, txn, self._tables.values()))
                 undo.pop_all()
             return LmdbWrite(self, txn, self._tables, left)
 
@@ -145,7 +145,7 @@ class Database:
         with storage_errors("syncing"):
             self._env.sync(True)
 
-    def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None:
+    def btree(self, read: LmdbRead, table: str, head_bytes: int) -> BTreeReader | None:
         """Return a direct B-tree reader that truncates large values, or None if the file format is unsupported."""
         if not self._has_known_format:
             return None
@@ -153,9 +153,9 @@ class Database:
             read.check_open()
             row = read.txn.get(table.encode())
         assert row is not None
-        return Heads(row, partial(self._read_file, read), self._page_bytes, head_bytes)
+        return BTreeReader(row, partial(self._read_file, read), self._page_bytes, head_bytes)
 
-    def add_up(self, read: LmdbRead, leaves: list[int]) -> int | None:
+    def sum_keys(self, read: LmdbRead, leaves: list[int]) -> int | None:
         """Return the total key count of the given leaf pages, or None if the data file cannot be mapped again."""
         try:
             with self.lock:
@@ -163,7 +163,7 @@ class Database:
                 sizes = self._leaf_sizes
                 if sizes is None or max(leaves) * self._page_bytes >= sizes.file_bytes:
                     sizes = self._leaf_sizes = LeafSizes(self._file, self._page_bytes)
-            return sizes.add_up(leaves)
+            return sizes.sum_keys(leaves)
         except OSError:
             return None
         finally:
@@ -181,7 +181,7 @@ class Database:
 
     # ---------------------------------------------------------------- the map
 
-    def renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool:
+    def was_renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool:
         """Return whether a failed read can be retried because a map resize replaced its LMDB transaction.
 
         `failed` is the transaction in which the call on `read` failed.
@@ -236,7 +236,7 @@ class Database:
         self._map_fixed = self._map_fixed or not can_map(self._next_map_bytes)
         return not self._map_fixed
 
-    def begin_larger(self) -> Transaction[bytes]:
+    def grow_and_begin(self) -> Transaction[bytes]:
         """Enlarge the map and begin a write transaction, after the previous one failed because the map was full."""
         with self.lock:
             self._remap(self._next_map_bytes)

@@ -26,7 +26,7 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 __all__ = [
     "DATA_NAME",
     "LOCK_NAME",
-    "fill_up_file",
+    "extend_short_file",
     "open_environment",
     "storage_errors",
     "to_storage_error",
@@ -36,7 +36,7 @@ DATA_NAME: Final = "data.mdb"
 LOCK_NAME: Final = "lock.mdb"
 
 _LIB_VERSIONS: Final = {"0.9": 0, "1.0": 1}
-_DAMAGED: Final = (
+_CORRUPTION_ERRORS: Final = (
     lmdb.InvalidError,
     lmdb.VersionMismatchError,
     lmdb.CorruptedError,
@@ -82,7 +82,7 @@ def open_environment(folder: Path, settings: LmdbSettings, *, readonly: bool = F
         map_size //= 2
 
 
-def fill_up_file(env: lmdb.Environment, folder: Path) -> None:
+def extend_short_file(env: lmdb.Environment, folder: Path) -> None:
     """Extend a truncated data file, so that reading a missing page raises an error instead of SIGBUS.
 
     A short file alone proves no corruption: LMDB need not write pages that are free.
@@ -119,7 +119,7 @@ def to_storage_error(error: lmdb.Error, operation: str) -> StorageError:
         return StorageFull(f"lmdb: {operation}: the file system is full; free space on it")
     if isinstance(error, lmdb.ReadersFullError):
         return StorageError(f"lmdb: {operation}: too many concurrent readers; raise [storage.lmdb] max_readers")
-    if isinstance(error, _DAMAGED):
+    if isinstance(error, _CORRUPTION_ERRORS):
         return StorageDamaged(
             f"lmdb: {operation}: the file is damaged, or was written by another LMDB version than"
             f" [storage.lmdb] engine expects: {error}"

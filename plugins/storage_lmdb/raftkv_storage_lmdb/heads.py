@@ -20,7 +20,7 @@ from typing import Final
 
 from raftkv_core.errors import StorageDamaged
 
-__all__ = ["IS_SUPPORTED", "Head", "Heads", "LeafSizes"]
+__all__ = ["IS_SUPPORTED", "BTreeReader", "LeafSizes", "TruncatedValue"]
 
 IS_SUPPORTED: Final = sys.maxsize > 1 << 32
 
@@ -46,13 +46,13 @@ _DEPTH_MAX: Final = 32
 """Maximum tree depth, as in LMDB's cursors."""
 
 _Rows = Iterator[tuple[bytes, bytes]]
-_AddUp = Callable[[list[int]], int | None]
+_SumKeys = Callable[[list[int]], int | None]
 
 
-class Head(bytes):
-    """The first bytes of a truncated value; `whole_bytes` is the full length."""
+class TruncatedValue(bytes):
+    """The first bytes of a truncated value; `full_bytes` is the full length."""
 
-    whole_bytes: int
+    full_bytes: int
 
 
 class LeafSizes:
@@ -70,7 +70,7 @@ class LeafSizes:
         self._flags, self._nodes_at = view.cast("H")[5 :: page_bytes // 2], view.cast("H")[7 :: page_bytes // 2]
         self._page_bytes = page_bytes
 
-    def add_up(self, numbers: list[int]) -> int:
+    def sum_keys(self, numbers: list[int]) -> int:
         """Return the total key count of the given leaf pages. Raises StorageDamaged if a page header is invalid."""
         pick = itemgetter(*numbers, numbers[0])  # with a single number, it would return no tuple
         with suppress(IndexError):
@@ -81,10 +81,10 @@ class LeafSizes:
                 is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
                 if is_in_page and all(map(le, ends, pick(self._nodes_at))):
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
-        raise _damaged(f"a leaf near page {numbers[0]} is implausible")
+        raise _corruption_error(f"a leaf near page {numbers[0]} is implausible")
 
 
-class Heads:
+class BTreeReader:
     """Walks one table's B-tree directly in the data file, reading only the start of large values.
 
     `table` is the table's row in LMDB's unnamed database; `read(size, offset)` reads the file.
@@ -110,27 +110,27 @@ class Heads:
                     if flags & _OVERFLOW_FLAG:
                         (number,) = _PAGE_NUMBER.unpack_from(page, at)
                         first = self._page(number, _PAGE.size + min(size, self._head_bytes))
-                        head = Head(first[_PAGE.size :])
-                        head.whole_bytes = size
+                        head = TruncatedValue(first[_PAGE.size :])
+                        head.full_bytes = size
                         yield page[key_at:at], head
                     else:
                         yield page[key_at:at], page[at : at + size]
         except struct.error as error:
-            raise _damaged(error) from error
+            raise _corruption_error(error) from error
 
-    def count(self, start: bytes, end: bytes, add_up: _AddUp) -> Iterator[int]:
+    def count(self, start: bytes, end: bytes, sum_keys: _SumKeys) -> Iterator[int]:
         """Yield partial key counts that sum to the number of keys in [start, end).
 
-        `add_up` works like `LeafSizes.add_up`; if it returns None, each leaf is read from the file.
+        `sum_keys` works like `LeafSizes.sum_keys`; if it returns None, each leaf is read from the file.
         """
         try:
             if self._root != _NO_PAGE and start < end:
-                yield from self._count(self._root, self._depth, start, end, add_up)
+                yield from self._count(self._root, self._depth, start, end, sum_keys)
         except struct.error as error:
-            raise _damaged(error) from error
+            raise _corruption_error(error) from error
 
     def _count(
-        self, number: int, depth: int, start: bytes | None, end: bytes | None, add_up: _AddUp
+        self, number: int, depth: int, start: bytes | None, end: bytes | None, sum_keys: _SumKeys
     ) -> Iterator[int]:
         """Yield partial key counts for the subtree at page `number`. A bound outside the subtree is None."""
         page, nodes = self._nodes(number, depth)
@@ -140,17 +140,17 @@ class Heads:
             yield len(nodes)
             return
         if not nodes:
-            raise _damaged(f"the branch at page {number} is implausible")
+            raise _corruption_error(f"the branch at page {number} is implausible")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
         if start is not None:
-            yield from self._count(children.pop(0), depth - 1, start, None if children else end, add_up)
+            yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
         if end is not None and children:
-            yield from self._count(children.pop(), depth - 1, None, end, add_up)
-        if depth == 2 and children and (keys := add_up(children)) is not None:
+            yield from self._count(children.pop(), depth - 1, None, end, sum_keys)
+        if depth == 2 and children and (keys := sum_keys(children)) is not None:
             yield keys
             return
         for child in children:
-            yield from self._count(child, depth - 1, None, None, add_up)
+            yield from self._count(child, depth - 1, None, None, sum_keys)
 
     def _leaves(
         self, number: int, depth: int, bound: bytes | None, reverse: bool
@@ -179,13 +179,13 @@ class Heads:
         _number, flags, end, nodes_at = _PAGE.unpack_from(page)
         is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == 1 else _BRANCH)
         if not (is_expected and _ONE_KEY_END <= end <= nodes_at):
-            raise _damaged(f"page {number} is implausible")
+            raise _corruption_error(f"page {number} is implausible")
         return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
     def _page(self, number: int, size: int) -> bytes:
         page = self._read(size, number * self._page_bytes) if number < _PAGES_MAX else b""
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
-            raise _damaged(f"page {number} is another")
+            raise _corruption_error(f"page {number} is another")
         return page
 
 
@@ -200,5 +200,5 @@ def _bisect_nodes(page: bytes, nodes: tuple[int, ...], bound: bytes, depth: int)
     return bisect_right(nodes, bound, 1, key=key_of)  # the key of a branch's first node means nothing
 
 
-def _damaged(why: object) -> StorageDamaged:
+def _corruption_error(why: object) -> StorageDamaged:
     return StorageDamaged(f"lmdb: reading: the file is damaged: {why}; replace this node")

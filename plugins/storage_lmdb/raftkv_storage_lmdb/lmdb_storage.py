@@ -39,7 +39,7 @@ from raftkv_storage_lmdb.space import (
     HEADROOM_BYTES,
     Pages,
     Reserve,
-    Room,
+    WriteBudget,
 )
 
 __all__ = ["LmdbReader", "LmdbStorage"]
@@ -151,11 +151,11 @@ class LmdbStorage(Storage):
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
-    def _write_budget(self, pages: Pages) -> Room:
+    def _write_budget(self, pages: Pages) -> WriteBudget:
         free = pages.free_bytes + self._growth_bytes(pages)
         keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
         put_bytes = free - self._reserve.size_bytes if keeps_reserve else None
-        return pages.room(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
+        return pages.budget(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
 
     # ---------------------------------------------------------------- lifecycle
 

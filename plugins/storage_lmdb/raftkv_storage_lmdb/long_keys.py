@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftkv_storage_lmdb.heads import Heads
-from raftkv_storage_lmdb.pieces import NOTE_BYTES, whole
+from raftkv_storage_lmdb.heads import BTreeReader
+from raftkv_storage_lmdb.pieces import POINTER_BYTES, reassemble
 
 if TYPE_CHECKING:
     from lmdb import Cursor, Transaction, _Database
@@ -25,7 +25,7 @@ __all__ = ["BRANCH_BYTES", "has_long_keys", "prune", "split", "walk"]
 
 BRANCH_BYTES: Final = 511
 """The longest key that every version of LMDB accepts. Exactly the stored keys of this length are branches."""
-_HEADS: Final = b"\x01"
+_TRIE_PREFIX: Final = b"\x01"
 """Prefix of the long-key rows in LMDB's unnamed table. No chunk key or table name starts with it."""
 _ABOVE_ALL_KEYS: Final = b"\xff" * (BRANCH_BYTES + 1)
 
@@ -41,13 +41,13 @@ def split(table: str, key: bytes) -> tuple[list[_Row], bytes]:
     above = table.encode() + b"\0"
     while len(key) >= BRANCH_BYTES:
         branch = key[:BRANCH_BYTES]
-        head = _HEADS + blake2b(above + branch, digest_size=NOTE_BYTES - len(_HEADS)).digest()
+        head = _TRIE_PREFIX + blake2b(above + branch, digest_size=POINTER_BYTES - len(_TRIE_PREFIX)).digest()
         branches.append((branch, head))
         above, key = b"", head + key[BRANCH_BYTES:]
     return branches, key
 
 
-def has_long_keys(txn: Transaction[bytes], head: bytes = _HEADS) -> bool:
+def has_long_keys(txn: Transaction[bytes], head: bytes = _TRIE_PREFIX) -> bool:
     """Return whether any long key is stored under the trie node `head`; by default, in any table."""
     with txn.cursor() as cursor:
         return cursor.set_range(head) and cursor.key().startswith(head)
@@ -68,22 +68,26 @@ def walk(
     end: bytes | None,
     reverse: bool,
     *,
-    heads: Heads | None = None,
+    btree: BTreeReader | None = None,
 ) -> Iterator[_Row]:
     """Iterate over the rows in [start, end), reassembling long keys and chunked values.
 
-    With `heads`, that reader replaces the cursor, and large values are truncated.
+    With `btree`, that reader replaces the cursor, and large values are truncated.
     """
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
-        for row in heads.rows(stop if reverse else first, reverse) if heads else _steps(cursor, first, stop, reverse):
+        for row in (
+            btree.rows(stop if reverse else first, reverse)
+            if btree
+            else _iterate_cursor(cursor, first, stop, reverse)
+        ):
             if not first <= row[0] < stop:
                 return
-            if len(row[1]) != NOTE_BYTES:
+            if len(row[1]) != POINTER_BYTES:
                 yield row
             elif len(row[0]) < BRANCH_BYTES:
-                yield row[0], whole(txn, row[1])
+                yield row[0], reassemble(txn, row[1])
             else:
                 branch, head = row
                 low = start[BRANCH_BYTES:] if branch == first else b""
@@ -91,16 +95,16 @@ def walk(
                 above_head = head.rstrip(b"\xff")
                 above_head = above_head[:-1] + bytes((above_head[-1] + 1,))
                 for key, value in walk(txn, None, head + low, above_head if high is None else head + high, reverse):
-                    yield branch + key[NOTE_BYTES:], value
+                    yield branch + key[POINTER_BYTES:], value
 
 
-def _steps(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
+def _iterate_cursor(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
     """Position the cursor and iterate forward from `start`, or backward from `end`, ignoring the other bound."""
     if not reverse:
         return cursor.iternext() if cursor.set_range(start) else iter(())
-    there = cursor.set_range(end[:BRANCH_BYTES])
-    if not there:
-        there = cursor.last()
+    is_found = cursor.set_range(end[:BRANCH_BYTES])
+    if not is_found:
+        is_found = cursor.last()
     elif cursor.key() >= end:  # otherwise it is the branch that `end` is in
-        there = cursor.prev()
-    return cursor.iterprev() if there else iter(())
+        is_found = cursor.prev()
+    return cursor.iterprev() if is_found else iter(())

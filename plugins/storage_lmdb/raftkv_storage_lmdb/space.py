@@ -26,7 +26,7 @@ from raftkv_core.system import allocate, allocated_bytes, open_file
 if TYPE_CHECKING:
     from lmdb import _Database
 
-__all__ = ["HEADROOM_BYTES", "Pages", "Reserve", "Room", "measure"]
+__all__ = ["HEADROOM_BYTES", "Pages", "Reserve", "WriteBudget", "measure"]
 
 HEADROOM_BYTES: Final = 256 << 20
 """If the file system has less free space, long rows use free pages of the file instead of letting it grow: the file
@@ -37,14 +37,14 @@ _PAGE_NUMBER_BYTES: Final = 8
 
 
 @dataclass(slots=True)
-class Room:
+class WriteBudget:
     """The space budget of a write transaction, reduced by each write."""
 
     put_bytes: int | None
     """Bytes that puts may use; None: no limit."""
     growth_bytes: int
     """Bytes that long rows may use in adjacent pages."""
-    piece_bytes: int
+    chunk_bytes: int
     """Size of the longest row that fits into a single page."""
 
 
@@ -72,13 +72,15 @@ class Pages(NamedTuple):
     def free_bytes(self) -> int:
         return self.free * self.size_bytes
 
-    def room(self, put_bytes: int | None, growth_bytes: int) -> Room:
+    def budget(self, put_bytes: int | None, growth_bytes: int) -> WriteBudget:
         """Calculate the space budget of a write transaction.
 
         `growth_bytes` is how far the data file can grow. Part of that is held back for LMDB's list of the pages that
         a commit frees. This list needs adjacent pages too, and in the worst case names every page.
         """
-        return Room(put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES)
+        return WriteBudget(
+            put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES
+        )
 
 
 def measure(env: lmdb.Environment, txn: lmdb.Transaction[Any], tables: Iterable[_Database]) -> Pages:

@@ -22,11 +22,11 @@ from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.system import IS_LINUX
 from raftkv_storage_lmdb.environment import to_storage_error
-from raftkv_storage_lmdb.heads import Head, Heads
+from raftkv_storage_lmdb.heads import BTreeReader, TruncatedValue
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
-from raftkv_storage_lmdb.pieces import NOTE_BYTES, cut, has_pieces, is_note, pieces, whole
+from raftkv_storage_lmdb.pieces import POINTER_BYTES, has_chunks, is_pointer, read_chunks, reassemble, split_value
 from raftkv_storage_lmdb.read_ahead import LARGE_VALUE_BYTES, LONG_SCAN_ROWS, ReadAhead
-from raftkv_storage_lmdb.space import Room
+from raftkv_storage_lmdb.space import WriteBudget
 
 if TYPE_CHECKING:
     from lmdb import Transaction, _Database
@@ -51,17 +51,17 @@ class Owner(Protocol):
     reads: set[LmdbRead]
     read_ahead: ReadAhead
 
-    def heads(self, read: LmdbRead, table: str, head_bytes: int) -> Heads | None: ...
+    def btree(self, read: LmdbRead, table: str, head_bytes: int) -> BTreeReader | None: ...
 
-    def add_up(self, read: LmdbRead, leaves: list[int]) -> int | None: ...
+    def sum_keys(self, read: LmdbRead, leaves: list[int]) -> int | None: ...
 
     def end_write(self) -> None: ...
 
     def can_grow(self) -> bool: ...
 
-    def begin_larger(self) -> Transaction[bytes]: ...
+    def grow_and_begin(self) -> Transaction[bytes]: ...
 
-    def renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool: ...
+    def was_renewed(self, read: LmdbRead, failed: Transaction[bytes]) -> bool: ...
 
     def commit_failure(self, error: lmdb.Error) -> StorageError: ...
 
@@ -113,9 +113,9 @@ class LmdbRead(_BaseTransaction):
                 return None
             if (size := len(value)) > LARGE_VALUE_BYTES:  # too late for this one, but more are likely to follow
                 self._owner.read_ahead.begin()
-            return value if size != NOTE_BYTES else whole(txn, value)
+            return value if size != POINTER_BYTES else reassemble(txn, value)
         except lmdb.Error as error:
-            self._check(txn, error)
+            self._raise_unless_renewed(txn, error)
             return self.get(table, key)
 
     def get_many(self, table: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
@@ -125,9 +125,9 @@ class LmdbRead(_BaseTransaction):
         try:
             with txn.cursor(self._tables[table]) as cursor:
                 rows = cursor.getmulti(keys)
-            return {key: value if len(value) != NOTE_BYTES else whole(txn, value) for key, value in rows}
+            return {key: value if len(value) != POINTER_BYTES else reassemble(txn, value) for key, value in rows}
         except lmdb.Error as error:
-            self._check(txn, error)
+            self._raise_unless_renewed(txn, error)
             return self.get_many(table, keys)
 
     def scan_keys(self, table: str, start: bytes, end: bytes, limit: int) -> list[bytes]:
@@ -141,7 +141,7 @@ class LmdbRead(_BaseTransaction):
             del keys[bisect_left(keys, end) :]  # quicker than comparing each key
             has_branch = has_long_keys(txn) and BRANCH_BYTES in map(len, keys)
         except lmdb.Error as error:
-            self._check(txn, error)
+            self._raise_unless_renewed(txn, error)
             return self.scan_keys(table, start, end, limit)
         return super().scan_keys(table, start, end, limit) if has_branch else keys
 
@@ -153,23 +153,23 @@ class LmdbRead(_BaseTransaction):
         """
         if len(keys := self.scan_keys(table, start, end, LONG_SCAN_ROWS)) < LONG_SCAN_ROWS:
             return iter([len(keys)])
-        heads = self._owner.heads(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
-        if heads is None:
+        btree = self._owner.btree(self, table, 0) if IS_LINUX and not self._has_long_keys() else None
+        if btree is None:
             return super().count_keys(table, start, end)
-        return heads.count(start, end, partial(self._owner.add_up, self))
+        return btree.count(start, end, partial(self._owner.sum_keys, self))
 
     def _has_long_keys(self) -> bool:
         txn = self.txn
         try:
             return has_long_keys(txn)
         except lmdb.Error as error:
-            self._check(txn, error)
+            self._raise_unless_renewed(txn, error)
             return self._has_long_keys()
 
     def scan_heads(self, table: str, start: bytes, end: bytes, head_bytes: int, *, reverse: bool = False) -> _Rows:
         """Scan a range without loading large values in full.
 
-        Uses the cursor up to the first large value, because for small rows it is twice as fast as `Heads`.
+        Uses the cursor up to the first large value, because for small rows it is twice as fast as `BTreeReader`.
         """
         db = self._tables[table]
         for row in self._scan(db, start, end, reverse):
@@ -177,35 +177,35 @@ class LmdbRead(_BaseTransaction):
             if len(row[1]) > _UNREAD_BYTES_MIN:
                 start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
                 # so that no truncated value looks like a chunk pointer
-                heads = self._owner.heads(self, table, max(head_bytes, NOTE_BYTES + 1))
-                yield from self._scan(db, start, end, reverse, heads)
+                btree = self._owner.btree(self, table, max(head_bytes, POINTER_BYTES + 1))
+                yield from self._scan(db, start, end, reverse, btree)
                 return
 
     def scan_sizes(self, table: str, start: bytes, end: bytes, head: int, /) -> Iterator[tuple[bytes, bytes, int]]:
         rows = self.scan_heads(table, start, end, head)
-        return ((key, row, row.whole_bytes if type(row) is Head else len(row)) for key, row in rows)
+        return ((key, row, row.full_bytes if type(row) is TruncatedValue else len(row)) for key, row in rows)
 
     def _scan(
-        self, db: _Database, start: bytes, end: bytes | None, reverse: bool, heads: Heads | None = None
+        self, db: _Database, start: bytes, end: bytes | None, reverse: bool, btree: BTreeReader | None = None
     ) -> _Rows:
         row = None
         while True:
             txn = self.txn
             try:
-                rows = walk(txn, db, start, end, reverse, heads=heads)
+                rows = walk(txn, db, start, end, reverse, btree=btree)
                 for row in islice(rows, LONG_SCAN_ROWS):
                     if len(row[1]) > LARGE_VALUE_BYTES:
                         self._owner.read_ahead.begin()
                     yield row
                 for row in rows:
-                    if heads is None:
+                    if btree is None:
                         self._owner.read_ahead.begin()
                     yield row
                     for row in islice(rows, LONG_SCAN_ROWS):  # noqa: PLW2901 - the last one is needed below
                         yield row
                 return
             except lmdb.Error as error:
-                self._check(txn, error)
+                self._raise_unless_renewed(txn, error)
             if row is not None:  # continue after the last row
                 start, end = (start, row[0]) if reverse else (row[0] + b"\x00", end)
 
@@ -221,9 +221,9 @@ class LmdbRead(_BaseTransaction):
         if self.ended:
             raise StorageError(f"lmdb: this read transaction {self.ended}; begin a new one")
 
-    def _check(self, txn: Transaction[bytes], error: lmdb.Error) -> None:
+    def _raise_unless_renewed(self, txn: Transaction[bytes], error: lmdb.Error) -> None:
         """Raise `error` as a StorageError, unless a map resize renewed the transaction for a retry."""
-        if not self._owner.renewed(self, txn):
+        if not self._owner.was_renewed(self, txn):
             self.check_open()
             raise to_storage_error(error, "reading") from error
 
@@ -235,18 +235,18 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     all its writes are repeated in a larger map.
     """
 
-    def __init__(self, owner: Owner, txn: Transaction[bytes], tables: Tables, room: Room) -> None:
+    def __init__(self, owner: Owner, txn: Transaction[bytes], tables: Tables, budget: WriteBudget) -> None:
         self._owner = owner
         self._txn: Transaction[bytes] | None = txn
         self._tables = tables
-        self._room = room
+        self._budget = budget
         self._broken: StorageError | None = None
         self._written: list[Callable[[], Any]] = []
         self._chunked_rows = 0
         """The number of values that this transaction has split into chunks."""
-        self._has_chunks = has_pieces(txn)
+        self._has_chunks = has_chunks(txn)
 
-    def _live(self) -> Transaction[bytes]:
+    def _require_txn(self) -> Transaction[bytes]:
         """Return the underlying LMDB transaction. Raises StorageError after commit or close."""
         if self._txn is None:
             raise StorageError("lmdb: this write transaction has ended; begin a new one")
@@ -255,17 +255,17 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     def get(self, table: str, key: bytes) -> bytes | None:
         db = self._tables[table]
         try:
-            txn = self._live()
+            txn = self._require_txn()
             value = txn.get(key, None, db) if len(key) < BRANCH_BYTES else txn.get(split(table, key)[1])
-            return value if value is None else whole(txn, value)
+            return value if value is None else reassemble(txn, value)
         except lmdb.Error as error:
             raise to_storage_error(error, "reading") from error
 
     def _scan(self, db: _Database, start: bytes, end: bytes | None, reverse: bool) -> _Rows:
         try:
-            yield from walk(self._live(), db, start, end, reverse)
+            yield from walk(self._require_txn(), db, start, end, reverse)
         except lmdb.Error as error:
-            self._live()  # raises if the transaction is closed
+            self._require_txn()  # raises if the transaction is closed
             raise to_storage_error(error, "reading") from error
 
     def put(self, table: str, key: bytes, value: bytes) -> None:
@@ -276,7 +276,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         rows = [*rows]
         if set(map(type, rows)) - {tuple}:  # LMDB only accepts tuples
             rows = [(key, value) for key, value in rows]
-        longest_key, sizes = self._admit(table, rows)
+        longest_key, sizes = self._check_limits(table, rows)
         try:
             if longest_key >= BRANCH_BYTES:
                 self._put_long(table, [row for row in rows if len(row[0]) >= BRANCH_BYTES])
@@ -292,7 +292,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                 return self._delete_long(table, key)
             if self._has_chunks:
                 self._delete_chunks(db, [key])
-            return bool(self._write(lambda: self._live().delete(key, b"", db)))
+            return bool(self._write(lambda: self._require_txn().delete(key, b"", db)))
         except lmdb.Error as error:
             raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
@@ -312,12 +312,12 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             raise self._mark_failed(to_storage_error(error, f"deleting from table {table}")) from error
 
     def commit(self) -> None:
-        self._live()
+        self._require_txn()
         if self._broken is not None:
             self.close()
             raise StorageError(f"lmdb: not committed, because an earlier write failed: {self._broken}")
         try:
-            self._write(lambda: self._live().commit())
+            self._write(lambda: self._require_txn().commit())
         except lmdb.Error as error:
             raise self._owner.commit_failure(error) from error
         finally:
@@ -333,14 +333,14 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
 
     def _put(self, db: _Database | None, rows: list[tuple[bytes, bytes]], *, overwrite: bool = True) -> None:
         def put() -> None:
-            with self._live().cursor(db) as cursor:
+            with self._require_txn().cursor(db) as cursor:
                 cursor.putmulti(rows, overwrite=overwrite)
 
         self._write(put)
 
     def _delete(self, db: _Database | None, keys: list[bytes]) -> None:
         def delete() -> None:
-            txn = self._live()
+            txn = self._require_txn()
             for key in keys:
                 txn.delete(key, b"", db)
 
@@ -358,7 +358,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
                     raise
                 error.__traceback__ = None
             self._abort()
-            self._txn, to_do = self._owner.begin_larger(), self._written
+            self._txn, to_do = self._owner.grow_and_begin(), self._written
 
     def _abort(self) -> None:
         """Abort the LMDB transaction. py-lmdb's `abort` waits until no thread reads, which may never happen.
@@ -366,7 +366,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         A transaction without references ends at once, so this method drops its reference, and calls `abort` only if a
         cursor or a traceback still holds another.
         """
-        txn, self._txn = weakref.ref(self._live()), None
+        txn, self._txn = weakref.ref(self._require_txn()), None
         if (held := txn()) is not None:
             held.abort()
 
@@ -389,9 +389,9 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         branches, leaf = split(table, key)
         if self._has_chunks:
             self._delete_chunks(None, [leaf])
-        if not self._write(lambda: self._live().delete(leaf)):
+        if not self._write(lambda: self._require_txn().delete(leaf)):
             return False
-        self._write(lambda: prune(self._live(), self._tables[table], branches))
+        self._write(lambda: prune(self._require_txn(), self._tables[table], branches))
         return True
 
     # ---------------------------------------------------------------- chunked values
@@ -400,7 +400,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         """Write rows, deleting the chunks of any values they replace. `sizes` has the size of each value."""
         if self._has_chunks:
             self._delete_chunks(db, [key for key, _value in rows])
-        if NOTE_BYTES in sizes or max(sizes, default=0) > self._room.piece_bytes:
+        if POINTER_BYTES in sizes or max(sizes, default=0) > self._budget.chunk_bytes:
             rows = self._split_long_rows(rows)
         self._put(db, rows)
 
@@ -408,29 +408,29 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
         """Chunk the large values for which the file cannot grow, and return the rows with pointers in their place."""
         fitting = []
         for key, value in dict(rows).items():
-            fits = len(value) <= self._room.piece_bytes
+            fits = len(value) <= self._budget.chunk_bytes
             if not fits:
-                self._room.growth_bytes -= len(value) + self._room.piece_bytes
-                fits = self._room.growth_bytes >= 0
-            fitting.append((key, value if fits and not is_note(value) else self._put_chunks(value)))
+                self._budget.growth_bytes -= len(value) + self._budget.chunk_bytes
+                fits = self._budget.growth_bytes >= 0
+            fitting.append((key, value if fits and not is_pointer(value) else self._put_chunks(value)))
         return fitting
 
     def _put_chunks(self, value: bytes) -> bytes:
-        note, rows = cut(value, self._live().id(), self._chunked_rows, self._room.piece_bytes)
+        pointer, rows = split_value(value, self._require_txn().id(), self._chunked_rows, self._budget.chunk_bytes)
         self._chunked_rows += 1
         self._has_chunks = True
         self._put(None, rows)
-        return note
+        return pointer
 
     def _delete_chunks(self, db: _Database | None, keys: list[bytes]) -> None:
         for key in keys:
-            value = self._live().get(key, None, db)
-            if value is not None and is_note(value):
-                self._delete(None, [piece for piece, _value in pieces(self._live(), value)])
+            value = self._require_txn().get(key, None, db)
+            if value is not None and is_pointer(value):
+                self._delete(None, [chunk for chunk, _value in read_chunks(self._require_txn(), value)])
 
     # ---------------------------------------------------------------- admission
 
-    def _admit(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
+    def _check_limits(self, table: str, rows: list[tuple[bytes, bytes]]) -> tuple[int, list[int]]:
         """Refuse rows that exceed RaftKV's size limits, or would use the reserved space.
 
         Returns the size of the longest key, and the sizes of the values.
@@ -448,9 +448,9 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             raise self._mark_failed(
                 StorageError(f"lmdb: a row for table {table} is longer than {LARGE_ROW_BYTES_MAX} bytes")
             )
-        if self._room.put_bytes is not None:
-            self._room.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
-            if self._room.put_bytes < 0:
+        if self._budget.put_bytes is not None:
+            self._budget.put_bytes -= sum(key_sizes) + sum(value_sizes) + _ROW_COST_BYTES * len(rows)
+            if self._budget.put_bytes < 0:
                 raise self._mark_failed(
                     StorageFull(
                         "lmdb: only the reserve is left; delete rows, free space on the file system, or raise"

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from raftkv_storage_lmdb import long_keys
-from raftkv_storage_lmdb.pieces import has_pieces
+from raftkv_storage_lmdb.pieces import has_chunks
 
 from plugins.storage_lmdb.tests.conftest import Opens
 from raftkv_core.interfaces.storage import TABLES
@@ -25,7 +25,7 @@ def test_deleted_keys_leave_no_rows(opens: Opens, monkeypatch: pytest.MonkeyPatc
         fill(storage, rows)
         assert contents(storage) == rows
     with storage.read() as txn:
-        assert has_pieces(txn.txn)
+        assert has_chunks(txn.txn)
     with storage.write() as txn:
         txn.delete_many("kv", KEYS)
         txn.commit()
@@ -36,7 +36,7 @@ def test_deleted_keys_leave_no_rows(opens: Opens, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.parametrize("reverse", [False, True])
 def test_a_page_costs_the_same_among_thousands(opens: Opens, monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
     """It reads its own rows and their branches, not all keys that share a branch."""
-    stem, steps, read = b"k" * 1_200, long_keys._steps, []
+    stem, steps, read = b"k" * 1_200, long_keys._iterate_cursor, []
 
     def counted(*arguments: Any) -> Iterator[Any]:
         for row in steps(*arguments):
@@ -45,7 +45,7 @@ def test_a_page_costs_the_same_among_thousands(opens: Opens, monkeypatch: pytest
 
     storage = opens()
     fill(storage, {"kv": {stem + b"%04d" % number: b"" for number in range(2_000)}})
-    monkeypatch.setattr(long_keys, "_steps", counted)
+    monkeypatch.setattr(long_keys, "_iterate_cursor", counted)
     with storage.read() as txn:
         page = [key[-4:] for key, _row in txn.scan("kv", stem + b"0700", stem + b"1400", reverse=reverse, limit=2)]
     assert (page, len(read)) == ([b"1399", b"1398"] if reverse else [b"0700", b"0701"], 4)

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
-from raftkv_storage_lmdb.pieces import cut
+from raftkv_storage_lmdb.pieces import split_value
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_testing.storage import contents, fill
@@ -124,7 +124,7 @@ def test_long_rows_use_free_pages_that_lie_apart(opens: Opens) -> None:
 
 def test_a_row_that_looks_like_a_note_is_a_row(opens: Opens) -> None:
     """A stored row is never mistaken for the note of a split row, or the other way round."""
-    note, _pieces = cut(bytes(10_000), 5, 0, 4_000)
+    note, _pieces = split_value(bytes(10_000), 5, 0, 4_000)
     storage = opens()
     rows = {b"a": note, b"b": note[:-1], b"c": bytes(len(note))}
     fill(storage, {"kv": rows})

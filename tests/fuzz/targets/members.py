@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 from raftkv_consensus_pysyncobj.messages import Forward, Message
-from raftkv_consensus_pysyncobj.peer_connection import BROKEN, WireError
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
 
 from plugins.consensus_pysyncobj.tests.rig import entry
 from plugins.consensus_pysyncobj.tests.wire_rig import SECRET, Rig
@@ -43,7 +43,7 @@ async def _play(scene: int, data: bytes) -> str:
 
     if scene & 3 == 1:
         await node1.context.network.listen(rig.address, answer)
-        with suppress(*BROKEN, WireError):
+        with suppress(*CONNECTION_ERRORS, PeerError):
             (await node2.connect("node1", rig.address, "messages")).close()
     else:
         await node1.listen()

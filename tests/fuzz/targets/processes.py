@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from raftkv_consensus_sidecar_grpc.boundary import Boundary
+from raftkv_consensus_sidecar_grpc.boundary import FsmService
 from raftkv_consensus_sidecar_grpc.frames import CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 
@@ -94,10 +94,12 @@ def _no_socket() -> Any:
 
 
 async def _sidecar(manner: int, data: bytes) -> str:
-    boundary = SimpleNamespace(machine=object(), _do=lambda _machine, _work: asyncio.sleep(0, pb.NodeState()))
-    wire = FrameSocket(lambda kind, message: Boundary.answer(boundary, kind, message))
+    boundary = SimpleNamespace(
+        machine=object(), _run_handler=lambda _machine, _work: asyncio.sleep(0, pb.NodeState())
+    )
+    wire = FrameSocket(lambda kind, message: FsmService.handle_frame(boundary, kind, message))
     peer = Peer(wire)
-    answers = asyncio.gather(wire.ask(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(), 1), return_exceptions=True)
+    answers = asyncio.gather(wire.call(pb.FRAME_READ_INDEX, pb.ReadIndexRequest(), 1), return_exceptions=True)
     await asyncio.sleep(0)
     await peer.play(manner, data)
     return "sidecar answered" if _count_answers(await answers, CallFailed) else "sidecar failed"
