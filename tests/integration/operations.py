@@ -55,8 +55,8 @@ class Operations:
             node.configure(nodes.addresses())
         one.start(wait=False)
         two.start(wait=False)
-        one.wait_for_output("a peer belongs to no cluster")
-        one.wait_for_output("no cluster is begun before every one of cluster.members answers")
+        one.wait_for_output("bootstrap check: peer is not in a cluster yet")
+        one.wait_for_output("waiting for all nodes in cluster.members to respond before bootstrapping")
         one.wait_for_output("if one was replaced or removed, correct cluster.members")
         three.start(wait=False)
         for node in (one, two, three):
@@ -305,7 +305,7 @@ class Operations:
 
         old = left[0]
         old.start(wait=False)
-        old.wait_for_output("this cluster's history is not")
+        old.wait_for_output("this cluster's epoch is not")
         gone.put("new", b"3")
         assert set(gone.members()) == {gone.node_id}
         assert old.stop() == 0, old.output()

@@ -250,7 +250,7 @@ def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
             node.start(wait=False)
         for node in (one, two):
             node.wait_ready()
-        late.wait_for_output("this cluster's history is not")
+        late.wait_for_output("this cluster's epoch is not")
         wait_for(lambda: late.ready_status() == 503, "it serves what it can alone")
         one.put("key", b"after")
         assert late.request("GET", "/v1/kv/key?level=stale").body == b"before"

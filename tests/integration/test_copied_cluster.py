@@ -69,7 +69,7 @@ def test_a_copy_of_the_last_release_stops_no_member(clusters: Clusters) -> None:
     start_all(two, three)
     copy.enter = copy_release
     copy.start(wait=False)
-    wait_for(lambda: "contradicts" in two.output() + three.output(), "a call of the copy", PATIENCE_S)
+    wait_for(lambda: "conflicts with" in two.output() + three.output(), "a call of the copy", PATIENCE_S)
     two.put("later", b"real")
     stop(two, three)
     start_all(one, two, three)

@@ -62,7 +62,7 @@ def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
     wait_for(lambda: observer.status()["role"] == "observer", "its role", PATIENCE_S)
     assert b"raftkv_node_member_reachable" not in observer.request("GET", "/metrics").body
     assert "last voter" in members(observer, "demote", "a").stderr
-    assert "not a member that could lead" in members(voter, "transfer", "b").stderr
+    assert "not a voting member" in members(voter, "transfer", "b").stderr
     assert "promote or remove b" in raftkv("seal", "--config", voter.config, "--yes").stderr
     observer.kill_all()
     voter.put("key", b"2")

@@ -249,7 +249,10 @@ def test_a_lost_volume_is_no_new_beginning_while_the_others_are_away(containers:
     assert containers.run("secret").returncode == 0
     containers.start("node1")
     node = containers.nodes["node1"]
-    wait_for(lambda: "no cluster is begun before every one of cluster.members answers" in node.output(), "it says so")
+    wait_for(
+        lambda: "waiting for all nodes in cluster.members to respond before bootstrapping" in node.output(),
+        "it says so",
+    )
     assert node.process is not None
     assert node.process.poll() is None
     assert not containers.is_healthy("node1")

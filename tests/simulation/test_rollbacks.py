@@ -176,7 +176,7 @@ async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host
     await start(member)
     assert LOSS in failure(member)
     await forget_witness(member)
-    assert "cannot be forgotten" in failure(member)
+    assert "cannot be overridden" in failure(member)
 
 
 @on_three
@@ -338,7 +338,7 @@ async def test_a_copy_does_not_stand_in_for_its_original(leader: Host, member: H
     clone = clone_of(member, advertises_itself=True)
     await start(leader, other, clone)
     assert leader_at(clone) is None
-    assert "stop it if it is a copy" in clone.parts.engine.status().reason
+    assert "stop it if it is a clone" in clone.parts.engine.status().reason
 
 
 @on_three

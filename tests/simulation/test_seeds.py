@@ -160,7 +160,7 @@ def test_a_second_snapshot_frees_the_log_that_was_kept_for_the_first() -> None:
 def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its node ends by itself, as a real one does."""
     monkeypatch.delattr(PySyncObjConsensus, "_advance")
-    assert "the engine failed" in run_seed(0).complaint
+    assert "the consensus engine failed" in run_seed(0).complaint
 
 
 @pytest.mark.long

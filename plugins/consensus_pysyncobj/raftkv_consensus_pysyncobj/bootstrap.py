@@ -80,9 +80,11 @@ class BootstrapCheck:
         if not waiting:
             await clock.sleep(LISTEN_S)
             if peer := engine.peers.handshaker.contacted_by:
-                raise IdentityMismatch(f"cannot bootstrap: {peer} calls this node, and {lost_disk_message(me)}")
+                raise IdentityMismatch(
+                    f"cannot bootstrap: {peer} already knows this node, and {lost_disk_message(me)}"
+                )
             return True
-        log.info("told to begin a cluster: the others are asked whether they belong to one", peers=list(waiting))
+        log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))
         log_at = clock.monotonic() + LOG_INTERVAL_S
         while waiting:
             for node_id in list(waiting):
@@ -93,14 +95,17 @@ class BootstrapCheck:
                     continue
                 del waiting[node_id]
                 if not self._allows_bootstrap(node_id, status):
-                    log.info("this cluster was begun by another member, which is waited for", peer=node_id)
+                    log.info(
+                        "another member has already bootstrapped this cluster; waiting for it to connect",
+                        peer=node_id,
+                    )
                     return False
-                log.info("a peer belongs to no cluster", peer=node_id, still_asked=list(waiting))
+                log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(waiting))
             if waiting:
                 if clock.monotonic() >= log_at:
                     log_at = clock.monotonic() + LOG_INTERVAL_S
                     log.info(
-                        "no cluster is begun before every one of cluster.members answers",
+                        "waiting for all nodes in cluster.members to respond before bootstrapping",
                         waiting_for=waiting,
                         remedy=_REMEDY,
                     )
@@ -115,7 +120,7 @@ class BootstrapCheck:
                 await peers.with_timeout(connection.receive_bytes(STATUS_BYTES_MAX), HANDSHAKE_TIMEOUT_S)
             )
         except UNDECODABLE as error:
-            raise PeerError(f"{node_id} does not say whether it belongs to a cluster: {error}") from error
+            raise PeerError(f"{node_id} sent an invalid response to the bootstrap check: {error}") from error
         finally:
             connection.close()
 
@@ -131,8 +136,8 @@ class BootstrapCheck:
             if status.members and status.members != self._initial_members:
                 raise IdentityMismatch(
                     f"{node_id} is set to bootstrap with different members than this node: there "
-                    f"{_format_members(status.members)}, here {_format_members(self._initial_members)}; give every node "
-                    "the same cluster.members"
+                    f"{_format_members(status.members)}, here {_format_members(self._initial_members)}; give every "
+                    "node the same cluster.members"
                 )
             if node_id in status.directories:
                 self.directories[node_id] = status.directories[node_id]
@@ -140,7 +145,7 @@ class BootstrapCheck:
         if me in status.members and status.directories.get(me, mine) == mine:
             return False
         if me in status.members:
-            raise IdentityMismatch(f"cannot bootstrap: at {node_id}, {lost_disk_message(me)}")
+            raise IdentityMismatch(f"cannot bootstrap: according to {node_id}, {lost_disk_message(me)}")
         raise IdentityMismatch(
             f"cannot bootstrap: {node_id} is already in a cluster, whose members are "
             f"{_format_members(status.members)}; to join it, set node.bootstrap = false, and node.join_addr "

@@ -212,7 +212,7 @@ class ConfChanger:
         if link.lost_disk:
             raise InvalidRequest(link.refusal, code="member_exists")
         if is_there:
-            raise Unavailable(f"{node_id} is a member already, but not reached: {link.refusal or 'no answer'}")
+            raise Unavailable(f"{node_id} is a member already, but is unreachable: {link.refusal or 'no answer'}")
         raise _address_error(node_id, link.address)
 
     async def _wait_until_settled(self, deadline: float) -> None:
@@ -228,7 +228,7 @@ class ConfChanger:
 
         await engine.until(lambda: not engine.leads_in(term) or is_committed(), deadline)
         if not engine.leads_in(term) or not is_committed():
-            raise Unavailable("an earlier change is not committed; retry")
+            raise Unavailable("an earlier membership change or log entry is not committed yet; retry")
 
     async def _commit(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
         """Append a membership change once the previous change is committed, and wait until it is applied."""
@@ -240,7 +240,9 @@ class ConfChanger:
             lambda: not engine.leads_in(term) or engine.machine.applied.index >= position.index, deadline
         )
         if engine.machine.applied.index < position.index:
-            raise OutcomeUnknown("the change was not confirmed in time; list the members to see if it was made")
+            raise OutcomeUnknown(
+                "the membership change was not confirmed in time; list the members to see if it was made"
+            )
 
     async def transfer(self, node_id: str | None, timeout_s: float) -> None:
         """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
@@ -251,7 +253,7 @@ class ConfChanger:
         if node_id is not None and node_id not in others:
             raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
         if not others:
-            raise InvalidRequest("there is no other member to lead", code="last_member")
+            raise InvalidRequest("cannot transfer leadership: there is no other voting member", code="last_member")
         deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
         if node_id is not None:
             await self._wait_for_successor(node_id, deadline)
@@ -322,20 +324,20 @@ class ConfChanger:
 
 
 def _busy_error() -> Unavailable:
-    return Unavailable("another change of the members is under way; retry when it is done")
+    return Unavailable("another membership change is in progress; retry when it is done")
 
 
 def _override_error(node_id: str, configured: str) -> InvalidRequest:
     return InvalidRequest(
-        f"the leader's cluster.members has {node_id} at {configured}, where the newcomer does not answer; give the "
-        "newcomer another id, or correct cluster.members on every node",
+        f"the leader's cluster.members has {node_id} at {configured}, where the new member is unreachable; give the "
+        "new member another id, or correct cluster.members on every node",
         code="member_exists",
     )
 
 
 def _address_error(node_id: str, address: str) -> InvalidRequest:
     return InvalidRequest(
-        f"{node_id} is a member already, at {address}; give the newcomer another id, or remove {node_id} first",
+        f"{node_id} is a member already, at {address}; give the new member another id, or remove {node_id} first",
         code="member_exists",
     )
 

@@ -81,8 +81,8 @@ class CloneDetector:
         if process == hello.process:
             return ""
         return (
-            f"{hello.node_id} cannot be called back at {addresses[0]}, where {hello.to} lists it; stop it if it is a "
-            f"copy. If the member runs at {hello.address}, set that in cluster.members of every node"
+            f"{hello.node_id} connected, but is unreachable at {addresses[0]}, where {hello.to} lists it; stop it "
+            f"if it is a clone. If the member runs at {hello.address}, set that in cluster.members of every node"
         )
 
     async def is_own_address(self, address: str) -> bool:

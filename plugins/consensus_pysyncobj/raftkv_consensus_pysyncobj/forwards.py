@@ -28,7 +28,7 @@ async def forward(engine: RaftNode, leader: str, entry: bytes, deadline: float) 
     if answer is None:
         return Position(0, term)
     if answer.refused:
-        raise Unavailable(f"{leader}: {answer.refused}; send it again")
+        raise Unavailable(f"{leader}: {answer.refused}; retry")
     return Position(answer.index, answer.term)
 
 

@@ -178,7 +178,7 @@ class Handshaker:
                 or welcome.refused
             )
             if refused:
-                raise PeerError(f"{node_id} and this node refused each other: {refused}")
+                raise PeerError(f"{node_id} and this node failed their log consistency check: {refused}")
         connection.process = welcome.introduction.process if welcome.introduction else b""
         return directory
 
@@ -200,7 +200,7 @@ class Handshaker:
                 yield Finding(
                     "other_node",
                     "warning",
-                    f"{node_id} runs, but knows {me} with another data directory",
+                    f"{node_id} is running, but expects {me} to have another data directory",
                     f"Keep all data. If {me} is on an old volume, give it its newest one. Otherwise {node_id} has "
                     f"missed that {me} was removed and added again: start all members, and let a third one lead",
                     "raftkv members transfer THIRD_ID",
@@ -230,13 +230,15 @@ class Handshaker:
         if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed))):
             refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
         elif hello.protocol != PROTOCOL:
-            refused = f"the protocol is {PROTOCOL}, yours {hello.protocol}: run one release on every node"
+            refused = (
+                f"peer protocol mismatch: expected {PROTOCOL}, got {hello.protocol}: run one release on every node"
+            )
         elif hello.cluster != me.cluster_name:
-            refused = f"this is cluster {me.cluster_name!r}"
+            refused = f"cluster mismatch: this is cluster {me.cluster_name!r}"
         elif hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
-            refused = f"this is cluster {me.cluster_id}"
+            refused = f"cluster mismatch: this is cluster {me.cluster_id}"
         elif hello.to != me.node_id:
-            refused = f"this is node {me.node_id}"
+            refused = f"node id mismatch: this is node {me.node_id}"
         elif hello.kind != "ask":
             refused = self._refusal_reason(hello)
             if not refused and self.check_clone:
@@ -250,7 +252,7 @@ class Handshaker:
         self.refusal = "" if refused == self.closed_reason else refused
         connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:
-            raise PeerError(f"{hello.node_id or 'somebody'} was refused: {refused}")
+            raise PeerError(f"{hello.node_id or 'a peer'} was refused: {refused}")
         return hello
 
     def _refusal_reason(self, hello: Hello) -> str:
@@ -260,7 +262,7 @@ class Handshaker:
             return self.closed_reason
         if self._has_other_epoch(hello.history_id):
             return (
-                f"this cluster's history is not {hello.history_id.hex()}: a cluster that was restored or recovered "
+                f"this cluster's epoch is not {hello.history_id.hex()}: a cluster that was restored or recovered "
                 "refuses nodes with older data; start the node with an empty data directory and a new node.id"
             )
         return lost_disk_message(hello.node_id) if self.has_other_directory(hello.node_id, hello.directory_id) else ""

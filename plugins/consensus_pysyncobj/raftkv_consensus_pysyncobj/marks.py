@@ -30,7 +30,7 @@ FINDING_TTL_S: Final = 3_600.0
 """How long a loss of entries that `sync = false` permits is still reported."""
 _RECOVER_ADVICE: Final = "stop all nodes, keep their data directories, and run `raftkv recover`"
 _FORGET_ADVICE: Final = (
-    "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
+    "If the peer that reported this was only a clone of a member, stop it, and run `raftkv forget-witness` here"
 )
 
 
@@ -113,13 +113,16 @@ class RollbackDetector:
         try:
             self._saved = self._context.notes.load()
         except OSError as error:
-            self._context.logger.warning("the members' marks cannot be read, and are learned anew", reason=str(error))
+            self._context.logger.warning(
+                "cannot read the members' saved log positions for rollback detection; rebuilding them",
+                reason=str(error),
+            )
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
         self._marks, self._forgotten = saved.marks, saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
         if loss := self._check_own(self._marks.get(self._me)):
-            raise DataDirectoryError(f"{loss}. The node's own records show this, and they cannot be forgotten")
+            raise DataDirectoryError(f"{loss}. The node's own records show this, so it cannot be overridden")
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
         """Dismiss a peer's stored report that this node lost entries; see `Consensus.forget_witness`."""
@@ -135,7 +138,9 @@ class RollbackDetector:
         try:
             await self._context.notes.save(msgspec.msgpack.encode(saved))
         except OSError as error:
-            raise DataDirectoryError(f"the change cannot be saved: {error}; correct that, and retry") from error
+            raise DataDirectoryError(
+                f"cannot save the result of `raftkv forget-witness`: {error}; correct that, and retry"
+            ) from error
         return self._refusal
 
     def awaited_witnesses(self) -> list[str]:
@@ -211,7 +216,9 @@ class RollbackDetector:
             await self._context.notes.save(data)
         except OSError as error:
             if not self._save_failed:
-                self._context.logger.warning("the members' marks cannot be saved", reason=str(error))
+                self._context.logger.warning(
+                    "cannot save the members' log positions for rollback detection", reason=str(error)
+                )
             self._save_failed = True
         else:
             self._saved, self._save_failed = data, False
@@ -240,8 +247,8 @@ class RollbackDetector:
         elif loss or (node_id, process) in self.suspects:
             self._reject_possible_clone(node_id, process)
             return (
-                f"{node_id} contradicts the log of {self._me}, and has not answered at that member's address; stop "
-                "it if it is a copy, else set its address in cluster.members of every node"
+                f"{node_id} conflicts with the Raft log of {self._me}, and was not reached at its own member "
+                "address; stop it if it is a clone, else set its address in cluster.members of every node"
             )
         refusal = self._check_peer(node_id, directory_id, mark, peer) or loss
         if not refusal and self._processes.get(node_id) != process:
@@ -276,9 +283,9 @@ class RollbackDetector:
         if mark.is_synced and self._context.syncs:
             return (
                 f"{_describe_loss(self._me, mark)}. If the member has a newer data directory elsewhere, run only "
-                "that one. Otherwise, if the other members have a leader, start a node with a new id "
-                f"and an empty data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no "
-                f"majority is left, {_RECOVER_ADVICE} on the newest"
+                "that one. Otherwise, if the other members have a leader, start a node with a new id and an empty "
+                f"data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is left, "
+                f"{_RECOVER_ADVICE} on the node with the newest data"
             )
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
         self._lost_at = self._context.clock.monotonic()
@@ -301,7 +308,10 @@ class RollbackDetector:
         """
         if (node_id, process) not in self.suspects:
             self.suspects.add((node_id, process))
-            self._context.logger.warning("a peer contradicts this log; only the member's word counts", peer=node_id)
+            self._context.logger.warning(
+                "peer conflicts with the local Raft log and may be a clone; redialling its member address",
+                peer=node_id,
+            )
             self._engine.reconnect_peer(node_id)
 
     def refuse_divergence(self, leader: str, index: int) -> None:
@@ -312,7 +322,7 @@ class RollbackDetector:
             leader,
             f"entry {index} of the leader is not the one that was committed here: logs have diverged. Other members "
             f"have lost data, and {self._me} may have the only copy of acknowledged writes, so keep its data "
-            f"directory. To go on from its data, {_RECOVER_ADVICE} here",
+            f"directory. To continue from its data, {_RECOVER_ADVICE} here",
         )
 
     def _stop_on_report(self, witness: str, reason: str) -> None:
@@ -334,9 +344,9 @@ class RollbackDetector:
             yield Finding(
                 "awaits_witness",
                 "warning",
-                f"does not vote until it has met {', '.join(awaited)}",
-                "Start each at the address that this node has for it. Remove a member that is gone for good; if no "
-                f"leader is left for that, {_RECOVER_ADVICE} on the newest",
+                f"does not vote until it has checked its log against {', '.join(awaited)}",
+                "Start those members at the addresses that this node has for them. Remove a member that is gone "
+                f"for good; if no leader is left for that, {_RECOVER_ADVICE} on the node with the newest data",
             )
         if self._context.clock.monotonic() < self._lost_at + FINDING_TTL_S:
             yield Finding(
@@ -349,7 +359,7 @@ class RollbackDetector:
 
 def _describe_loss(node_id: str, mark: Mark) -> str:
     return (
-        f"{node_id} lacks committed entry {mark.index}, which it had synced: its disk was put back to an earlier "
+        f"{node_id} lacks committed entry {mark.index}, which it had synced: its disk was rolled back to an earlier "
         "state, it is an old clone, or the end of its log is damaged"
     )
 

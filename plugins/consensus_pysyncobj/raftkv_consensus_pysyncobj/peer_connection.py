@@ -53,8 +53,8 @@ def _take_frame(unread: bytearray, bytes_max: int) -> bytes | None:
     size = int.from_bytes(unread[:LENGTH_BYTES], "big")
     if size > bytes_max:
         if unread.startswith(TLS_PREFIX):
-            raise UnexpectedTls("the other end speaks TLS, and this node has no tls_certificate_file")
-        raise PeerError(f"a frame has {size} bytes; the limit is {bytes_max}")
+            raise UnexpectedTls("the peer uses TLS, but this node has no tls_certificate_file")
+        raise PeerError(f"a peer message has {size} bytes; the limit is {bytes_max}")
     end = LENGTH_BYTES + size
     if len(unread) < end:
         return None
@@ -111,7 +111,7 @@ class PeerConnection:
         except TlsError:
             raise
         except (*CONNECTION_ERRORS, PeerError) as error:
-            raise TlsError(f"the other end does not speak TLS, or has left; {CLEAR_TEXT_HINT}") from error
+            raise TlsError(f"the peer does not use TLS, or has disconnected; {CLEAR_TEXT_HINT}") from error
         self._tls = session
         self._unread += session.decrypt(b"")
 

@@ -89,8 +89,9 @@ class DialAddresses:
         return Finding(
             "wrong_address",
             "critical",
-            f"it runs at {advertised} on the data of the member at {self.unverified_address}, so it waits",
-            f'Stop it if it is a copy, or give it its own volume. If the member has moved, set "{self._me}" = '
+            f"this node runs at {advertised} on the data of the member at {self.unverified_address}, so it does not "
+            "connect to peers",
+            f'Stop it if it is a clone, or give it its own volume. If the member has moved, set "{self._me}" = '
             f'"{advertised}" in cluster.members of every node, beside the other members, and restart them',
         )
 
@@ -102,7 +103,7 @@ class DialAddresses:
                 yield Finding(
                     "unlisted_address",
                     "warning",
-                    f"has met {node_id} at {address}, but lists it at {listed}",
+                    f"reached {node_id} at {address}, but the member list has it at {listed}",
                     f'If the member has moved, set "{node_id}" = "{address}" in cluster.members of every node, '
                     "beside the other members, and restart them one by one. Otherwise stop that copy",
                 )

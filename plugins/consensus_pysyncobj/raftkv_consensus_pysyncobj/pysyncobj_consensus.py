@@ -218,7 +218,9 @@ class PySyncObjConsensus(RaftNode, Consensus):
         try:
             await self.peers.with_timeout(self.rollback.save(), deadline_s / 4)
         except PeerError:
-            self.context.logger.warning("the members' marks cannot be saved", reason="the disk does not answer")
+            self.context.logger.warning(
+                "cannot save the members' log positions for rollback detection", reason="disk I/O timed out"
+            )
 
     def _stop_participating(self, reason: str) -> None:
         """Stop the node, and neither vote nor change the log until it has exited."""
@@ -299,12 +301,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
             if replicator.lagging:
                 replicator.send_to_lagging()
         except Exception as error:  # noqa: BLE001 - `fail` logs it
-            self.replicator.fail("a turn", error)
+            self.replicator.fail("an event loop step", error)
 
     def _tick(self) -> None:
         raft = self.raft
         if raft.leads and self.log.waiting_s > DISK_STALL_TIMEOUTS * self.settings.election_max_ms / 1_000:
-            self.context.logger.warning("the log's disk does not answer, so this node leads no more", check="stalls")
+            self.context.logger.warning(
+                "Raft log write is blocked on disk I/O; stepping down as leader", check="stalls"
+            )
             raft.election.step_down(raft.term)
         self.replicator.tick()
 
@@ -421,7 +425,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             elif self.raft.commit > self._applied or self._waits or self.raft.election.state != self._reported:
                 self.wake()  # handle the batch's other messages first: on a follower, no request waits for a majority
         except Exception as error:  # noqa: BLE001 - `fail` logs it
-            self.replicator.fail(f"a message of {peer}", error)
+            self.replicator.fail(f"a message from {peer}", error)
 
     def _on_response(self, peer: str, answer: Answer) -> None:
         asked = self._pending.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
@@ -557,14 +561,14 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _explain_no_leader(self) -> str:
         """Explain why no leader is known. If this member lost its disk, the message includes the remedy."""
         if awaited := self.rollback.awaited_witnesses():
-            return f"it does not vote until it has met {', '.join(awaited)}"
+            return f"it does not vote until it has checked its log against {', '.join(awaited)}"
         # A failed handshake, whose error begins with the peer's id, is more informative than a closed port.
         links = sorted(self.peers.links.values(), key=lambda link: not link.refusal.startswith(f"{link.node_id} "))
         if not links and not self.membership.latest:
             if refusal := self.peers.handshaker.refusal:
-                return f"a member called and was refused: {refusal}"
+                return f"a connection from a member was refused: {refusal}"
             return (
-                f"no member has called {self.me} yet: that happens when the cluster is bootstrapped or "
+                f"no member has connected to {self.me} yet: that happens when the cluster is bootstrapped or "
                 "`raftkv members add` names it, unless another node has the same id"
             )
         if links and all(link.connected for link in links):
@@ -572,7 +576,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")
 
     def refuse_to_lead(self, reason: str) -> None:
-        self.context.logger.warning("this node never leads again", reason=reason)
+        self.context.logger.warning("this node will not campaign until it restarts", reason=reason)
         if self.started:  # during `raftkv recover` the log is only read, and there is no leader
             self.replicator.may_lead = False
             self.wake()

@@ -76,7 +76,7 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
     read_round = raft.round
     await engine.until(lambda: not engine.leads_in(term) or rounds.quorum_round() >= read_round, deadline)
     if not engine.leads_in(term) or rounds.quorum_round() < read_round:
-        raise Unavailable("no majority is answering the leader; retry")
+        raise Unavailable("the leader cannot reach a majority; retry")
     return index
 
 

@@ -119,8 +119,8 @@ class Replicator(Votes):
     def fail(self, on: str, error: Exception) -> None:
         """Stop the node after a bug. Call it from an `except` block. PySyncObj may have stopped halfway through a
         change, and only replaying the log repairs that."""
-        self._context.logger.exception("the engine failed", on=on)
-        self._fatal(f"the engine failed on {on}: {error!r}")
+        self._context.logger.exception("internal error in the consensus engine; stopping the node", on=on)
+        self._fatal(f"the consensus engine failed on {on}: {error!r}")
 
     def stop(self) -> None:
         """Stop sending the messages that wait for a log sync, such as acknowledgements."""
@@ -233,7 +233,7 @@ class Replicator(Votes):
                 return False
             if raft.leads and term == raft.term:
                 if not self._rollback.reject_if_clone(peer):
-                    self._fatal(f"{peer} also leads in term {term}")
+                    self._fatal(f"two leaders in term {term}: this node and {peer}")
                 return False
             self._takeover = False
             self._election.follow(peer, term)

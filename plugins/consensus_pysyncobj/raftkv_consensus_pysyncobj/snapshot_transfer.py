@@ -91,7 +91,9 @@ class SnapshotTransfer:
             if not sending.cancelled() and (error := sending.exception()) is not None:
                 raise error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
-            engine.context.logger.warning("a stream to a peer failed", peer=peer, reason=str(error) or repr(error))
+            engine.context.logger.warning(
+                "failed to send snapshot to peer", peer=peer, reason=str(error) or repr(error)
+            )
 
     async def _back_off(self, peer: str) -> None:
         """Wait before sending `peer` another snapshot.
@@ -121,7 +123,7 @@ class SnapshotTransfer:
             try:
                 if engine.started:
                     engine.resume_trim()  # release the entries retained for an earlier snapshot that failed
-                engine.context.logger.info("a peer gets a stream", peer=peer, bytes=snapshot.length_bytes)
+                engine.context.logger.info("sending snapshot to peer", peer=peer, bytes=snapshot.length_bytes)
                 connection.send_bytes(msgspec.msgpack.encode(_Header(term, snapshot.length_bytes)))
                 counted = min(1.0, THROTTLED_MAX_S * engine.settings.catch_up_rate_bytes / snapshot.length_bytes)
                 async for chunk in snapshot.chunks():
@@ -211,7 +213,7 @@ class SnapshotTransfer:
         try:
             position = await machine.restore(self._chunks(connection))
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
-            engine.context.logger.warning("a stream was not taken", peer=peer, reason=str(error) or repr(error))
+            engine.context.logger.warning("failed to install snapshot", peer=peer, reason=str(error) or repr(error))
             return
         finally:
             replicator.installing = False

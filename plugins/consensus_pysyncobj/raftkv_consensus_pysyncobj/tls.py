@@ -28,7 +28,7 @@ class TlsSession:
         try:
             self._tls = context.wrap_bio(self._incoming, self._outgoing, host is None, host)
         except ValueError as error:
-            raise TlsError(f"TLS: {host!r} is no name for a certificate; correct the member's address") from error
+            raise TlsError(f"TLS: {host!r} is not a valid host name; correct the member's address") from error
 
     def advance_handshake(self, received: bytes) -> bool:
         """Feed `received` to the TLS handshake, and return whether the handshake is complete. Raises TlsError.
@@ -45,7 +45,8 @@ class TlsSession:
             raise TlsError(_explain(error)) from error
         if self._tls.server_side and not MemberContexts.is_for_members(self._tls.getpeercert(True) or b""):
             raise TlsError(
-                "TLS: the caller's certificate is not a member's: it must allow both serverAuth and clientAuth"
+                "TLS: the peer's certificate is not a member certificate: it must allow both serverAuth and "
+                "clientAuth"
             )
         return True
 
@@ -67,7 +68,7 @@ class TlsSession:
         try:
             while self._incoming.pending:
                 if not (part := self._tls.read(RECORD_BYTES_MAX)):
-                    raise TlsError("the other end has ended TLS")
+                    raise TlsError("the peer closed the TLS session")
                 parts.append(part)
         except ssl.SSLWantReadError:
             pass  # the session keeps the beginning of the next record
@@ -100,11 +101,9 @@ class DecryptingProtocol(asyncio.Protocol):
 
 def _explain(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
-        return (
-            f"TLS: the other end's certificate was refused ({error.verify_message}); run `raftkv config check` there"
-        )
+        return f"TLS: the peer's certificate was refused ({error.verify_message}); run `raftkv config check` there"
     reason = (error.reason or "unknown reason").lower().replace("_", " ")
     _, is_alert, alert = reason.partition("alert ")
     if is_alert:
-        return f"TLS: the other end refused this node ({alert}); run `raftkv config check` here"
+        return f"TLS: the peer refused this node ({alert}); run `raftkv config check` here"
     return f"TLS failed ({reason}); members need TLS 1.3 and a certificate from tls_authority_file"

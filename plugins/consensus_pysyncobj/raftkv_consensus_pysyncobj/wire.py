@@ -158,7 +158,7 @@ class Link:
         if reason != self.refusal:
             self.refusal = reason
             self._peers.context.logger.info(
-                "a peer is not reached", peer=self.node_id, address=self.address, reason=reason
+                "cannot connect to peer", peer=self.node_id, address=self.address, reason=reason
             )
 
     def _on_disconnected(self) -> None:
@@ -399,7 +399,7 @@ class PeerTransport:
         self._accepted[connection] = asyncio.current_task()
         try:
             if len(self._accepted) > ACCEPTED_MAX:
-                raise PeerError("too many connections")
+                raise PeerError("too many connections on the peer port")
             hello = await self.with_timeout(
                 self._accept_handshake(connection), HANDSHAKE_TIMEOUT_S, f"; {CLEAR_TEXT_HINT}"
             )
@@ -410,7 +410,7 @@ class PeerTransport:
                 return
             self.on_inbound(hello.node_id, hello.address)
             if not self._is_dialled_back(hello):
-                hint = f"; {hello.node_id} cannot be called back at its listed address, and may be a copy"
+                hint = f"; {hello.node_id} connected, but is unreachable at its listed address, and may be a clone"
                 await self.with_timeout(self._wait_for_dial_back(hello), DIAL_BACK_TIMEOUT_S, hint)
             if hello.kind == "stream":
                 await self.on_snapshot(hello.node_id, connection)
@@ -463,7 +463,7 @@ class PeerTransport:
         self._logged_at = {each: at for each, at in self._logged_at.items() if now - at < LOG_INTERVAL_S}
         if reason not in self._logged_at:
             self._logged_at[reason] = now
-            self.context.logger.warning("a peer connection was ended", reason=reason)
+            self.context.logger.warning("closed a peer connection after an error", reason=reason)
 
     async def with_timeout(self, work: Coroutine[Any, Any, T], seconds: float, hint: str = "") -> T:
         """Wait for `work` by the node's own clock. Raises PeerError after `seconds`."""
@@ -472,7 +472,7 @@ class PeerTransport:
         try:
             await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
-                raise PeerError(f"the other end was silent for {seconds:g} s{hint}")
+                raise PeerError(f"the peer did not respond within {seconds:g} s{hint}")
             return task.result()
         finally:
             task.cancel()

@@ -237,7 +237,7 @@ class TestMembers(Nodes):
         """This also covers a node that was given the id of a running member, which the others keep calling."""
         newcomer, _joining = cluster.add()
         await newcomer.start()
-        assert "no member has called" in newcomer.engine.status().reason
+        assert "no member has connected to" in newcomer.engine.status().reason
         await newcomer.stop()
         del cluster.members[newcomer.node_id]
 
@@ -445,7 +445,9 @@ class TestBeginning(Nodes):
         await (await cluster.leader(cluster.others(first))).write()
         lost = _without_disk(self, cluster, first)
         lost.make()
-        with pytest.raises(IdentityMismatch, match=r"node\d calls this node, and node1 is a member with another"):
+        with pytest.raises(
+            IdentityMismatch, match=r"node\d already knows this node, and node1 is a member with another"
+        ):
             await soon(lost.engine.ask_before_bootstrap([first.node.member]))
         await lost.engine.stop(transfer=False, deadline_s=1.0)
         lost.node.end()

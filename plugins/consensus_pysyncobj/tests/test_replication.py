@@ -283,7 +283,7 @@ async def test_a_read_needs_an_answer_to_a_round_begun_after_it(rig: Rig) -> Non
     assert not reading.done()
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
     assert await reading == rig.engine.raft.commit
-    with pytest.raises(Unavailable, match="no majority"):
+    with pytest.raises(Unavailable, match="cannot reach a majority"):
         await rig.engine.read_index("linearizable", 0.1)
 
 
@@ -299,7 +299,7 @@ async def test_a_leader_whose_disk_is_silent_leads_no_more(rig: Rig) -> None:
     assert rig.engine.raft.leads
     await node3_answers(rig, term, 1.0)
     assert not rig.engine.raft.leads
-    assert rig.lines[-1]["event"] == "the log's disk does not answer, so this node leads no more"
+    assert rig.lines[-1]["event"] == "Raft log write is blocked on disk I/O; stepping down as leader"
     rig.node.executor.stalled = False
 
 
@@ -347,7 +347,7 @@ async def test_a_bug_in_the_middle_of_a_message_stops_the_node(rig: Rig) -> None
 
     rig.engine.raft.election._deliver = broken  # type: ignore[attr-defined]
     await rig.hear("node2", Beat(5, 1))
-    assert rig.machine.faults == ["the engine failed on a message of node2: KeyError('a bug')"]
+    assert rig.machine.faults == ["the consensus engine failed on a message from node2: KeyError('a bug')"]
 
 
 @on_rig
@@ -361,11 +361,11 @@ async def test_a_bug_after_a_sync_stops_the_node_too(rig: Rig) -> None:
     rig.engine.replicator.advance_commit = broken  # type: ignore[method-assign]
     rig.engine.append(EntryKind.COMMAND, entry(9, term)[3])
     await asyncio.sleep(0.02)
-    assert rig.machine.faults == ["the engine failed on a sync of the log: KeyError('a bug')"]
+    assert rig.machine.faults == ["the consensus engine failed on a sync of the log: KeyError('a bug')"]
     rig.machine.faults.clear()
     rig.engine.replicator._once_synced(broken)
     await asyncio.sleep(0.02)
-    assert rig.machine.faults == ["the engine failed on a sync of the log: KeyError('a bug')"]
+    assert rig.machine.faults == ["the consensus engine failed on a sync of the log: KeyError('a bug')"]
 
 
 @on_rig

@@ -80,7 +80,7 @@ class FsmService(StateMachineServicer):
             server.add_insecure_port(address)
         except RuntimeError as error:
             raise ConfigError(
-                f"the node cannot serve its sidecar at {address}: {error}; choose another address with "
+                f"the node cannot listen for its sidecar at {address}: {error}; choose another address with "
                 "[consensus.sidecar] node_bind, or turn tcp off"
             ) from error
         await server.start()
@@ -106,7 +106,9 @@ class FsmService(StateMachineServicer):
     async def Handshake(self, request: pb.HandshakeRequest, context: Context) -> pb.NodeState:
         async def handshake(machine: Machine) -> pb.NodeState:
             if request.protocol != PROTOCOL:
-                raise _Refused(f"this node speaks protocol {PROTOCOL}, the sidecar {request.protocol}: make sidecar")
+                raise _Refused(
+                    f"this node uses protocol {PROTOCOL}, the sidecar {request.protocol}; run: make sidecar"
+                )
             return node_state(machine)
 
         return await self._serve(context, handshake)
@@ -146,7 +148,7 @@ class FsmService(StateMachineServicer):
         except grpc.aio.InternalError:  # the link to the member broke; the sidecar logs that, and tries again
             return
         except RaftkvError as error:
-            self._context.logger.warning("a stream was not made to its end", reason=str(error))
+            self._context.logger.warning("failed to create snapshot for peer", reason=str(error))
             await context.abort(grpc.StatusCode.INTERNAL, str(error))
         finally:
             await stream.aclose()  # type: ignore[attr-defined]  # it is a generator
@@ -197,7 +199,7 @@ class FsmService(StateMachineServicer):
             await self.wait_for_install()  # an earlier sidecar's snapshot may still be installing
             position = await install(machine, requests, self._set_installing)
         except (StreamInvalid, IdentityMismatch) as error:
-            self._context.logger.warning("a stream was not taken", reason=str(error))
+            self._context.logger.warning("failed to install snapshot", reason=str(error))
             raise _Refused(str(error)) from error
         if position != before:
             self.restores += 1
@@ -209,7 +211,9 @@ class FsmService(StateMachineServicer):
         """Return the state machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session_id or sent != self.session_id:
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "this node belongs to another session")
+            await context.abort(
+                grpc.StatusCode.UNAUTHENTICATED, "wrong session id: the caller is not this node's current sidecar"
+            )
         return await self._require_machine(context)
 
     async def _require_machine(self, context: Context) -> Machine:
@@ -232,12 +236,12 @@ class FsmService(StateMachineServicer):
         except _Refused:
             raise
         except RaftkvError as error:
-            self._context.logger.warning("a call of the sidecar failed", reason=str(error))
+            self._context.logger.warning("a request from the sidecar failed", reason=str(error))
             raise CallFailed(str(error), grpc.StatusCode.INTERNAL) from error
         except Exception as error:
             # A bug. gRPC would swallow it, and the state machine may have stopped halfway through a change.
-            self._context.logger.exception("a call of the sidecar could not be served")
-            reason = f"the engine failed on a call of the sidecar: {error!r}"
+            self._context.logger.exception("internal error in a request from the sidecar; stopping the node")
+            reason = f"the consensus engine failed on a request from the sidecar: {error!r}"
             machine.fatal(reason)
             raise CallFailed(reason, grpc.StatusCode.INTERNAL) from error
 
@@ -256,6 +260,7 @@ def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
     for entry in entries:
         if entry.index == applied.index and entry.term != applied.term:
             raise _Refused(
-                f"entry {entry.index} has term {entry.term} there but {applied.term} here: the histories differ"
+                f"entry {entry.index} has term {entry.term} in the Raft log but {applied.term} in the store: they "
+                "have diverged"
             )
     return [entry for entry in entries if entry.index > applied.index]

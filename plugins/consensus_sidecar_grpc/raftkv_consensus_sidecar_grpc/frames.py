@@ -106,7 +106,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _send(self, kind: pb.Frame, number: int, message: Message) -> None:
         if self._transport is None:
-            raise CallFailed("the sidecar hung up")
+            raise CallFailed("the sidecar closed the connection")
         data = message.SerializeToString()
         self._transport.write(_HEADER.pack(_COUNTED_BYTES + len(data), kind, number) + data)
 
@@ -177,11 +177,11 @@ class FrameSocket(asyncio.Protocol):
         self._set_timer(inf)
         for response in self._pending_responses.values():
             if not response.done():
-                response.set_exception(CallFailed("the sidecar hung up"))
+                response.set_exception(CallFailed("the sidecar closed the connection"))
         for task in self._handler_tasks:
             task.cancel()
 
 
 def _fail_with_timeout(response: asyncio.Future[bytes]) -> None:
     if not response.done():
-        response.set_exception(CallFailed("the sidecar does not answer", grpc.StatusCode.DEADLINE_EXCEEDED))
+        response.set_exception(CallFailed("the request to the sidecar timed out", grpc.StatusCode.DEADLINE_EXCEEDED))

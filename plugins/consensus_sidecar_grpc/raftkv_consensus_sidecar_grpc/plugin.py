@@ -163,7 +163,10 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
         if self.commit_timeout_ms >= self.heartbeat_timeout_ms:
             raise ValueError("commit_timeout_ms must be below heartbeat_timeout_ms")
         if self.node_timeout_ms <= self.node_patience_ms:
-            raise ValueError("node_timeout_ms must be above node_patience_ms, or a leader never hands over in time")
+            raise ValueError(
+                "node_timeout_ms must be above node_patience_ms, or a stalled leader exits before it transfers "
+                "leadership"
+            )
         if self.peer_timeout_ms < self.election_timeout_ms:
             raise ValueError(
                 f"peer_timeout_ms must be at least election_timeout_ms: set it to {self.election_timeout_ms} or more"

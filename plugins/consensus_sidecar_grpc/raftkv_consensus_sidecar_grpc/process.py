@@ -52,7 +52,7 @@ class ExitStatus(NamedTuple):
         return self.status in (BAD_CONFIGURATION, STATE_MISMATCH)
 
     def __str__(self) -> str:
-        how = f"was killed by signal {-self.status}" if self.status < 0 else f"ended with status {self.status}"
+        how = f"was killed by signal {-self.status}" if self.status < 0 else f"exited with status {self.status}"
         return f"the sidecar {how}{': ' if self.reason else ''}{self.reason}"
 
 

@@ -61,7 +61,7 @@ def find_program(program_file: str) -> Path:
                 "came with the package"
             )
         first = "" if _SOURCES is None else "; the first start of a node builds it, with Go"
-        raise ConfigError(f"the sidecar's program {path} is missing{first}. {REMEDY}")
+        raise ConfigError(f"the sidecar binary {path} is missing{first}. {REMEDY}")
     if not os.access(path, os.X_OK):
-        raise ConfigError(f"the sidecar's program {path} is not executable: chmod +x {path}")
+        raise ConfigError(f"the sidecar binary {path} is not executable: chmod +x {path}")
     return path

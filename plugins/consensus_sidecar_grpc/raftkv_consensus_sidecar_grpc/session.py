@@ -106,7 +106,7 @@ class Session:
             child = await Child.start(command, line, frames, logger)
         except OSError as error:
             if error.errno in PERMANENT_ERRNOS:
-                raise ConfigError(f"the sidecar's program cannot be run: {error}. {REMEDY}") from error
+                raise ConfigError(f"the sidecar binary cannot be run: {error}. {REMEDY}") from error
             raise NotStarted(f"the sidecar could not be started: {error}") from error
         return cls(child, frames, session_id, address)
 
@@ -121,8 +121,8 @@ class Session:
         )
         if response.protocol != PROTOCOL:
             raise ConfigError(
-                f"the sidecar {response.version} speaks protocol {response.protocol}, this node {PROTOCOL}: both must "
-                "be from one release; in a source tree, run: make sidecar"
+                f"the sidecar {response.version} speaks protocol {response.protocol}, this node {PROTOCOL}: both "
+                "must be from one release; in a source tree, run: make sidecar"
             )
         return response
 

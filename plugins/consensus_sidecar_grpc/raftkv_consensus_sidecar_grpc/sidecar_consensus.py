@@ -215,7 +215,7 @@ class SidecarConsensus(Consensus):
                     self._on_status(session, status)
             except CallFailed as error:
                 if not session.has_exited:
-                    self.context.logger.warning("the sidecar does not say how it is", reason=str(error))
+                    self.context.logger.warning("cannot read the sidecar's status; retrying", reason=str(error))
             await self.context.clock.sleep(WATCH_RETRY_INTERVAL_S)
 
     async def _detect_silence(self, session: Session) -> None:
@@ -231,7 +231,7 @@ class SidecarConsensus(Consensus):
                 and self.supervisor.serving is session
                 and not self.supervisor.stopping
             ):
-                self.context.logger.warning("the sidecar is silent", pid=session.child.pid, check="stalls")
+                self.context.logger.warning("the sidecar is not responding", pid=session.child.pid, check="stalls")
                 self._clear_role()
 
     def _is_silent(self) -> bool:
@@ -240,7 +240,7 @@ class SidecarConsensus(Consensus):
     def _on_status(self, session: Session, status: pb.Status) -> None:
         if self.supervisor.serving is session and not self.supervisor.stopping:
             if self._is_silent():
-                self.context.logger.info("the sidecar is heard again", pid=session.child.pid)
+                self.context.logger.info("the sidecar is responding again", pid=session.child.pid)
             self._missed_statuses = 0
             status.term = max(status.term, self._status.term)
             if status.commit_index < self._members_at:  # sent before the newest membership change was applied here
@@ -330,11 +330,11 @@ class SidecarConsensus(Consensus):
         if self.supervisor.serving is None:
             return self.supervisor.reason
         if self._is_silent():
-            return f"the sidecar, process {self.supervisor.serving.child.pid}, is silent"
+            return f"the sidecar, process {self.supervisor.serving.child.pid}, is not responding"
         if self._status.leader:
             return ""
         if self._status.figures.get("certificate_left_seconds", 1) <= 0:
-            return "this member's certificate or its authority has expired; replace the files, no restart is needed"
+            return "this member's certificate or its CA has expired; replace the files, no restart is needed"
         return self.supervisor.serving.child.refusal
 
     def _metrics(self, last_index: int) -> dict[str, int | float]:
@@ -460,7 +460,10 @@ class SidecarConsensus(Consensus):
         except CallFailed as error:
             if not session.has_exited:
                 self.context.logger.warning(
-                    "the sidecar's log was not trimmed", index=request.index, reason=str(error), check="log_growth"
+                    "failed to compact the sidecar's Raft log",
+                    index=request.index,
+                    reason=str(error),
+                    check="log_growth",
                 )
 
 

@@ -31,7 +31,7 @@ async def parts(machine: Machine) -> AsyncIterator[pb.SnapshotResponse]:
             for start in range(0, len(chunk), CHUNK_BYTES_MAX):
                 yield pb.SnapshotResponse(chunk=chunk[start : start + CHUNK_BYTES_MAX])
         if left:
-            raise StorageError(f"the stream's length differs from its header by {-left:+} bytes")
+            raise StorageError(f"the snapshot's length differs from its header by {-left:+} bytes")
     finally:
         await snapshot.close()
 
@@ -65,13 +65,17 @@ async def install(
         async for request in requests:
             left -= len(request.chunk)
             if left < 0 or request.WhichOneof("part") != "chunk":
-                raise StreamInvalid("the stream is longer than its header says; send it again")
+                raise StreamInvalid("the snapshot is longer than its header says; send it again")
             await _put(chunks, request.chunk, installing)
         if left:
-            raise StreamInvalid(f"the stream broke off {left} bytes before its end; send it again")
+            raise StreamInvalid(f"the snapshot transfer was interrupted {left} bytes before its end; send it again")
         await _put(chunks, None, installing)
     except BaseException as error:
-        gone = StreamInvalid("the stream broke off") if isinstance(error, asyncio.CancelledError) else error
+        gone = (
+            StreamInvalid("the snapshot transfer was interrupted")
+            if isinstance(error, asyncio.CancelledError)
+            else error
+        )
         while not chunks.empty():  # `put` could wait for a full queue, and the call may be cancelled meanwhile
             chunks.get_nowait()
         chunks.put_nowait(gone)
@@ -86,7 +90,7 @@ async def _read_header(requests: AsyncIterator[pb.RestoreRequest]) -> int:
         if request.WhichOneof("part") == "header":
             return int(request.header.length_bytes)
         break
-    raise StreamInvalid("the stream does not begin with its header")
+    raise StreamInvalid("the snapshot does not begin with its header")
 
 
 async def _put(
@@ -102,4 +106,4 @@ async def _put(
         putting.cancel()
     if not putting.done() or putting.cancelled():
         await asyncio.shield(installing)
-        raise StreamInvalid("the installation ended before the stream did")
+        raise StreamInvalid("snapshot installation finished before all data was received")

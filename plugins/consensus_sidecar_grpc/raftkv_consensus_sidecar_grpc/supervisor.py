@@ -123,7 +123,7 @@ class Supervisor:
         if ended.exit_status.is_permanent:
             raise startup_error(ended) from ended
         self._context.logger.error(
-            "the sidecar ended", status=ended.exit_status.status, reason=ended.exit_status.reason
+            "the sidecar exited", status=ended.exit_status.status, reason=ended.exit_status.reason
         )
         self._first = None
         await self._back_off()
@@ -135,7 +135,7 @@ class Supervisor:
         """
         directory = self._context.directory
         if exit_status.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
-            raise DirectoryFull(f"there is no room left for the sidecar's log in {directory}: {exit_status.reason}")
+            raise DirectoryFull(f"no disk space left for the sidecar's Raft log in {directory}: {exit_status.reason}")
 
     async def start(self, session: Session) -> None:
         """Start Raft in the sidecar, from the state machine's applied position. Raises CallFailed."""
@@ -180,7 +180,7 @@ class Supervisor:
             self._sockets.protect()
             if self._settings.tcp and not self._settings.token_file:
                 context.logger.warning(
-                    "every program on this machine can write without a token; to ask for one, set token_file in "
+                    "every program on this machine can write without a token; to require one, set token_file in "
                     "[consensus.sidecar]",
                     addresses=[self._sockets.node, self._sockets.sidecar],
                 )
@@ -205,7 +205,7 @@ class Supervisor:
         )
         hello = await session.hello()
         context.logger.info(
-            "the sidecar runs", pid=session.child.pid, version=hello.version, built_with=hello.built_with
+            "started the sidecar", pid=session.child.pid, version=hello.version, built_with=hello.built_with
         )
         return session, hello
 
@@ -235,13 +235,13 @@ class Supervisor:
 
     def _on_exit(self, exit_status: ExitStatus) -> None:
         self.serving = None
-        self.reason = f"{exit_status}; another one is started"
+        self.reason = f"{exit_status}; restarting it"
         self._on_lost()
         if exit_status.is_permanent:
             self._fatal(str(exit_status))
         else:
             self._context.logger.error(
-                "the sidecar ended", status=exit_status.status, reason=exit_status.reason, check="crashes"
+                "the sidecar exited", status=exit_status.status, reason=exit_status.reason, check="crashes"
             )
 
     async def _restart(self) -> bool:
@@ -257,7 +257,9 @@ class Supervisor:
                 session, _hello = await self._new_session()
                 await self.start(session)
             except NotStarted as error:
-                self._context.logger.error("there is no sidecar", reason=str(error), check="crashes")
+                self._context.logger.error(
+                    "failed to restart the sidecar; retrying", reason=str(error), check="crashes"
+                )
                 continue
             except SidecarExited:
                 pass  # `_supervise` handles it
@@ -281,7 +283,7 @@ class Supervisor:
         self._fsm_service.machine.fatal(reason)
 
     def _session_failed(self, session: Session, error: RaftkvError) -> None:
-        self._context.logger.error("the sidecar does not answer, so it is ended", reason=str(error))
+        self._context.logger.error("killing the sidecar: it does not respond", reason=str(error))
         session.child.kill()
 
     async def _back_off(self) -> None:
@@ -320,12 +322,12 @@ class Supervisor:
             session.child.terminate()
         await asyncio.wait((session.child.ended,), timeout=max(0.0, deadline - clock.monotonic()))
         if not session.has_exited:
-            self._context.logger.warning("the sidecar did not end in time, so it is killed")
+            self._context.logger.warning("killing the sidecar: it did not exit in time")
             session.child.kill()
         exit_status = await session.child.ended
         if exit_status.status > 0:
             self._context.logger.error(
-                "the sidecar did not stop well", status=exit_status.status, reason=exit_status.reason
+                "the sidecar did not shut down cleanly", status=exit_status.status, reason=exit_status.reason
             )
 
     async def _close(self) -> None:
@@ -354,8 +356,8 @@ def startup_error(error: CallFailed) -> RaftkvError:
             return ConfigError(f"the sidecar refused its configuration: {exit_status.reason}{remedy}")
         if exit_status.status == BAD_ADDRESS:
             return ConfigError(
-                f"the sidecar cannot listen: {exit_status.reason}; free the port or choose another: node.raft_bind for "
-                "bind, [consensus.sidecar] sidecar_bind for sidecar_address"
+                f"the sidecar cannot listen: {exit_status.reason}; free the port or choose another: node.raft_bind "
+                "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
             )
         return (
             IdentityMismatch(exit_status.reason)

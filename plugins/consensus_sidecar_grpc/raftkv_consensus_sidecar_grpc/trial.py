@@ -54,9 +54,9 @@ def _run(program: Path, request: Mapping[str, Any]) -> _Result | None:
             [program, "try"], input=msgspec.json.encode(request), capture_output=True, timeout=TIMEOUT_S, check=False
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise ConfigError(f"the sidecar's program cannot be run: {error}") from error
+        raise ConfigError(f"the sidecar binary cannot be run: {error}") from error
     if ended.stdout.startswith(b"{"):
         return msgspec.json.decode(ended.stdout, type=_Result)
     if ended.stderr.startswith(b"usage: "):
         return None
-    raise ConfigError(f"the sidecar's program {program} ends with status {ended.returncode}; install it again")
+    raise ConfigError(f"the sidecar binary {program} exited with status {ended.returncode}; install it again")

@@ -48,7 +48,7 @@ def test_a_gap_is_refused(place: OneNode) -> None:
             await place.says("refused", 2)  # the sidecar's log lines arrive asynchronously
             codes = {(line["code"], line["details"].partition(":")[0]) for line in place.said("refused")}
             assert ("FAILED_PRECONDITION", "entries from 2 on leave a gap") in codes
-            assert ("UNAUTHENTICATED", "this node belongs to another session") in codes
+            assert ("UNAUTHENTICATED", "wrong session id") in codes
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
@@ -62,7 +62,7 @@ def test_another_history_is_refused(place: OneNode) -> None:
         async with place.running():
             for _ in range(2):  # the first attempt may be in the first run, when there is no position yet
                 await place.write()
-            assert (await place.says("refused"))["details"].endswith("the histories differ")
+            assert (await place.says("refused"))["details"].endswith("they have diverged")
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
@@ -177,7 +177,7 @@ class TestStreams:
                 line = await target.says(said)
                 if how == "short":
                     assert line["code"] == "FAILED_PRECONDITION"
-                    assert "broke off" in line["details"]
+                    assert "was interrupted" in line["details"]
                 assert (target.machine.applied.index, target.applied()) == (0, [])
                 assert target.engine.status().figures["streams_installed"] == 0
 
@@ -215,13 +215,13 @@ class TestChanges:
 
         async def scenario() -> None:
             async with place.running():
-                pid = place.said("the sidecar runs")[-1]["pid"]
+                pid = place.said("started the sidecar")[-1]["pid"]
                 os.kill(pid, signal.SIGSTOP)
                 changing = asyncio.ensure_future(place.engine.remove_member("node2", 60.0))
                 await asyncio.wait((changing,), timeout=0.05)
                 os.kill(pid, signal.SIGKILL)
                 with pytest.raises(OutcomeUnknown, match="list the members"):
                     await changing
-                await place.says("the sidecar runs", count=2)
+                await place.says("started the sidecar", count=2)
 
         asyncio.run(scenario())

@@ -84,7 +84,7 @@ def test_an_answer_that_comes_late_is_nobodys() -> None:
 
     async def scenario() -> None:
         async with wire_to(FrameSocket(answer)) as wire:
-            with pytest.raises(CallFailed, match="does not answer") as failed:
+            with pytest.raises(CallFailed, match="timed out") as failed:
                 await ask(wire, 1, 0.01)
             assert not failed.value.refused
             late.set()
@@ -100,7 +100,7 @@ def test_each_request_has_its_own_deadline() -> None:
         async with wire_to(asyncio.Protocol()) as wire:
             patient, *hasty = (asyncio.ensure_future(ask(wire, 1, timeout_s)) for timeout_s in (3_600, 0.02, 0.01))
             for request in hasty:
-                with pytest.raises(CallFailed, match="does not answer"):
+                with pytest.raises(CallFailed, match="timed out"):
                     await asyncio.wait_for(request, 60.0)
             assert not patient.done()
             patient.cancel()
@@ -141,7 +141,7 @@ def test_a_broken_wire_ends_every_wait(data: bytes) -> None:
         stranger = Stranger(data)
         async with wire_to(stranger) as wire:
             for _ in range(2):  # once during a request, and once later
-                with pytest.raises(CallFailed, match="hung up") as failed:
+                with pytest.raises(CallFailed, match="closed the connection") as failed:
                     await ask(wire, 1)
                 assert failed.value.code is None
             await asyncio.wait_for(stranger.hung_up.wait(), 60.0)

@@ -41,7 +41,7 @@ def place(tmp_path: Path) -> OneNode:
 
 
 def pid_of(place: OneNode) -> int:
-    return int(place.said("the sidecar runs")[-1]["pid"])
+    return int(place.said("started the sidecar")[-1]["pid"])
 
 
 def is_there(pid: int) -> bool:
@@ -58,9 +58,9 @@ def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
         async with place.running():
             before = await place.write()
             os.kill(pid_of(place), signal.SIGKILL)
-            line = await place.says("the sidecar ended")
+            line = await place.says("the sidecar exited")
             assert line["status"] == -signal.SIGKILL
-            with pytest.raises(NotApplied, match="killed by signal 9; another one is started"):
+            with pytest.raises(NotApplied, match="killed by signal 9; restarting it"):
                 await place.engine.submit(place.entry(), 5.0)
             with pytest.raises(Unavailable, match="killed by signal 9"):
                 await place.engine.read_index("linearizable", 5.0)
@@ -82,19 +82,19 @@ def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.Mo
     async def scenario() -> None:
         async with place.running():
             os.kill(pid_of(place), signal.SIGSTOP)
-            silent = f"the sidecar, process {pid_of(place)}, is silent"
+            silent = f"the sidecar, process {pid_of(place)}, is not responding"
             await place.until(lambda: place.engine.status().reason == silent, "it is noticed")
             status = place.engine.status()
             assert (status.role, status.leader) == ("starting", None)
             assert place.machine.roles[-1][0] == "starting"
-            assert place.said("the sidecar is silent")
+            assert place.said("the sidecar is not responding")
             sent = place.engine.proposals.sent
             with pytest.raises(NotApplied, match="is silent; retry"):  # it would append the entry when it resumes
                 await place.engine.submit(place.entry(), 60.0)
             assert place.engine.proposals.sent == sent
-            before = len(place.said("the sidecar is heard again"))  # a slow machine can cause silence as well
+            before = len(place.said("the sidecar is responding again"))  # a slow machine can cause silence as well
             os.kill(pid_of(place), signal.SIGCONT)
-            await place.says("the sidecar is heard again", before + 1)
+            await place.says("the sidecar is responding again", before + 1)
             await place.until(lambda: place.engine.status().role == "leader", "it leads again")
             assert place.engine.status().reason == ""
             await place.write()
@@ -120,11 +120,11 @@ def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> N
             await runtime.start()
             try:
                 await until(lambda: runtime.ready, lambda: "it is ready")
-                pid = next(line["pid"] for line in lines if line["event"] == "the sidecar runs")
+                pid = next(line["pid"] for line in lines if line["event"] == "started the sidecar")
                 os.kill(pid, signal.SIGSTOP)
                 await until(lambda: not runtime.ready, lambda: "it is not ready")
                 assert runtime.parts.status.reasons() == [
-                    f"no leader is known (this node is starting): the sidecar, process {pid}, is silent"
+                    f"no leader is known (this node is starting): the sidecar, process {pid}, is not responding"
                 ]
                 os.kill(pid, signal.SIGCONT)
                 await until(lambda: runtime.ready, lambda: "it is ready again")
@@ -163,7 +163,7 @@ def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatc
     async def scenario() -> None:
         async with place.running():
             place.engine.refuse_to_lead("its data differs")
-            await place.says("the sidecar does not answer, so it is ended")
+            await place.says("killing the sidecar: it does not respond")
             place.plan()
             line = await place.says("told not to lead")
             assert line["started"] is False
@@ -187,11 +187,11 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
         async with place.running():
             place.plan(exits=[None, *[[74, "the disk is full"]] * 4])
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
+            await place.says("started the sidecar", count=2)
 
     asyncio.run(scenario())
     assert [seconds for seconds in slept if seconds > BACKOFF_MIN_S] == [0.2, 0.4, 0.8, 1.6]
-    assert [line["reason"] for line in place.said("the sidecar ended")][1:] == ["the disk is full"] * 4
+    assert [line["reason"] for line in place.said("the sidecar exited")][1:] == ["the disk is full"] * 4
 
 
 @pytest.mark.parametrize(
@@ -200,7 +200,7 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
         (64, ConfigError, "refused its configuration: bind is no address"),
         (65, IdentityMismatch, "^bind is no address"),
         (69, ConfigError, "cannot listen: bind is no address; .* node.raft_bind for bind"),
-        (74, Unavailable, "ended with status 74: bind is no address"),
+        (74, Unavailable, "exited with status 74: bind is no address"),
     ],
 )
 @pytest.mark.long
@@ -241,7 +241,7 @@ def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNod
         place.plan()
         os.kill(pid_of(place), signal.SIGKILL)
         assert await asyncio.wait_for(asking, SOON_S)
-        assert (await place.says("the sidecar ended"))["status"] == -signal.SIGKILL
+        assert (await place.says("the sidecar exited"))["status"] == -signal.SIGKILL
         await place.stop()
 
     asyncio.run(scenario())
@@ -255,7 +255,7 @@ def test_a_later_one_waits_for_its_port(place: OneNode) -> None:
         async with place.running():
             place.plan(exits=[None, *[[69, "bind: address already in use"]] * 2])
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
+            await place.says("started the sidecar", count=2)
             await place.until(lambda: place.engine.status().role == "leader", "it leads again")
             assert place.machine.faults == []
 
@@ -269,7 +269,9 @@ def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPa
 
     async def scenario() -> None:
         place.make()
-        with pytest.raises(DirectoryFull, match=r"no room left for the sidecar's log in .*: no space left on device"):
+        with pytest.raises(
+            DirectoryFull, match=r"no disk space left for the sidecar's Raft log in .*: no space left on device"
+        ):
             await place.engine.bootstrap(place.nodes.members, Position(0, 0))
         await place.stop()
 
@@ -287,7 +289,7 @@ def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
             os.kill(pid_of(place), signal.SIGKILL)
             await place.until(lambda: place.machine.faults, "the node stops")
             assert place.machine.faults == [
-                "the sidecar ended with status 65: the end of the log is lost; replace the node"
+                "the sidecar exited with status 65: the end of the log is lost; replace the node"
             ]
 
     asyncio.run(scenario())
@@ -316,7 +318,7 @@ def test_one_that_does_not_stop_is_killed(place: OneNode) -> None:
             place.plan(stop="hang")
             os.kill(pid_of(place), signal.SIGSTOP)
         assert not is_there(pid_of(place))
-        assert place.said("did not end in time")
+        assert place.said("did not exit in time")
 
     asyncio.run(scenario())
 
@@ -353,8 +355,8 @@ def test_what_a_process_lacks_may_come_back(place: OneNode, monkeypatch: pytest.
     async def scenario() -> None:
         async with place.running():
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
-            assert [line["reason"] for line in place.said("there is no sidecar")] == [
+            await place.says("started the sidecar", count=2)
+            assert [line["reason"] for line in place.said("failed to restart the sidecar; retrying")] == [
                 f"the sidecar could not be started: [Errno {number}] {os.strerror(number)}"
                 for number in (errno.ENOMEM, errno.EMFILE)
             ]
@@ -409,7 +411,7 @@ def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -
             os.kill(pid_of(place), signal.SIGKILL)
             await place.until(lambda: place.machine.faults, "the node stops")
             assert "was replaced while the node ran" in place.machine.faults[0]
-            assert len(place.said("the sidecar runs")) == 1
+            assert len(place.said("started the sidecar")) == 1
 
     asyncio.run(scenario())
 
@@ -465,7 +467,7 @@ from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 async def main():
     place = OneNode(Path(sys.argv[1]))
     await place.start()
-    print(place.said("the sidecar runs")[-1]["pid"], flush=True)
+    print(place.said("started the sidecar")[-1]["pid"], flush=True)
     await asyncio.sleep(3600)
 
 asyncio.run(main())

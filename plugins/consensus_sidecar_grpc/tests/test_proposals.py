@@ -43,7 +43,7 @@ def test_a_sidecar_that_dies_leaves_it_open(place: OneNode) -> None:
         async with place.running():
             place.plan(submit="crash")
             data = place.entry()
-            with pytest.raises(OutcomeUnknown, match="ended with status 1"):
+            with pytest.raises(OutcomeUnknown, match="exited with status 1"):
                 await place.engine.submit(data, 60.0)
             place.plan()
             await place.until(lambda: data in place.applied(), "it is applied after all")
@@ -85,7 +85,7 @@ def test_a_stopped_sidecar_leaves_it_open(place: OneNode) -> None:
     async def scenario() -> None:
         async with place.running():
             await place.write()
-            pid = place.said("the sidecar runs")[-1]["pid"]
+            pid = place.said("started the sidecar")[-1]["pid"]
             os.kill(pid, signal.SIGSTOP)
             data = place.entry()
             with pytest.raises(OutcomeUnknown):

@@ -159,7 +159,7 @@ def test_one_is_installed_after_the_other() -> None:
     [
         ([], "does not begin with its header"),
         ([chunk(b"12345")], "does not begin with its header"),
-        ([header(6), chunk(b"12345")], "broke off 1 bytes before its end"),
+        ([header(6), chunk(b"12345")], "was interrupted 1 bytes before its end"),
         ([header(4), chunk(b"12345")], "longer than its header says"),
         ([header(5), chunk(b"12345"), header(5)], "longer than its header says"),
     ],

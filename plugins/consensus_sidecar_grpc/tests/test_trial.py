@@ -17,5 +17,5 @@ def test_a_broken_program_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
     program.chmod(0o700)
     assert try_members(program, b"{}", {}) is None
     program.write_text("#!/bin/sh\nexit 139")
-    with pytest.raises(ConfigError, match="ends with status 139"):
+    with pytest.raises(ConfigError, match="exited with status 139"):
         try_members(program, b"{}", {})

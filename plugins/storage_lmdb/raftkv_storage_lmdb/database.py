@@ -254,7 +254,7 @@ class Database:
         for read, snapshot in snapshots.items():
             read.txn = self._env.begin()
             if read.txn.id() != snapshot:
-                read.ended = "was given up, because the file's map had to be enlarged"
+                read.ended = "was aborted, because the memory map had to be enlarged"
                 read.txn.abort()
                 self.reads.discard(read)
 
@@ -270,7 +270,7 @@ class Database:
         return len(self.reads)
 
     def pages(self) -> Pages:
-        with storage_errors("asking for its size"), self.lock:
+        with storage_errors("reading the database size"), self.lock:
             if self._closed:
                 raise StorageError(_CLOSED)
             txn = self._begin()
@@ -281,12 +281,12 @@ class Database:
 
     def check_readers(self) -> int:
         """Free the slots of dead readers. Returns their number."""
-        with storage_errors("checking its readers"):
+        with storage_errors("checking for stale readers"):
             return self._env.reader_check()
 
     def metrics(self) -> dict[str, int | float]:
         pages = self.pages()
-        with storage_errors("asking for its figures"):
+        with storage_errors("reading the database statistics"):
             info = self._env.info()
             slots = self._env.readers()
         return {
@@ -317,7 +317,7 @@ class Database:
                 return
             self._closed = self._refuses_reads = True
             for read in self.reads:
-                read.ended = "ended with its storage, which was closed"
+                read.ended = "was aborted, because the storage was closed"
             self.reads.clear()
             self._leaf_sizes = None
         os.close(self._file)

@@ -81,7 +81,7 @@ class LeafSizes:
                 is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
                 if is_in_page and all(map(le, ends, pick(self._nodes_at))):
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
-        raise _corruption_error(f"a leaf near page {numbers[0]} is implausible")
+        raise _corruption_error(f"a leaf near page {numbers[0]} has an invalid header")
 
 
 class BTreeReader:
@@ -140,7 +140,7 @@ class BTreeReader:
             yield len(nodes)
             return
         if not nodes:
-            raise _corruption_error(f"the branch at page {number} is implausible")
+            raise _corruption_error(f"the branch at page {number} has an invalid header")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
         if start is not None:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)
@@ -179,13 +179,13 @@ class BTreeReader:
         _number, flags, end, nodes_at = _PAGE.unpack_from(page)
         is_expected = 0 < depth <= _DEPTH_MAX and flags & _KINDS == (_LEAF if depth == 1 else _BRANCH)
         if not (is_expected and _ONE_KEY_END <= end <= nodes_at):
-            raise _corruption_error(f"page {number} is implausible")
+            raise _corruption_error(f"page {number} has an invalid header")
         return page, struct.unpack_from(f"={(end - _PAGE.size) // 2}H", page, _PAGE.size)
 
     def _page(self, number: int, size: int) -> bytes:
         page = self._read(size, number * self._page_bytes) if number < _PAGES_MAX else b""
         if len(page) != size or _PAGE.unpack_from(page)[0] != number:
-            raise _corruption_error(f"page {number} is another")
+            raise _corruption_error(f"page {number} is truncated or has a wrong page number")
         return page
 
 

@@ -133,7 +133,7 @@ class LmdbStorage(Storage):
 
         Then commit once more, because LMDB only reuses pages freed by earlier commits.
         """
-        with storage_errors("releasing the reserve"):
+        with storage_errors("releasing the reserved disk space"):
             self._reserve.release()
         with suppress(StorageFull):
             self._database.commit_empty()
@@ -142,7 +142,7 @@ class LmdbStorage(Storage):
         self._database.may_exceed_limit = True
 
     def restore_reserve(self) -> None:
-        with storage_errors("holding the reserve"):
+        with storage_errors("reserving disk space"):
             self._reserve.hold()
 
     def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:

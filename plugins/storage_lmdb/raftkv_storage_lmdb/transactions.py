@@ -249,7 +249,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     def _require_txn(self) -> Transaction[bytes]:
         """Return the underlying LMDB transaction. Raises StorageError after commit or close."""
         if self._txn is None:
-            raise StorageError("lmdb: this write transaction has ended; begin a new one")
+            raise StorageError("lmdb: this write transaction was already committed or closed; begin a new one")
         return self._txn
 
     def get(self, table: str, key: bytes) -> bytes | None:
@@ -453,8 +453,8 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
             if self._budget.put_bytes < 0:
                 raise self._mark_failed(
                     StorageFull(
-                        "lmdb: only the reserve is left; delete rows, free space on the file system, or raise"
-                        " [storage.lmdb] size_max if it is set"
+                        "lmdb: the store is full except for its emergency reserve; delete rows, free space on the "
+                        "file system, or raise [storage.lmdb] size_max if it is set"
                     )
                 )
         return longest_key, value_sizes

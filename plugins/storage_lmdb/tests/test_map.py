@@ -75,7 +75,7 @@ def test_an_old_snapshot_holds_growth_up_until_it_would_harm_the_writer(opens: O
         assert contents(old) == {}
         _grow(storage, 17, first=23)
         assert storage.figures()["map_bytes"] > 8 * MIB
-        with pytest.raises(StorageError, match="given up"):
+        with pytest.raises(StorageError, match="was aborted"):
             old.get("kv", b"k")
     assert len(contents(storage)["kv"]) == 1_000
 
@@ -182,7 +182,7 @@ def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None
         _grow(storage, 40, first=1)
         wanted = contents(storage)
         assert reader.rows("newest") == wanted
-        assert "given up" in reader.ask("pinned")["message"]
+        assert "was aborted" in reader.ask("pinned")["message"]
         reader.ask("begin")
         _grow(storage, 1, first=41)
         assert reader.rows("pinned") == wanted

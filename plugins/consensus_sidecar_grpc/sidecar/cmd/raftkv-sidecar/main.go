@@ -102,7 +102,7 @@ func run() {
 	input := bufio.NewReaderSize(node, 128<<10)
 	line, err := input.ReadSlice('\n')
 	if err != nil {
-		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("cannot read the line of configuration: %v", err))
+		faults.Fatal(report.ExitConfiguration, fmt.Sprintf("cannot read the configuration from standard input: %v", err))
 	}
 	settings, err := config.Read(line)
 	if err != nil {
@@ -117,7 +117,7 @@ func run() {
 func serveFrames(socket *frames.Socket, response frames.Handler, faults *exiter) {
 	err := socket.Serve(response)
 	if errors.Is(err, frames.ErrInvalidFrame) {
-		faults.Fatal(report.ExitNode, fmt.Sprintf("the node: %v", err))
+		faults.Fatal(report.ExitNode, fmt.Sprintf("cannot read from the node process: %v", err))
 	}
 	faults.once.Do(func() { os.Exit(report.ExitOK) })
 }
@@ -141,7 +141,8 @@ func serve(settings *config.Config, socket *frames.Socket, faults *exiter) {
 	go func() {
 		// Both calls take the engine's locks, so a deadlock stops the heartbeat.
 		if err := heartbeat.Run(func() { <-opened; member.BasicStatus(); member.Members() }); err != nil {
-			faults.logger.Warn("nobody will notice if this process hangs", "error", err.Error())
+			faults.logger.Warn("cannot send heartbeats to the supervisor; it will not detect a hang of the sidecar",
+				"error", err.Error())
 		}
 	}()
 	member, err := engine.Open(settings, socket, faults.logger, faults)

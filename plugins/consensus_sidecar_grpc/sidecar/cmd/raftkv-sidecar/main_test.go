@@ -463,7 +463,7 @@ func TestDirectoryIsTaken(t *testing.T) {
 	second := settings(t, node, directory)
 	second["sidecar_address"] = node.Address + ".second"
 	l := run(t, node, second)
-	if code := l.ended(); code != report.ExitDisk || !strings.Contains(l.said(), "another sidecar") {
+	if code := l.ended(); code != report.ExitDisk || !strings.Contains(l.said(), "a previous sidecar") {
 		t.Fatal(code, l.said())
 	}
 }

@@ -86,16 +86,16 @@ func Read(line []byte) (*Config, error) {
 		return nil, fmt.Errorf("the configuration is not a JSON object: %w", err)
 	}
 	if version.Protocol != Protocol {
-		return nil, fmt.Errorf("the node speaks protocol %d, this sidecar %d: build it again with `make sidecar`",
+		return nil, fmt.Errorf("the node uses protocol %d, but this sidecar uses %d: rebuild it with `make sidecar`",
 			version.Protocol, Protocol)
 	}
 	decoder := json.NewDecoder(bytes.NewReader(line))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(c); err != nil {
-		return nil, fmt.Errorf("the configuration: %w", err)
+		return nil, fmt.Errorf("invalid configuration: %w", err)
 	}
 	if _, err := decoder.Token(); !errors.Is(err, io.EOF) {
-		return nil, errors.New("the configuration: unexpected data after the object")
+		return nil, errors.New("invalid configuration: unexpected data after the object")
 	}
 	return c, c.check()
 }
@@ -139,20 +139,20 @@ func (c *Config) check() error {
 		"election_timeout_ms":     c.ElectionTimeoutMS,
 		"leader_lease_timeout_ms": c.LeaderLeaseTimeoutMS,
 	} {
-		wrong(milliseconds < 5, "%s: at least 5", name)
+		wrong(milliseconds < 5, "%s: must be at least 5", name)
 	}
-	wrong(c.CommitTimeoutMS < 1, "commit_timeout_ms: at least 1")
+	wrong(c.CommitTimeoutMS < 1, "commit_timeout_ms: must be at least 1")
 	wrong(c.ElectionTimeoutMS < c.HeartbeatTimeoutMS, "election_timeout_ms must be at least heartbeat_timeout_ms")
 	wrong(c.LeaderLeaseTimeoutMS > c.HeartbeatTimeoutMS,
 		"leader_lease_timeout_ms must be at most heartbeat_timeout_ms, or two members could lead at once")
-	wrong(c.MaxAppendEntries < 1 || c.MaxAppendEntries > 1024, "max_append_entries: 1 to 1024")
-	wrong(c.DiskTimeoutMS < 100, "disk_timeout_ms: at least 100")
-	wrong(c.NodePatienceMS < 100, "node_patience_ms: at least 100")
+	wrong(c.MaxAppendEntries < 1 || c.MaxAppendEntries > 1024, "max_append_entries: must be 1 to 1024")
+	wrong(c.DiskTimeoutMS < 100, "disk_timeout_ms: must be at least 100")
+	wrong(c.NodePatienceMS < 100, "node_patience_ms: must be at least 100")
 	wrong(c.NodeTimeoutMS <= c.NodePatienceMS, "node_timeout_ms must be above node_patience_ms")
 	wrong(c.PeerTimeoutMS < c.ElectionTimeoutMS, "peer_timeout_ms must be at least election_timeout_ms")
-	wrong(c.KeepEntries < 1, "keep_entries: at least 1")
-	wrong(c.LogSegmentBytes < 64<<10, "log_segment_bytes: at least %d", 64<<10)
-	wrong(c.CacheBytes < 0, "cache_bytes: at least 0")
+	wrong(c.KeepEntries < 1, "keep_entries: must be at least 1")
+	wrong(c.LogSegmentBytes < 64<<10, "log_segment_bytes: must be at least %d", 64<<10)
+	wrong(c.CacheBytes < 0, "cache_bytes: must be at least 0")
 	if _, err := c.Level(); err != nil {
 		found = append(found, err)
 	}
@@ -183,7 +183,7 @@ func (c *Config) checkAddresses() []error {
 	}
 	if len(secret) == 0 && !c.RequiresTLS() && !c.Insecure && !isLoopback(c.Bind) {
 		found = append(found, errors.New(
-			"bind is beyond loopback, where anybody could join: set a secret, TLS or insecure = true"))
+			"bind is not a loopback address, so any host could join: set a secret, TLS or insecure = true"))
 	}
 	if c.TLS != nil && (c.TLS.Certificate == "" || c.TLS.Key == "" || c.TLS.Authority == "") {
 		found = append(found, errors.New("tls: set certificate, key and authority together"))

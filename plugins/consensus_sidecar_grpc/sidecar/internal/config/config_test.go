@@ -56,7 +56,7 @@ func TestRefusals(t *testing.T) {
 		"too many entries":       {map[string]any{"max_append_entries": 2000}, "max_append_entries"},
 		"impatient":              {map[string]any{"node_timeout_ms": 3000}, "node_timeout_ms"},
 		"node elsewhere":         {map[string]any{"node_address": "10.0.0.1:50051"}, "node_address"},
-		"open to everybody":      {map[string]any{"bind": "0.0.0.0:8088"}, "anybody could join"},
+		"open to everybody":      {map[string]any{"bind": "0.0.0.0:8088"}, "any host could join"},
 		"short secret":           {map[string]any{"secret": "c2hvcnQ="}, "at least 16 bytes"},
 		"half of TLS":            {map[string]any{"tls": map[string]any{"certificate": "c"}}, "together"},
 		"no port":                {map[string]any{"advertise": "127.0.0.1"}, "advertise"},

@@ -76,7 +76,7 @@ func (e *Engine) trimFirstEntry(running *running) {
 		}
 		go func() {
 			if err := e.trimTo(e.ctx, running, 1); err != nil {
-				e.logger.Warn("the log's first entry could not be let go, so a newcomer is fed from it",
+				e.logger.Warn("cannot compact the Raft log; the new member gets its entries instead of a snapshot",
 					"newcomer", string(server.ID), "reason", err.Error())
 			}
 		}()
@@ -123,7 +123,7 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 		polledAt = now
 		switch {
 		case busy > timeout:
-			e.faults.Fatal(report.ExitNode, fmt.Sprintf("the node took no entries for %v", timeout))
+			e.faults.Fatal(report.ExitNode, fmt.Sprintf("the node applied no entries for %v", timeout))
 			return
 		case isNewCall:
 			pending, excused = running.raft.CommitIndex(), 0
@@ -131,7 +131,8 @@ func (e *Engine) watchNode(ctx context.Context, running *running) {
 			excused = busy
 		case busy > excused+patience && running.raft.State() == raft.Leader:
 			excused = busy
-			e.logger.Warn("the node takes no entries, so this member leads no more", "for", busy.String(), "check", "stalls")
+			e.logger.Warn("the node has stopped applying entries; transferring leadership",
+				"for", busy.String(), "check", "stalls")
 			go e.transferToBest(ctx, running.raft, patience)
 		}
 	}

@@ -88,14 +88,16 @@ func (e *Engine) CheckBeforeBootstrap(ctx context.Context, members []*pb.Member)
 			if err != nil || !free {
 				return false, err
 			}
-			e.logger.Info("a peer belongs to no cluster", "peer", member.GetNodeId(), "still_asked", len(waiting))
+			e.logger.Info("bootstrap check: peer is not in a cluster yet",
+				"peer", member.GetNodeId(), "still_asked", len(waiting))
 		}
 		if len(waiting) == 0 {
 			break
 		}
 		if time.Now().After(logAt) {
 			logAt = time.Now().Add(bootstrapLogInterval)
-			e.logger.Info("no cluster is begun before every one of cluster.members answers", "waiting_for", waiting,
+			e.logger.Info("waiting for all nodes in cluster.members to respond before bootstrapping",
+				"waiting_for", waiting,
 				"remedy", "start them; if one was replaced or removed, correct cluster.members in every node's file and restart")
 		}
 		select {
@@ -121,7 +123,8 @@ func (e *Engine) listenForExistingCluster(ctx context.Context) error {
 	case <-time.After(config.Milliseconds(e.config.HeartbeatTimeoutMS)):
 	}
 	if caller := e.mux.ContactedBy(); caller != "" {
-		return refused("cannot bootstrap: %s calls this node, and %v", caller, peers.LostDiskError(e.config.NodeID))
+		return refused("cannot bootstrap: %s already knows this node, and %v",
+			caller, peers.LostDiskError(e.config.NodeID))
 	}
 	return nil
 }
@@ -151,10 +154,10 @@ func (e *Engine) allowsBootstrap(member *pb.Member, peerStatus *peerpb.StandResp
 			continue
 		}
 		if there.GetDirectoryId() == "" || there.GetDirectoryId() == e.config.DirectoryID {
-			e.logger.Info("this cluster was begun by another member, which is waited for", "peer", name)
+			e.logger.Info("another member has already bootstrapped this cluster; waiting for it to connect", "peer", name)
 			return false, nil
 		}
-		return false, refused("cannot bootstrap: at %s, %v", name, peers.LostDiskError(e.config.NodeID))
+		return false, refused("cannot bootstrap: according to %s, %v", name, peers.LostDiskError(e.config.NodeID))
 	}
 	return false, refused("cannot bootstrap: %s is already in a cluster, whose members are %s; to join it, set "+
 		"node.bootstrap = false, and node.join_addr (JOIN_ADDR) to the management address of a member",
@@ -197,7 +200,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 		return nil
 	}
 	if _, err := e.requireRunning(); err == nil {
-		return refused("the sidecar was started, so nothing is begun any more")
+		return refused("cannot bootstrap: Raft is already running")
 	}
 	e.bootstrap.mu.Lock()
 	for _, member := range members {
@@ -238,7 +241,7 @@ func (e *Engine) Bootstrap(members []*pb.Member, base *pb.Position) error {
 // ReadLog sends the whole log from an index on. Only before Start.
 func (e *Engine) ReadLog(from uint64, send func(*raft.Log) error) error {
 	if _, err := e.requireRunning(); err == nil {
-		return refused("the log is read before the sidecar is started")
+		return refused("the Raft log can only be read before Raft starts")
 	}
 	first, last, err := e.logBounds()
 	if err != nil {
@@ -248,7 +251,7 @@ func (e *Engine) ReadLog(from uint64, send func(*raft.Log) error) error {
 		first = e.stateFile.Get().Base.Index + 1
 	}
 	if from < first {
-		return fmt.Errorf("%w: the log begins at %d", ErrOutOfRange, first)
+		return fmt.Errorf("%w: the Raft log begins at index %d", ErrOutOfRange, first)
 	}
 	for index := from; index <= last && index > 0; index++ {
 		var entry raft.Log

@@ -37,7 +37,7 @@ const (
 )
 
 // errNotLeader: another member leads now or soon, so retry there. Nothing was done here, except perhaps a transfer.
-var errNotLeader = errors.New("leads no more")
+var errNotLeader = errors.New("is no longer the leader")
 
 // Change changes the members or the leader. Any member accepts the request; the leader carries it out.
 func (e *Engine) Change(ctx context.Context, request *pb.ChangeRequest) *pb.ChangeResponse {
@@ -107,7 +107,7 @@ func changeFailed(err error, code string) *pb.ChangeResponse {
 
 func changeUnknown(reason string) *pb.ChangeResponse {
 	return &pb.ChangeResponse{
-		Outcome: pb.Outcome_OUTCOME_UNKNOWN, Reason: reason + "; see the members for what became of it",
+		Outcome: pb.Outcome_OUTCOME_UNKNOWN, Reason: reason + "; list the members to see if the change was made",
 	}
 }
 
@@ -130,7 +130,7 @@ func (e *Engine) changeAsLeader(ctx context.Context, request *pb.ChangeRequest) 
 		case err != nil:
 			return changeUnknown(err.Error()), nil
 		case next.isLocal:
-			return changeFailed(unavailable("%s leads again", e.config.NodeID), ""), nil
+			return changeFailed(unavailable("leadership transfer failed: %s was elected again", e.config.NodeID), ""), nil
 		}
 		return changeDone(), nil
 	}
@@ -152,7 +152,7 @@ func (e *Engine) changeAsLeader(ctx context.Context, request *pb.ChangeRequest) 
 		}
 	}
 	if !e.confChangeMu.TryLock() {
-		return changeFailed(unavailable("another change of the members is under way; retry when it is done"), ""), nil
+		return changeFailed(unavailable("another membership change is in progress; retry when it is done"), ""), nil
 	}
 	defer e.confChangeMu.Unlock()
 	defer e.changed.broadcast() // Raft does not report a new role
@@ -165,7 +165,7 @@ func (e *Engine) changeAsLeader(ctx context.Context, request *pb.ChangeRequest) 
 	case *pb.ChangeRequest_Remove:
 		return e.removeMember(ctx, raftNode, change.Remove), nil
 	}
-	return changeFailed(refused("a change of no kind"), "bad_request"), nil
+	return changeFailed(refused("the request must add a member, remove one, or transfer leadership"), "bad_request"), nil
 }
 
 // waitLogCommitted waits until the whole log is committed; otherwise the next leader might know other members. Its only error
@@ -177,7 +177,7 @@ func (e *Engine) waitLogCommitted(ctx context.Context, raftNode *raft.Raft) (*pb
 		}
 		select {
 		case <-ctx.Done():
-			return changeFailed(unavailable("an earlier change is not committed; retry"), ""), nil
+			return changeFailed(unavailable("an earlier membership change or log entry is not committed yet; retry"), ""), nil
 		case <-time.After(pollInterval):
 		}
 	}
@@ -191,7 +191,7 @@ func (e *Engine) removeMember(ctx context.Context, raftNode *raft.Raft, nodeID s
 		return changeFailed(fmt.Errorf("%s is not a member; the members are %s", nodeID,
 			formatMembers(addressesByID(peers.Membership(e.servers()).GetMembers()))), noSuchMember)
 	case server.Suffrage == raft.Voter && len(voters(raftNode)) == 1:
-		return changeFailed(errors.New("the last member with a vote cannot be removed"), lastMember)
+		return changeFailed(errors.New("the last voting member cannot be removed"), lastMember)
 	}
 	_, response := e.waitCommitted(ctx, raftNode.RemoveServer(server.ID, 0, timeLeft(ctx)))
 	return response
@@ -203,7 +203,7 @@ func (e *Engine) waitCommitted(ctx context.Context, future raft.IndexFuture) (ui
 	go func() { committed <- future.Error() }()
 	select {
 	case <-ctx.Done():
-		return 0, changeUnknown("the change was not confirmed in time")
+		return 0, changeUnknown("the membership change was not confirmed in time")
 	case <-e.ctx.Done():
 		return 0, changeUnknown("the node is stopped")
 	case err := <-committed:
@@ -248,7 +248,7 @@ func (e *Engine) waitForNewMember(ctx context.Context, member *pb.Member) error 
 }
 
 func unreachable(address peers.Address, reason error) error {
-	return unavailable("%s at %s does not answer: %v", address.NodeID, address.HostPort, reason)
+	return unavailable("%s at %s is unreachable: %v", address.NodeID, address.HostPort, reason)
 }
 
 // addMember adds a member as a learner, and gives it its role once it has caught up. It also changes a member's role.
@@ -266,16 +266,17 @@ func (e *Engine) addMember(ctx context.Context, running *running, member *pb.Mem
 	if configured := cmp.Or(e.config.Members[address.NodeID], address.HostPort); configured != address.HostPort {
 		there, err := e.mux.QueryBootstrap(ctx, peers.Address{HostPort: configured, NodeID: address.NodeID})
 		if err != nil || there.GetDirectoryId() != address.DirectoryID {
-			return changeFailed(fmt.Errorf("the leader's cluster.members has %s at %s, where the newcomer does not answer; "+
-				"give the newcomer another id, or correct cluster.members on every node", address.NodeID, configured), memberExists)
+			return changeFailed(fmt.Errorf("the leader's cluster.members has %s at %s, where the new member is "+
+				"unreachable; give the new member another id, or correct cluster.members on every node",
+				address.NodeID, configured), memberExists)
 		}
 	}
 	// The first entries of an epoch may be in no log, so a new member must begin with a snapshot.
 	if err := e.trimTo(ctx, running, 1); err != nil {
-		return changeFailed(unavailable("the log cannot be let go: %v", err), "")
+		return changeFailed(unavailable("cannot compact the Raft log before adding a member: %v", err), "")
 	}
 	if err := moveBase(ctx, running); err != nil {
-		e.logger.Info("the newcomer gets more of the log than it needs", "reason", err.Error())
+		e.logger.Info("cannot take a fresh snapshot; the new member will receive more log entries", "reason", err.Error())
 	}
 	addedAt, response := e.waitCommitted(ctx, running.raft.AddNonvoter(raft.ServerID(address.NodeID), address.Encode(), 0, timeLeft(ctx)))
 	if response.GetOutcome() != pb.Outcome_OUTCOME_DONE {
@@ -317,8 +318,8 @@ func (e *Engine) setRole(ctx context.Context, raftNode *raft.Raft, asked peers.A
 	at.HostPort = cmp.Or(e.config.Members[at.NodeID], stored.HostPort)
 	isOwn := known.ID == e.me && asked.HostPort == e.config.Advertise
 	if err != nil || asked.HostPort != at.HostPort && asked.HostPort != stored.HostPort && !isOwn {
-		return changeFailed(fmt.Errorf("%s is a member already, at %s; give the newcomer another id, or remove %s first",
-			asked.NodeID, at.HostPort, asked.NodeID), memberExists)
+		return changeFailed(fmt.Errorf("%s is a member already, at %s; give the new member another id, "+
+			"or remove %s first", asked.NodeID, at.HostPort, asked.NodeID), memberExists)
 	}
 	votes := known.Suffrage == raft.Voter
 	if votes && observes {
@@ -356,7 +357,7 @@ func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeRe
 	}
 	peerStatus, err := e.mux.QueryBootstrap(ctx, at)
 	if err != nil {
-		return changeFailed(unavailable("%s is a member already, but not reached: %v", at.NodeID, err), "")
+		return changeFailed(unavailable("%s is a member already, but is unreachable: %v", at.NodeID, err), "")
 	}
 	if at.DirectoryID != "" && peerStatus.GetDirectoryId() != at.DirectoryID {
 		return changeFailed(peers.LostDiskError(at.NodeID), memberExists)
@@ -369,13 +370,13 @@ func (e *Engine) checkMember(ctx context.Context, at peers.Address) *pb.ChangeRe
 // write waits for an observer, so one round is enough.
 func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address peers.Address, observes bool) error {
 	target, term, began := raftNode.CommitIndex(), raftNode.CurrentTerm(), time.Now()
-	reason := "it was not asked"
+	reason := "its progress is unknown"
 	for {
 		if raftNode.State() != raft.Leader || raftNode.CurrentTerm() != term {
-			return unavailable("%s leads no more; send it again", e.config.NodeID)
+			return unavailable("%s is no longer the leader; retry", e.config.NodeID)
 		}
 		if _, isKnown := findServer(e.servers(), address.NodeID); !isKnown {
-			return unavailable("%s was removed", address.NodeID)
+			return unavailable("%s was removed while it was catching up", address.NodeID)
 		}
 		found, err := e.probe(ctx, address)
 		switch has := min(found.GetAppliedIndex(), e.matchIndex(found)); {
@@ -385,7 +386,7 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 			}
 			reason = err.Error()
 		case has < target:
-			reason = fmt.Sprintf("it has applied %d of %d", has, target)
+			reason = fmt.Sprintf("it has applied entries up to index %d of %d", has, target)
 		case observes || time.Since(began) <= catchUpRound:
 			return nil
 		default:
@@ -410,9 +411,10 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	case nodeID == e.config.NodeID:
 		return changeDone(), nil
 	case len(asked) == 0 && nodeID != "":
-		return changeFailed(fmt.Errorf("%s is not a member that could lead", nodeID), noSuchMember), nil
+		return changeFailed(fmt.Errorf("cannot transfer leadership to %s: it is not a voting member", nodeID),
+			noSuchMember), nil
 	case len(asked) == 0:
-		return changeFailed(errors.New("there is no other member to lead"), lastMember), nil
+		return changeFailed(errors.New("cannot transfer leadership: there is no other voting member"), lastMember), nil
 	}
 	if nodeID != "" { // writes continue during this wait
 		switch err := e.waitForTransferee(ctx, raftNode, asked[0]); {
@@ -423,20 +425,20 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 		}
 	}
 	if !e.transferring.CompareAndSwap(false, true) {
-		return changeFailed(unavailable("leadership is being handed over already; retry"), ""), nil
+		return changeFailed(unavailable("a leadership transfer is already in progress; retry"), ""), nil
 	}
 	defer e.transferring.Store(false)
 	ctx, cancel := context.WithTimeout(ctx, transferTimeout)
 	defer cancel()
 	e.sortByProgress(asked)
-	reason, wasRequested := errors.New("there was no time"), false
+	reason, wasRequested := errors.New("the deadline passed before the first attempt"), false
 	for try := 0; ctx.Err() == nil; try++ { // the first candidate may be suspended, or must not lead
 		requested, err := e.transferTo(ctx, raftNode, asked[try%len(asked)])
 		switch {
 		case raftNode.State() != raft.Leader:
 			return nil, fmt.Errorf("%s %w", e.config.NodeID, errNotLeader)
 		case errors.Is(err, peers.ErrMustNotLead) && nodeID != "":
-			return changeFailed(unavailable("%s declines: %v", nodeID, peers.ErrMustNotLead), ""), nil
+			return changeFailed(unavailable("%s declines leadership: %v", nodeID, peers.ErrMustNotLead), ""), nil
 		case err != nil:
 			reason = err
 		}
@@ -454,8 +456,8 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 }
 
 func (e *Engine) transferTimedOut(nodeID string, reason error) *pb.ChangeResponse {
-	return changeFailed(unavailable("%s did not take over in time (%v); %s goes on", orElse(nodeID, "the other members"),
-		reason, e.config.NodeID), "")
+	return changeFailed(unavailable("%s did not take over in time (%v); %s is still the leader",
+		orElse(nodeID, "the other members"), reason, e.config.NodeID), "")
 }
 
 // transferTo transfers leadership to a member that has the whole log. Raft accepts no writes while it waits for that
@@ -472,7 +474,7 @@ func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raf
 	go func() { handed <- future.Error() }()
 	select {
 	case <-ctx.Done():
-		return true, fmt.Errorf("%s had not answered", server.ID)
+		return true, fmt.Errorf("%s did not respond to the leadership transfer", server.ID)
 	case err = <-handed:
 	}
 	switch {
@@ -506,7 +508,7 @@ func (e *Engine) waitForTransferee(ctx context.Context, raftNode *raft.Raft, ser
 		case err == nil && e.matchIndex(response) >= last:
 			return nil
 		case err == nil:
-			reason = fmt.Errorf("%s has entries up to %d of %d", server.ID, e.matchIndex(response), last)
+			reason = fmt.Errorf("%s is behind: its log ends at index %d of %d", server.ID, e.matchIndex(response), last)
 		case ctx.Err() == nil: // otherwise there was no time to query the member
 			reason = fmt.Errorf("%s does not answer: %s", server.ID, status.Convert(err).Message())
 		}

@@ -427,7 +427,7 @@ func TestTrimWaitsForDurable(t *testing.T) {
 	goOn := m.node.Stall()
 	short, cancel := context.WithTimeout(context.Background(), 100*time.Millisecond)
 	defer cancel()
-	if _, err := m.engine.Trim(short, 10); err == nil || !strings.Contains(err.Error(), "in time") {
+	if _, err := m.engine.Trim(short, 10); err == nil || !strings.Contains(err.Error(), "timed out waiting") {
 		t.Fatal(err)
 	}
 	goOn()
@@ -630,7 +630,7 @@ func TestObserverIsAddedTwiceAtOnce(t *testing.T) {
 		before := leader.engine.Status().GetLastIndex()
 		go func() {
 			response := leader.engine.Change(context.Background(), request)
-			for strings.Contains(response.GetReason(), "under way") {
+			for strings.Contains(response.GetReason(), "change is in progress") {
 				response = leader.engine.Change(context.Background(), request)
 			}
 			added <- response
@@ -724,7 +724,7 @@ func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	alone := []*pb.Member{{NodeId: fresh.config.NodeID, Address: fresh.config.Advertise}}
-	if _, err := fresh.engine.CheckBeforeBootstrap(ctx, alone); err == nil || !strings.Contains(err.Error(), "calls this node") {
+	if _, err := fresh.engine.CheckBeforeBootstrap(ctx, alone); err == nil || !strings.Contains(err.Error(), "already knows this node") {
 		t.Fatal(err)
 	}
 }

@@ -170,7 +170,7 @@ func TestWhatWasGivenUpIsNotAppended(t *testing.T) {
 	for _, m := range c.members {
 		request := &pb.SubmitRequest{Entries: [][]byte{testnode.Entry("late")}, TimeoutMs: timeoutMS, UntilNs: 1}
 		result := m.engine.Submit(context.Background(), request).GetResults()[0]
-		if result.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED || !strings.Contains(result.GetReason(), "given it up") {
+		if result.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED || !strings.Contains(result.GetReason(), "timed out before") {
 			t.Fatal(result)
 		}
 	}
@@ -306,7 +306,7 @@ func TestMisfitAtStart(t *testing.T) {
 	m.stop()
 	for reason, lie := range map[string]*pb.Position{
 		"replace the node": {Index: at.GetIndex() + 5, Term: at.GetTerm()},
-		"two histories":    {Index: at.GetIndex(), Term: at.GetTerm() + 1},
+		"have diverged":    {Index: at.GetIndex(), Term: at.GetTerm() + 1},
 	} {
 		m.open()
 		err := m.engine.Start(&pb.NodeState{Applied: lie})

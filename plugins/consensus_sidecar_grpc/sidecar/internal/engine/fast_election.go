@@ -72,7 +72,7 @@ func (e *Engine) watchLeader(ctx context.Context, running *running) {
 		own := e.candidacy(running)
 		if own.GetMayLead() && e.wouldWin(ctx, running, own) && e.hasLostLeader(running, own.GetTerm()) &&
 			e.chooseElectionRole(own.GetTerm(), true) {
-			e.logger.Info("a majority has lost the leader, so this member stands at once", "term", own.GetTerm())
+			e.logger.Info("a majority has lost the leader; starting an election immediately", "term", own.GetTerm())
 			running.transport.Campaign()
 		}
 	}

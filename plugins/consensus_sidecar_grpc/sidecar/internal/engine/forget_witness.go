@@ -14,13 +14,14 @@ import (
 	"raftkv/sidecar/internal/state"
 )
 
-const forgetAdvice = "If the peer that said so was only a copy of a member, stop it, and run `raftkv forget-witness` here"
+const forgetAdvice = "If the peer that reported this was only a clone of a member, stop it, " +
+	"and run `raftkv forget-witness` here"
 
 // ForgetWitness returns the stored refusal, and drops it if that is confirmed. All marks stay.
 func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 	d := e.rollback
 	if _, err := e.requireRunning(); err == nil {
-		return nil, refused("a witness can only be forgotten before the start")
+		return nil, refused("`raftkv forget-witness` requires a stopped node")
 	}
 	if err := d.checkOwnMark(); err != nil {
 		return nil, err
@@ -33,7 +34,7 @@ func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 			Marks: d.marks, Forgotten: append(d.forgotten, refusal.GetWitness()), Meetings: e.mux.Meetings(),
 		}
 		if err := state.SaveMarks(e.config.Directory, saved); err != nil {
-			return nil, refused("the change cannot be saved: %v; correct that, and retry", err)
+			return nil, refused("cannot save the result of `raftkv forget-witness`: %v; correct that, and retry", err)
 		}
 		d.refusal, d.forgotten = &pb.Refusal{}, saved.GetForgotten()
 	}
@@ -54,7 +55,7 @@ func (d *rollbackDetector) checkVote() error {
 		}
 	}
 	if len(awaited) > 0 {
-		return fmt.Errorf("does not vote until it has met %s", strings.Join(awaited, ", "))
+		return fmt.Errorf("does not vote until it has checked its log against %s", strings.Join(awaited, ", "))
 	}
 	if len(servers) > 0 {
 		d.forgotten = nil

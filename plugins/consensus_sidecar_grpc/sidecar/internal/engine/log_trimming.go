@@ -22,7 +22,7 @@ const (
 )
 
 // ErrLogRetained: the log was not trimmed because a member still needs it. This is not a failure.
-var ErrLogRetained = unavailable("a follower is being sent a stream, or has not caught up since, and needs the log above it")
+var ErrLogRetained = unavailable("cannot compact the Raft log: a follower needs it to catch up from a snapshot")
 
 // SetLogBudget sets how long the log may grow for members that need it.
 func (e *Engine) SetLogBudget(budget *pb.LogBudget) { e.budget.Store(budget) }
@@ -68,7 +68,7 @@ func moveBase(ctx context.Context, running *running) (err error) {
 	select {
 	case err = <-made:
 	case <-ctx.Done():
-		return unavailable("the node had not made its store durable in time")
+		return unavailable("timed out waiting for the node to sync its store to disk")
 	}
 	if err == nil || errors.Is(err, raft.ErrNothingNewToSnapshot) {
 		return nil
@@ -159,7 +159,8 @@ func (e *Engine) trimLoop(ctx context.Context, running *running) {
 		}
 		if index := e.retainForLagging(e.store.TrimIndex(e.config.KeepEntries, e.config.KeepBytes)); index > 0 {
 			if err := e.trimTo(ctx, running, index); err != nil && ctx.Err() == nil && !errors.Is(err, ErrLogRetained) {
-				e.logger.Warn("the log has grown long and cannot be let go yet", "reason", err.Error(), "check", "log_growth")
+				e.logger.Warn("the Raft log exceeds its retention limit and cannot be compacted yet",
+					"reason", err.Error(), "check", "log_growth")
 			}
 		}
 		select {

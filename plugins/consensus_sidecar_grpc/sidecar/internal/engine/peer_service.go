@@ -67,7 +67,7 @@ func (s *peerService) ListMembers(ctx context.Context, request *pb.ListMembersRe
 	running, err := s.engine.requireRunning()
 	if err == nil {
 		if found, ok := s.engine.currentLeader(running.raft); !ok || !found.isLocal {
-			err = unavailable("%s leads no more", s.engine.config.NodeID)
+			err = unavailable("%s is no longer the leader", s.engine.config.NodeID)
 		}
 	}
 	if err != nil {

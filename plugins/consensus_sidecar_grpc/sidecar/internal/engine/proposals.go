@@ -113,7 +113,7 @@ func (e *Engine) Submit(ctx context.Context, request *pb.SubmitRequest) *pb.Subm
 	for {
 		running, found, err := e.waitForLeader(ctx)
 		if err == nil && isExpired(request.GetUntilNs()) { // checked after reading the term to which the entry is bound
-			err = unavailable("the node had given it up before the sidecar read it")
+			err = unavailable("the proposal timed out before the sidecar read it")
 		}
 		switch {
 		case err != nil:
@@ -189,9 +189,9 @@ func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]
 		case <-proposal.Done():
 			response.Results[i] = resultOf(proposal)
 		case <-ctx.Done():
-			response.Results[i] = outcomeUnknown(term, "the log did not take the entry in time; whether it will is not known")
+			response.Results[i] = outcomeUnknown(term, "timed out appending the entry; it may still be applied")
 		case <-e.ctx.Done():
-			response.Results[i] = outcomeUnknown(term, "the node is stopped; whether the entry was taken is not known")
+			response.Results[i] = outcomeUnknown(term, "the node is stopped; the entry may still be applied")
 		}
 	}
 	return response
@@ -226,7 +226,7 @@ func (e *Engine) forward(ctx context.Context, peer peerpb.PeerClient, to leaders
 	})
 	if err != nil || len(response.GetResults()) != len(submitted) {
 		return sameResultForAll(submitted, outcomeUnknown(to.term,
-			"the leader, "+to.address.NodeID+", did not answer; it may have taken the entry"))
+			"the leader, "+to.address.NodeID+", did not answer; the entry may still be applied"))
 	}
 	return response
 }
@@ -241,7 +241,7 @@ func (e *Engine) handleForward(ctx context.Context, request *peerpb.ForwardReque
 		if ok && found.isLocal && found.term == request.GetTerm() {
 			return e.append(ctx, running.raft, request.GetEntries(), found.term)
 		}
-		err = unavailable("%s leads no more in term %d; send it again", e.config.NodeID, request.GetTerm())
+		err = unavailable("%s is not the leader in term %d; retry", e.config.NodeID, request.GetTerm())
 	}
 	return sameResultForAll(request.GetEntries(), notApplied(err))
 }

@@ -139,7 +139,7 @@ func (r *reads) joinRound(ctx context.Context) (uint64, error) {
 	case <-joined.done:
 		return joined.index, joined.err
 	case <-ctx.Done():
-		return 0, unavailable("no majority answers the leader; retry")
+		return 0, unavailable("the leader cannot reach a majority; retry")
 	}
 }
 
@@ -214,7 +214,7 @@ func (r *roundRunner) readIndex(ctx context.Context, running *running) (uint64, 
 		return 0, err
 	}
 	if !leads() {
-		return 0, unavailable("%s leads no more", e.config.NodeID)
+		return 0, unavailable("%s is no longer the leader", e.config.NodeID)
 	}
 	return index, nil
 }
@@ -229,11 +229,11 @@ func (r *roundRunner) waitCommitInTerm(ctx context.Context, raftNode *raft.Raft,
 		}
 		select {
 		case <-ctx.Done():
-			return 0, unavailable("the leader has not committed anything yet; retry")
+			return 0, unavailable("the new leader has not committed an entry yet; retry")
 		case <-time.After(time.Millisecond):
 		}
 	}
-	return 0, unavailable("%s leads no more", r.engine.config.NodeID)
+	return 0, unavailable("%s is no longer the leader", r.engine.config.NodeID)
 }
 
 // confirm checks with a majority that it had not moved to a higher term when it was asked.
@@ -242,7 +242,7 @@ func (r *roundRunner) confirm(ctx context.Context, running *running, term uint64
 		r.sendConfirm(running.transport, member, &confirmRequest{term, responses})
 	}
 	if !r.quorum.confirm(ctx, voters(running.raft), r.engine.me, ask) {
-		return unavailable("no majority answers the leader; retry")
+		return unavailable("the leader cannot reach a majority; retry")
 	}
 	return nil
 }

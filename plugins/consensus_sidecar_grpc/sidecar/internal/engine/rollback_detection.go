@@ -49,7 +49,8 @@ type rollbackDetector struct {
 func newRollbackDetector(e *Engine) *rollbackDetector {
 	saved, err := state.LoadMarks(e.config.Directory)
 	if err != nil {
-		e.logger.Warn("the members' marks cannot be read, and are learned anew", "reason", err.Error())
+		e.logger.Warn("cannot read the members' saved log positions for rollback detection; rebuilding them",
+			"reason", err.Error())
 	}
 	d := &rollbackDetector{
 		engine: e, marks: map[string]*peerpb.Mark{}, refused: map[string]*peerpb.Mark{},
@@ -79,7 +80,7 @@ func (d *rollbackDetector) start(applied *pb.Position) error {
 
 func (d *rollbackDetector) checkOwnMark() error {
 	if loss := d.describeOwnLoss(d.copyMarks()[d.engine.config.NodeID]); loss != "" {
-		return refused("%s. The node's own records show this, and they cannot be forgotten", loss)
+		return refused("%s. The node's own records show this, so it cannot be overridden", loss)
 	}
 	return nil
 }
@@ -171,7 +172,7 @@ func (d *rollbackDetector) save() {
 	if err == nil {
 		d.saved = now
 	} else if !d.saveFailed {
-		d.engine.logger.Warn("the members' marks cannot be saved", "reason", err.Error())
+		d.engine.logger.Warn("cannot save the members' log positions for rollback detection", "reason", err.Error())
 	}
 	d.saveFailed = err != nil
 }
@@ -214,9 +215,9 @@ func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
 		mark.GetIndex() < e.stateFile.Get().Base.Index || e.ctx.Err() != nil { // a closed log shows no entries
 		return ""
 	}
-	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. "+
-		"Otherwise, if the other members have a leader, start a node with a new id and an empty data directory, "+
-		"then `raftkv members replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
+	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. Otherwise, if the "+
+		"other members have a leader, start a node with a new id and an empty data directory, then `raftkv members "+
+		"replace %s NEW_ID ADDRESS`. If no majority is left, %s on the node with the newest data",
 		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
 }
 
@@ -233,9 +234,10 @@ func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term ui
 	if running, err := e.requireRunning(); err != nil || leaderTerm < running.raft.CurrentTerm() {
 		return err
 	}
-	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one that was committed here: logs have diverged. "+
-		"Other members have lost data, and %s may have the only copy of acknowledged writes, so keep its data "+
-		"directory. To go on from its data, %s here", index, e.config.NodeID, recoverAdvice))
+	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one "+
+		"that was committed here: logs have diverged. Other members have lost data, and %s may have the only copy of "+
+		"acknowledged writes, so keep its data directory. To continue from its data, %s here",
+		index, e.config.NodeID, recoverAdvice))
 }
 
 // stopOnReport stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its member's
@@ -268,8 +270,8 @@ func (d *rollbackDetector) findings() (found []*pb.Finding) {
 	if err := d.checkVote(); err != nil {
 		found = append(found, &pb.Finding{
 			Check: "awaits_witness", Summary: err.Error(),
-			Remedy: "Start each at the address that this node has for it. Remove a member that is gone for good; if no " +
-				"leader is left for that, " + recoverAdvice + " on the newest",
+			Remedy: "Start those members at the addresses that this node has for them. Remove a member that is gone " +
+				"for good; if no leader is left for that, " + recoverAdvice + " on the node with the newest data",
 		})
 	}
 	servers := d.engine.servers()
@@ -290,6 +292,6 @@ func (d *rollbackDetector) findings() (found []*pb.Finding) {
 }
 
 func describeLoss(nodeID string, mark *peerpb.Mark) string {
-	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was put back to an earlier state, "+
-		"it is an old clone, or the end of its log is damaged", nodeID, mark.GetIndex())
+	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was rolled back to an earlier "+
+		"state, it is an old clone, or the end of its log is damaged", nodeID, mark.GetIndex())
 }

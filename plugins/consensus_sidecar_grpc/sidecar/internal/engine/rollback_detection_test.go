@@ -105,7 +105,7 @@ func TestMarksAreSaved(t *testing.T) {
 	}
 	putMarks()
 	cut.refusesToStart(loss)
-	if _, err := cut.forgetWitness(); err == nil || !strings.Contains(err.Error(), "cannot be forgotten") {
+	if _, err := cut.forgetWitness(); err == nil || !strings.Contains(err.Error(), "cannot be overridden") {
 		t.Fatal(err)
 	}
 	marks[len(marks)-1] ^= 1

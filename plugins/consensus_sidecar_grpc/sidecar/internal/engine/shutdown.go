@@ -32,7 +32,7 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	}
 	e.mux.DisconnectAll() // otherwise Raft and the gRPC servers would wait for suspended peers
 	if err := ended(); err != nil {
-		e.logger.Warn("Raft did not end well", "reason", err.Error())
+		e.logger.Warn("Raft did not shut down cleanly", "reason", err.Error())
 	}
 	e.tasks.Wait()
 	e.bootstrapServer.Stop()
@@ -42,7 +42,7 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	e.machine.Close()
 	e.store.WaitAllSynced()
 	if err := e.store.Close(); err != nil {
-		e.logger.Warn("the log was not closed well", "reason", err.Error())
+		e.logger.Warn("failed to close the Raft log", "reason", err.Error())
 	}
 	_ = e.lockFile.Close()
 }

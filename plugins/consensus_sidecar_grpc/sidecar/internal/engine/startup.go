@@ -26,7 +26,7 @@ import (
 
 // ErrDirectoryLocked: an earlier sidecar has not exited yet. It can be no other process, as the node has locked the data
 // directory.
-var ErrDirectoryLocked = errors.New("the directory is still another sidecar's; it is waited for")
+var ErrDirectoryLocked = errors.New("the Raft directory is still locked by a previous sidecar")
 
 // Open opens the log and listens for peers, which are told that Raft has not started yet. The caller serves the socket
 // to the node.
@@ -106,12 +106,13 @@ func (e *Engine) dropSuperseded() error {
 	case err != nil || last == 0:
 		return err
 	case first > base.Index+1:
-		return refused("the log begins at %d, and the store was only promised up to %d: entries are missing; %s",
+		return refused("the Raft log begins at index %d, but the last snapshot is at index %d: entries are missing; %s",
 			first, base.Index, report.ReplaceAdvice)
 	case last >= base.Index && e.termAt(base.Index) == base.Term:
 		return nil
 	}
-	e.logger.Info("the log of before the installed stream is dropped", "first", first, "last", last, "base", base.Index)
+	e.logger.Info("discarding Raft log entries that an installed snapshot has replaced",
+		"first", first, "last", last, "base", base.Index)
 	e.store.AllowTrim(last)
 	return e.store.DeleteRange(first, last)
 }
@@ -132,7 +133,7 @@ func (e *Engine) openMux(socket *frames.Socket) error {
 	e.rollback = newRollbackDetector(e)
 	handshaker.SetRollbackDetector(e.rollback)
 	if e.config.Secret == "" && e.config.TLS == nil && e.config.Insecure {
-		e.logger.Warn("peers are not asked for a secret (insecure = true)", "bind", e.config.Bind)
+		e.logger.Warn("peer connections are not authenticated (insecure = true)", "bind", e.config.Bind)
 	}
 	if e.machine, err = fsm.Dial(e.config.NodeAddress, e.config.Session, socket); err != nil {
 		return err

@@ -15,7 +15,7 @@ import (
 // (peers.Transport), and a current leader transfers leadership.
 func (e *Engine) RefuseToLead(reason string) {
 	e.mustNotLeadOnce.Do(func() {
-		e.logger.Error("this member leads no more", "reason", reason)
+		e.logger.Error("this node will not campaign until it restarts", "reason", reason)
 		close(e.mustNotLead)
 	})
 }
@@ -68,6 +68,6 @@ func (e *Engine) transferToBest(ctx context.Context, raftNode *raft.Raft, within
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
 	if response, err := e.transfer(ctx, raftNode, ""); err == nil {
-		e.logger.Warn("nobody took over yet", "reason", response.GetReason())
+		e.logger.Warn("leadership transfer has not succeeded yet", "reason", response.GetReason())
 	}
 }

@@ -22,15 +22,15 @@ const (
 const BytesMax = 4 << 20
 
 // ErrCorrupt: the checksum does not match.
-var ErrCorrupt = errors.New("an entry's checksum does not match: it was damaged on its way or at rest")
+var ErrCorrupt = errors.New("an entry's checksum does not match: it was corrupted in transit or on disk")
 
 // Check reports why an entry may not be appended; nil if it may.
 func Check(data []byte) error {
 	if len(data) < bodyOffset {
-		return fmt.Errorf("an entry of %d bytes is too short to be one", len(data))
+		return fmt.Errorf("invalid log entry: %d bytes is shorter than its header", len(data))
 	}
 	if len(data) > BytesMax {
-		return fmt.Errorf("an entry has %d bytes; at most %d are taken", len(data), BytesMax)
+		return fmt.Errorf("an entry has %d bytes; the limit is %d", len(data), BytesMax)
 	}
 	if data[0] < FormatMin || data[0] > FormatMax || data[1] != 0 || data[2] != 0 || data[3] != 0 {
 		return fmt.Errorf("an entry of format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatMin, FormatMax)

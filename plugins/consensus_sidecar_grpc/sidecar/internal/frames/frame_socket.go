@@ -147,7 +147,7 @@ func (s *Socket) Call(ctx context.Context, kind pb.Frame, request, response prot
 		}
 		return status.Error(codes.Code(failure.GetCode()), failure.GetReason())
 	case <-s.closed:
-		return status.Error(codes.Unknown, "the other end hung up")
+		return status.Error(codes.Unknown, "the connection between node and sidecar was closed")
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -165,7 +165,7 @@ func (s *Socket) send(kind pb.Frame, number uint32, message proto.Message) error
 	}
 	length := len(out) - start - lengthBytes
 	if length > headerBytes+MessageBytesMax {
-		return status.Errorf(codes.InvalidArgument, "a message has %d bytes; at most %d are possible",
+		return status.Errorf(codes.InvalidArgument, "a message has %d bytes; the limit is %d",
 			length-headerBytes, MessageBytesMax)
 	}
 	binary.BigEndian.PutUint32(out[start:], uint32(length))

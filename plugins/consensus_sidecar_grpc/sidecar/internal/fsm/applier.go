@@ -146,7 +146,7 @@ func (a *Applier) ApplyUpTo(ctx context.Context, index uint64) error {
 				return ctx.Err()
 			}
 			a.stateChecked = false
-			a.logger.Warn("the node did not take entries; it is asked again", "from", before+1, "reason", err.Error())
+			a.logger.Warn("the node failed to apply entries; retrying", "from", before+1, "reason", err.Error())
 		}
 		if a.AppliedIndex() > before {
 			a.busySince.Store(0)
@@ -184,7 +184,7 @@ func (a *Applier) applyBatch(ctx context.Context, index uint64) error {
 	}
 	a.recordCall(time.Since(began))
 	if response.GetApplied().GetIndex() != sent.Index || response.GetApplied().GetTerm() != sent.Term {
-		a.logger.Warn("the node stands elsewhere than where it was put", "sent", sent.Index,
+		a.logger.Warn("the node's applied position differs from the last entry sent to it", "sent", sent.Index,
 			"applied", response.GetApplied().GetIndex())
 		if err := a.checkState(response); err != nil {
 			return err
@@ -197,7 +197,7 @@ func (a *Applier) handshake(ctx context.Context) error {
 	response, err := a.machine.Handshake(ctx, &pb.HandshakeRequest{Protocol: config.Protocol})
 	if err != nil {
 		if status.Code(err) == codes.FailedPrecondition {
-			a.faults.Fatal(report.ExitMismatch, "the node refused its sidecar: "+status.Convert(err).Message())
+			a.faults.Fatal(report.ExitMismatch, "the node rejected the sidecar's handshake: "+status.Convert(err).Message())
 		}
 		return err
 	}
@@ -240,7 +240,7 @@ func (a *Applier) saveHistoryID(found *pb.NodeState) error {
 		return nil
 	}
 	if known.HistoryID != "" {
-		return mismatch("its history turned from %s into %s", known.HistoryID, history)
+		return mismatch("the store's epoch changed from %s to %s", known.HistoryID, history)
 	}
 	err := a.stateFile.Update(func(r *state.Data) {
 		r.HistoryID, r.ClusterID = history, found.GetClusterId()
@@ -304,10 +304,10 @@ func (a *Applier) MakeDurable(ctx context.Context, index uint64) error {
 	}
 	response, err := a.machine.MakeDurable(ctx, &pb.MakeDurableRequest{Index: index})
 	if err != nil {
-		return fmt.Errorf("the node did not make its store durable: %w", err)
+		return fmt.Errorf("the node failed to sync its store to disk: %w", err)
 	}
 	if durable := response.GetDurable().GetIndex(); durable < index {
-		return fmt.Errorf("the node's store is durable up to %d only; the log stays until it is up to %d", durable, index)
+		return fmt.Errorf("cannot compact the Raft log: the store is synced only up to index %d, not %d", durable, index)
 	}
 	return nil
 }

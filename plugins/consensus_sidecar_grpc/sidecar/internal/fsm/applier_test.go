@@ -236,9 +236,9 @@ func TestLies(t *testing.T) {
 		tell   func(*setting)
 		reason string
 	}{
-		"ahead of the log": {func(s *setting) { s.node.Lie(99, 1) }, "its end is lost"},
-		"another term":     {func(s *setting) { s.node.Lie(4, 7) }, "two histories"},
-		"another history":  {func(s *setting) { s.node.SetHistory([]byte("sixteen bytes xx")) }, "history"},
+		"ahead of the log": {func(s *setting) { s.node.Lie(99, 1) }, "acknowledged are lost"},
+		"another term":     {func(s *setting) { s.node.Lie(4, 7) }, "have diverged"},
+		"another history":  {func(s *setting) { s.node.SetHistory([]byte("sixteen bytes xx")) }, "epoch"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := begin(t, 12)

@@ -13,7 +13,7 @@ import (
 )
 
 // ErrMismatch: the store and the log do not belong together, and a retry does not help.
-var ErrMismatch = errors.New("the store does not fit the log")
+var ErrMismatch = errors.New("the store does not match the Raft log")
 
 func mismatch(format string, arguments ...any) error {
 	return fmt.Errorf("%w: %s", ErrMismatch, fmt.Sprintf(format, arguments...))
@@ -24,8 +24,8 @@ func CheckConsistency(found *pb.NodeState, saved state.Data, log raft.LogStore) 
 	applied := found.GetApplied()
 	history := hex.EncodeToString(found.GetHistoryId())
 	if saved.HistoryID != "" && history != "" && history != saved.HistoryID {
-		return mismatch("its history is %s, the log's %s; put the data directory back together, or replace the node",
-			history, saved.HistoryID)
+		return mismatch("store epoch %s differs from log epoch %s; use the store and log of one data directory, "+
+			"or replace the node", history, saved.HistoryID)
 	}
 	last, err := log.LastIndex()
 	if err != nil {
@@ -35,11 +35,11 @@ func CheckConsistency(found *pb.NodeState, saved state.Data, log raft.LogStore) 
 	end := max(last, base.Index)
 	switch {
 	case applied.GetIndex() < base.Index:
-		return mismatch("it is at %d, and the log begins after %d: an older copy of it was put back; replace the node",
-			applied.GetIndex(), base.Index)
+		return mismatch("the store is at index %d, but the log begins after %d: the store is an older copy; "+
+			"replace the node", applied.GetIndex(), base.Index)
 	case applied.GetIndex() > end && !saved.Installing && applied.GetIndex() > saved.Ahead:
-		return mismatch("it is at %d, and the log ends at %d: its end is lost, and with it what this member "+
-			"acknowledged; %s", applied.GetIndex(), end, report.ReplaceAdvice)
+		return mismatch("the store is at index %d, but the log ends at %d: entries that this member acknowledged are "+
+			"lost; %s", applied.GetIndex(), end, report.ReplaceAdvice)
 	case applied.GetIndex() == 0 || applied.GetIndex() > end:
 		return nil
 	}
@@ -56,7 +56,7 @@ func CheckConsistency(found *pb.NodeState, saved state.Data, log raft.LogStore) 
 		term = entry.Term
 	}
 	if term != applied.GetTerm() {
-		return mismatch("its entry %d is of term %d, the log's of term %d: they are of two histories; replace the node",
+		return mismatch("entry %d has term %d in the store, but term %d in the log: they have diverged; replace the node",
 			applied.GetIndex(), applied.GetTerm(), term)
 	}
 	return nil

@@ -20,7 +20,7 @@ func EntryToProto(entry *raft.Log) (*pb.Entry, error) {
 		membership := peers.Membership(raft.DecodeConfiguration(entry.Data).Servers)
 		data, err := proto.MarshalOptions{Deterministic: true}.Marshal(membership)
 		if err != nil {
-			return nil, fmt.Errorf("the members in entry %d: %w", entry.Index, err)
+			return nil, fmt.Errorf("cannot encode the membership in entry %d: %w", entry.Index, err)
 		}
 		translated.Kind, translated.Data = pb.EntryKind_ENTRY_KIND_CONFIG, data
 	default:

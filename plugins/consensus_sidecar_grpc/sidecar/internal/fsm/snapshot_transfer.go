@@ -112,17 +112,17 @@ func (s *Snapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	stream, err := s.machine.Snapshot(ctx, &pb.SnapshotRequest{}, grpc.ForceCodecV2(newChunkCodec()))
 	if err != nil {
 		end()
-		return nil, nil, fmt.Errorf("the node makes no stream: %w", err)
+		return nil, nil, fmt.Errorf("the node failed to create a snapshot: %w", err)
 	}
 	first, err := stream.Recv()
 	if err != nil {
 		end()
-		return nil, nil, fmt.Errorf("the node makes no stream: %w", err)
+		return nil, nil, fmt.Errorf("the node failed to create a snapshot: %w", err)
 	}
 	header := first.GetHeader()
 	if header == nil || header.GetLabel().GetIndex() < base.Index {
 		end()
-		return nil, nil, fmt.Errorf("the node's stream begins with %v, and the log's base is %d", first, base.Index)
+		return nil, nil, fmt.Errorf("invalid snapshot header %v: expected an index of at least %d", first, base.Index)
 	}
 	s.Sent.Add(1)
 	left := int64(header.GetLengthBytes())
@@ -147,14 +147,14 @@ func (c *chunkReader) Read(into []byte) (int, error) {
 	for len(c.rest) == 0 {
 		part, err := c.stream.Recv()
 		if err == io.EOF && c.left != 0 { // an error, or the follower would wait for the rest
-			return 0, fmt.Errorf("the node's stream lacks %d of the bytes that it announced", c.left)
+			return 0, fmt.Errorf("the snapshot is %d bytes shorter than its header says", c.left)
 		}
 		if err != nil {
 			return 0, err
 		}
 		c.rest = part.GetChunk()
 		if c.left -= int64(len(c.rest)); c.left < 0 {
-			return 0, errors.New("the node's stream is longer than it announced")
+			return 0, errors.New("the snapshot is longer than its header says")
 		}
 	}
 	n := copy(into, c.rest)
@@ -197,8 +197,8 @@ func (s *Snapshots) dropReplaced(index, term uint64) error {
 	if err := log.DeleteRange(index, last); err != nil {
 		return err
 	}
-	s.faults.Fatal(report.ExitRestart, fmt.Sprintf("entries %d to %d were never committed, and the leader has others "+
-		"there; the sidecar begins anew without them", index, last))
+	s.faults.Fatal(report.ExitRestart, fmt.Sprintf("entries %d to %d were never committed, and conflict with the "+
+		"leader's log; restarting the sidecar without them", index, last))
 	return nil
 }
 
@@ -225,7 +225,7 @@ func (k *sink) advanceBase() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if known := s.stateFile.Get().Base; known.Index > k.base.Index {
-		return fmt.Errorf("a stream was installed meanwhile, up to %d", known.Index)
+		return fmt.Errorf("a newer snapshot was installed meanwhile, at index %d", known.Index)
 	}
 	return s.updateState(func(r *state.Data) { r.Base = k.base })
 }
@@ -275,13 +275,13 @@ func (k *sink) startRestore() error {
 	// The entries were still being stored when the snapshot arrived. Installing it would remove them again, though
 	// they were acknowledged. After this error the leader retries, and learns that they are here.
 	if s.hasEntry(k.base.Index, k.base.Term) {
-		return fmt.Errorf("the log holds what the stream up to %d would bring", k.base.Index)
+		return fmt.Errorf("snapshot at index %d is not needed: the Raft log already has its entries", k.base.Index)
 	}
 	ctx, cancel := context.WithCancel(s.ctx)
 	stream, err := s.machine.Restore(ctx)
 	if err != nil {
 		cancel()
-		return fmt.Errorf("the node takes no stream: %w", err)
+		return fmt.Errorf("the node cannot receive a snapshot: %w", err)
 	}
 	k.stream, k.cancel = stream, cancel
 	label := &pb.Position{Index: k.base.Index, Term: k.base.Term}
@@ -297,7 +297,7 @@ func (k *sink) streamError(err error) error {
 	if errors.Is(err, io.EOF) {
 		_, err = k.stream.CloseAndRecv()
 	}
-	return fmt.Errorf("the node did not take the stream: %w", err)
+	return fmt.Errorf("the node failed to receive the snapshot: %w", err)
 }
 
 // Close finishes a complete snapshot, so that the node installs it. If only the base moved, there is nothing to do.
@@ -319,10 +319,10 @@ func (k *sink) Close() error {
 	found, err := s.applier.Install(func() (*pb.NodeState, error) {
 		found, err := k.stream.CloseAndRecv()
 		if err != nil {
-			return nil, fmt.Errorf("the node did not install the stream: %w", err)
+			return nil, fmt.Errorf("the node failed to install the snapshot: %w", err)
 		}
 		if at := found.GetApplied().GetIndex(); at < k.base.Index {
-			return nil, fmt.Errorf("the node is at %d after it installed a stream up to %d", at, k.base.Index)
+			return nil, fmt.Errorf("the node is at index %d after installing a snapshot up to %d", at, k.base.Index)
 		}
 		return found, nil
 	})

@@ -32,7 +32,7 @@ type pageChecker struct {
 	visited map[uint64]bool
 }
 
-var errMalformed = errors.New("a page is malformed")
+var errMalformed = errors.New("malformed page in the Raft log's metadata file")
 
 // check checks the page with this number, and all below it.
 func (p pageChecker) check(number uint64) error {

@@ -50,7 +50,7 @@ func readMetadata(directory string) (*metadata, error) {
 		return nil, err
 	}
 	if !hasBothHeaders(data) {
-		return nil, corruptionError(m.path, "the file was cut short, or the checksum of a header does not match")
+		return nil, corruptionError(m.path, "the file is truncated, or the checksum of a header does not match")
 	}
 	db, err := bbolt.Open(m.path, 0o600, &bbolt.Options{ReadOnly: true})
 	if err != nil {
@@ -76,7 +76,7 @@ func transact(run func(func(*bbolt.Tx) error) error, work func(*bbolt.Tx) error)
 
 func (m *metadata) read(tx *bbolt.Tx, file []byte) error {
 	if tx.Size() > int64(len(file)) {
-		return errors.New("the file was cut short")
+		return errors.New("the file is truncated")
 	}
 	all := pageChecker{file, uint64(tx.DB().Info().PageSize), map[uint64]bool{}}
 	if err := all.check(uint64(tx.Cursor().Bucket().Root())); err != nil {

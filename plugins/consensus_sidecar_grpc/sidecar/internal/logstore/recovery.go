@@ -62,7 +62,7 @@ func (s *segments) recover(logger hclog.Logger) error {
 	}
 	tail := &state.Segments[len(state.Segments)-1]
 	if last.used > last.end {
-		logger.Info("an unfinished write is cut off the log", "file", s.path(*tail), "offset", last.end)
+		logger.Info("truncating a torn write at the end of the Raft log", "file", s.path(*tail), "offset", last.end)
 	}
 	if err := s.cleanTail(*tail, last); err != nil || last.indexStart == 0 {
 		return err
@@ -87,7 +87,8 @@ func (s *segments) checkUnlisted(nextID uint64) error {
 			return err
 		}
 		if nextID == 0 || found != nil && found.used > 0 {
-			return corruptionError(s.meta.path, "it is missing, or older than the segment that begins at entry %d", base)
+			return corruptionError(s.meta.path, "the metadata file is missing, or older than the segment that begins "+
+				"at entry %d", base)
 		}
 	}
 	return err
@@ -130,7 +131,7 @@ func (s *segments) check(info types.SegmentInfo) (*scannedSegment, error) {
 	case scan.err != nil:
 		return nil, scan.err
 	case cut:
-		return nil, corruptionError(path, "the file was cut short, from %d to %d bytes", info.SizeLimit, found.size)
+		return nil, corruptionError(path, "the file is truncated, from %d to %d bytes", info.SizeLimit, found.size)
 	case lost:
 		return nil, corruptionError(path, "the entries that were synced at offset %d cannot be read back", found.end)
 	}

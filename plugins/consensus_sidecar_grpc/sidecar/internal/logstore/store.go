@@ -165,7 +165,7 @@ func (s *Store) DeleteRange(first, last uint64) error {
 			return nil
 		}
 	}
-	s.runOrExit("cut", false, func() error { return s.disk.DeleteRange(first, last) })
+	s.runOrExit("truncated", false, func() error { return s.disk.DeleteRange(first, last) })
 	s.cache.remove(first, last)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -223,7 +223,7 @@ func (s *Store) runOrExit(what string, counted bool, work func() error) {
 	watch := time.AfterFunc(timeout-recheck, func() {
 		time.Sleep(recheck)
 		if !responded.Load() {
-			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: its disk stalls", what, timeout))
+			s.faults.Fatal(report.ExitDisk, fmt.Sprintf("the log was not %s within %v: the disk is stalled", what, timeout))
 		}
 	})
 	err := work()

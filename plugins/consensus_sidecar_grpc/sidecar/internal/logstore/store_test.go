@@ -179,7 +179,7 @@ func TestStallingDisk(t *testing.T) {
 		t.Fatal("it was written by then")
 	default:
 	}
-	if found := faults.Found()[0]; found.Status != report.ExitDisk || !strings.Contains(found.Reason, "stalls") {
+	if found := faults.Found()[0]; found.Status != report.ExitDisk || !strings.Contains(found.Reason, "is stalled") {
 		t.Fatalf("%+v", found)
 	}
 	close(d.stall)

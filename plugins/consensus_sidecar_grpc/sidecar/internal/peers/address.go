@@ -43,7 +43,7 @@ func IsObserver(server raft.Server) bool {
 func Decode(address raft.ServerAddress) (Address, error) {
 	parts := strings.Split(string(address), "/")
 	if len(parts) < 3 {
-		return Address{}, fmt.Errorf("%q is not a member's address", address)
+		return Address{}, fmt.Errorf("%q is not a valid member address", address)
 	}
 	return Address{HostPort: parts[0], DirectoryID: parts[1], NodeID: parts[2]}, nil
 }

@@ -109,10 +109,11 @@ func cloneError(original Process) error {
 
 func (m *Mux) dialBackError(peer Address, listed string) error {
 	if peer.HostPort != listed && !isWildcard(peer.HostPort) {
-		return fmt.Errorf("%s cannot be called back at %s, where %s lists it; stop it if it is a copy. If the member runs "+
-			"at %s, set that in cluster.members of every node", peer.NodeID, listed, m.config.NodeID, peer.HostPort)
+		return fmt.Errorf("%s connected, but is unreachable at %s, where %s lists it; stop it if it is a clone. If "+
+			"the member runs at %s, set that in cluster.members of every node",
+			peer.NodeID, listed, m.config.NodeID, peer.HostPort)
 	}
-	return fmt.Errorf("%s cannot be called back at %s; stop it if it is a clone, else check its "+
+	return fmt.Errorf("%s connected, but is unreachable at %s; stop it if it is a clone, else check its "+
 		"node.raft_advertise, its certificate and the firewall", peer.NodeID, listed)
 }
 
@@ -151,8 +152,8 @@ func (m *Mux) RejectIfClone(process Process) error {
 }
 
 func (m *Mux) suspectError(nodeID string) error {
-	return fmt.Errorf("%s contradicts the log of %s, and has not answered at that member's address; stop it if it is "+
-		"a copy, else set its address in cluster.members of every node", nodeID, m.config.NodeID)
+	return fmt.Errorf("%s conflicts with the Raft log of %s, and was not reached at its own member address; stop it "+
+		"if it is a clone, else set its address in cluster.members of every node", nodeID, m.config.NodeID)
 }
 
 // locate dials all addresses at once, and returns the process at the first of them that has the peer's data

@@ -26,7 +26,7 @@ func (at membersAt) AddressOf(nodeID string) (peers.Address, bool) {
 // TrimIndex a firewall that drops packets, calling back takes all of the handshake's time. The reason is still reported.
 func TestACallerWhoseAddressIsSilent(t *testing.T) {
 	t.Parallel()
-	checkSilentCaller(t, false, "cannot be called back")
+	checkSilentCaller(t, false, "connected, but is unreachable")
 }
 
 // A stored address that cluster.members overrides is not dialled, so the reason names that setting.

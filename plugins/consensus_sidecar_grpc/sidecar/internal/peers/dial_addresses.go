@@ -21,7 +21,7 @@ import (
 // selfDialInterval is the interval at which a node dials its own listed address until that is verified.
 const selfDialInterval = time.Second
 
-var errWrongAddress = errors.New("this node calls nobody, as it is not at its listed address")
+var errWrongAddress = errors.New("not connecting to peers: the member list has another address for this node")
 
 // listedAddress returns a member's listed address.
 func (m *Mux) listedAddress(stored Address) string {
@@ -124,9 +124,11 @@ func (m *Mux) confirmOwnAddress() {
 func (m *Mux) wrongAddress(listed string) *pb.Finding {
 	return &pb.Finding{
 		Check: "wrong_address", Critical: true,
-		Summary: fmt.Sprintf("it runs at %s on the data of the member at %s, so it waits", m.config.Advertise, listed),
-		Remedy: fmt.Sprintf("Stop it if it is a copy, or give it its own volume. If the member has moved, set %q = %q in "+
-			"cluster.members of every node, beside the other members, and restart them", m.config.NodeID, m.config.Advertise),
+		Summary: fmt.Sprintf("this node runs at %s on the data of the member at %s, so it does not connect to peers",
+			m.config.Advertise, listed),
+		Remedy: fmt.Sprintf("Stop it if it is a clone, or give it its own volume. If the member has moved, set %q = "+
+			"%q in cluster.members of every node, beside the other members, and restart them",
+			m.config.NodeID, m.config.Advertise),
 	}
 }
 
@@ -142,7 +144,7 @@ func (m *Mux) addressFindings() (found []*pb.Finding) {
 		if isMember && listed == m.listedAddress(stored) && address != listed {
 			found = append(found, &pb.Finding{
 				Check:   "unlisted_address",
-				Summary: fmt.Sprintf("has met %s at %s, but lists it at %s", nodeID, address, listed),
+				Summary: fmt.Sprintf("reached %s at %s, but the member list has it at %s", nodeID, address, listed),
 				Remedy: fmt.Sprintf("If the member has moved, set %q = %q in cluster.members of every node, beside the "+
 					"other members, and restart them one by one. Otherwise stop that copy", nodeID, address),
 			})

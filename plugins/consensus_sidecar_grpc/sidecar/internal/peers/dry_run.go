@@ -33,7 +33,7 @@ func CheckFiles(files *config.TLS) error {
 	for _, der := range own.Certificate[1:] {
 		intermediate, err := parseUsable(der)
 		if err != nil {
-			return fmt.Errorf("%s holds an authority that Go cannot use: %w", files.Certificate, err)
+			return fmt.Errorf("%s contains a CA certificate that Go cannot use: %w", files.Certificate, err)
 		}
 		issuers = append(issuers, intermediate.RawIssuer)
 	}
@@ -42,7 +42,7 @@ func CheckFiles(files *config.TLS) error {
 	for block, rest := pem.Decode([]byte(loaded.pems[2])); block != nil; block, rest = pem.Decode(rest) {
 		authority, err := parseUsable(block.Bytes)
 		if err != nil && block.Type == "CERTIFICATE" {
-			skipped = fmt.Errorf("%s holds an authority that Go cannot use: %w", files.Authority, err)
+			skipped = fmt.Errorf("%s contains a CA certificate that Go cannot use: %w", files.Authority, err)
 		}
 		for _, issuer := range issuers {
 			if err == nil && string(authority.RawSubject) == string(issuer) {
@@ -56,7 +56,7 @@ func CheckFiles(files *config.TLS) error {
 func parseUsable(der []byte) (*x509.Certificate, error) {
 	certificate, err := x509.ParseCertificate(der)
 	if err == nil && certificate.PublicKeyAlgorithm == x509.UnknownPublicKeyAlgorithm {
-		return nil, errors.New("its kind of key is unknown")
+		return nil, errors.New("unsupported public key algorithm")
 	}
 	return certificate, err
 }

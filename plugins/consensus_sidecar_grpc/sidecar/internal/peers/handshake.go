@@ -76,11 +76,10 @@ var ErrOtherDirectory = errors.New("a member with another data directory")
 
 // LostDiskError returns the error for such a node, with the remedy.
 func LostDiskError(nodeID string) error {
-	return fmt.Errorf("%s is %w. A node that lost its disk comes back under a new id only: start it with another node.id "+
-		"(NODE_ID) and node.bootstrap = false, then `raftkv members replace %s NEW_ID` at another member. "+
-		"But keep its data if it was removed and added again: a member has missed that, and catches up only under another "+
-		"leader, so start all members",
-		nodeID, ErrOtherDirectory, nodeID)
+	return fmt.Errorf("%s is %w. A node that lost its disk needs a new id: start it with another node.id (NODE_ID) "+
+		"and node.bootstrap = false, then `raftkv members replace %s NEW_ID` at another member. But keep its data if "+
+		"it was removed and added again: a member has missed that, and catches up only under another leader, so "+
+		"start all members", nodeID, ErrOtherDirectory, nodeID)
 }
 
 func (h *Handshaker) seal(what string, body []byte, nonces ...[]byte) []byte {
@@ -139,7 +138,7 @@ func read(connection net.Conn, message proto.Message) error {
 	}
 	size := binary.BigEndian.Uint16(length[:])
 	if size > messageBytesMax {
-		return fmt.Errorf("a greeting of %d bytes; at most %d are read", size, messageBytesMax)
+		return fmt.Errorf("a handshake message has %d bytes; the limit is %d", size, messageBytesMax)
 	}
 	data := make([]byte, size)
 	if _, err := io.ReadFull(connection, data); err != nil {
@@ -162,7 +161,7 @@ func (h *Handshaker) Initiate(connection net.Conn, at Address, kind peerpb.Kind,
 	}
 	var challenge peerpb.Challenge
 	if err := read(connection, &challenge); err != nil {
-		return nil, fmt.Errorf("%s sent no challenge: %w", to, err)
+		return nil, fmt.Errorf("%s sent no handshake challenge: %w", to, err)
 	}
 	introduction, err := h.introduce(h.config.Advertise, h.marks()[to])
 	if err != nil {
@@ -197,7 +196,7 @@ func (h *Handshaker) Initiate(connection net.Conn, at Address, kind peerpb.Kind,
 	}
 	switch {
 	case err != nil:
-		return nil, fmt.Errorf("%s did not answer the greeting: %w", to, err)
+		return nil, fmt.Errorf("%s did not complete the handshake: %w", to, err)
 	case strings.HasPrefix(welcome.GetRefused(), secretsDiffer):
 		return nil, fmt.Errorf("%s %w: %s", to, errOtherSecret, welcome.GetRefused())
 	case welcome.GetRefused() != "":
@@ -272,14 +271,14 @@ func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, proved bool) strin
 	case !proved:
 		return secretsDiffer + ": use the same secret_file on every node"
 	case greeting.GetProtocol() != config.Protocol:
-		return fmt.Sprintf("the protocol is %d, yours %d: run one release on every node",
+		return fmt.Sprintf("peer protocol mismatch: expected %d, got %d: run one release on every node",
 			config.Protocol, greeting.GetProtocol())
 	case greeting.GetClusterName() != h.config.ClusterName:
-		return fmt.Sprintf("this is cluster %q", h.config.ClusterName)
+		return fmt.Sprintf("cluster mismatch: this is cluster %q", h.config.ClusterName)
 	case greeting.GetClusterId() != "" && clusterID != "" && greeting.GetClusterId() != clusterID:
-		return "this is cluster " + clusterID
+		return "cluster mismatch: this is cluster " + clusterID
 	case greeting.GetTo() != h.config.NodeID:
-		return "this is node " + h.config.NodeID
+		return "node id mismatch: this is node " + h.config.NodeID
 	case greeting.GetKind() == peerpb.Kind_KIND_ASK:
 		return ""
 	case h.local.ClosedReason() != "":
@@ -292,8 +291,9 @@ func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, proved bool) strin
 		greeting.GetToDirectoryId() != h.config.DirectoryID: // reported on the node itself, where its operator reads it
 		return LostDiskError(h.config.NodeID).Error()
 	case h.hasOtherEpoch(greeting.GetHistoryId()):
-		return fmt.Sprintf("this cluster's history is not %s: a cluster that was restored or recovered takes no node with "+
-			"older data; start it with an empty data directory and a new node.id", hex.EncodeToString(greeting.GetHistoryId()))
+		return fmt.Sprintf("this cluster's epoch is not %s: a cluster that was restored or recovered refuses nodes "+
+			"with older data; start the node with an empty data directory and a new node.id",
+			hex.EncodeToString(greeting.GetHistoryId()))
 	case h.hasOtherDirectory(greeting.GetNodeId(), greeting.GetDirectoryId()):
 		return LostDiskError(greeting.GetNodeId()).Error()
 	}

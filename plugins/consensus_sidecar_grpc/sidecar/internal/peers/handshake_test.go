@@ -84,9 +84,9 @@ func TestGreeting(t *testing.T) {
 		"another name":        {func(caller, _ *end) { caller.config.ClusterName = "x" }, `cluster "raftkv"`},
 		"another cluster":     {func(a, b *end) { a.known.clusterID, b.known.clusterID = "aa", "bb" }, "cluster bb"},
 		"cluster not known":   {func(_, b *end) { b.known.clusterID = "bb" }, ""},
-		"another history":     {func(a, b *end) { a.known.history, b.known.history = "h1", "h2" }, "history is not"},
+		"another history":     {func(a, b *end) { a.known.history, b.known.history = "h1", "h2" }, "epoch is not"},
 		"history not known":   {func(_, b *end) { b.known.history = "h2" }, ""},
-		"to a lone beginner":  {func(a, b *end) { a.known.history, b.known.alone = "h1", true }, "history is not"},
+		"to a lone beginner":  {func(a, b *end) { a.known.history, b.known.alone = "h1", true }, "epoch is not"},
 		"caller's disk lost":  {func(_, b *end) { b.known.directories = map[string]string{"n1": "old"} }, "lost its disk"},
 		"called's disk lost":  {func(a, _ *end) { a.known.directories = map[string]string{"n2": "old"} }, "lost its disk"},
 		"the same directory":  {func(_, b *end) { b.known.directories = map[string]string{"n1": "d1"} }, ""},
@@ -169,7 +169,7 @@ func TestLongGreeting(t *testing.T) {
 	}()
 	_, err = handshaker.Accept(b, time.Now().Add(5*time.Second))
 	_ = b.Close()
-	if err == nil || !strings.Contains(err.Error(), "at most") {
+	if err == nil || !strings.Contains(err.Error(), "the limit is") {
 		t.Fatal(err)
 	}
 }

@@ -45,7 +45,7 @@ func (c *scaledDeadlineConn) Write(data []byte) (int, error) {
 	return c.Conn.Write(data)
 }
 
-var errSnapshotRefused = errors.New("the rest of the stream was refused")
+var errSnapshotRefused = errors.New("snapshot rejected; closing the connection")
 
 // incomingSnapshot is a snapshot as Raft reads it. Raft discards the rest of one that it does not install, with
 // io.Copy, and handles nothing else meanwhile. That may be gigabytes, so this type closes the connection instead.

@@ -32,7 +32,7 @@ func (m *Mux) reuseFindings() (found []*pb.Finding) {
 		found = append(found, &pb.Finding{
 			Check:   "other_node",
 			Member:  nodeID,
-			Summary: fmt.Sprintf("%s runs, but knows %s with another data directory", nodeID, me),
+			Summary: fmt.Sprintf("%s is running, but expects %s to have another data directory", nodeID, me),
 			Remedy: fmt.Sprintf("Keep all data. If %[1]s is on an old volume, give it its newest one. Otherwise %[2]s has missed "+
 				"that %[1]s was removed and added again: start all members, and let a third one lead", me, nodeID),
 			Command: "raftkv members transfer THIRD_ID",

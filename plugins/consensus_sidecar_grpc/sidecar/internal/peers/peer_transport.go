@@ -121,7 +121,7 @@ func RaftStateOf(member *raft.Raft) RaftState {
 func NewTransport(ctx context.Context, layer *RaftLayer, timeout time.Duration, guards Guards, logger hclog.Logger,
 ) *Transport {
 	if guards.WaitSynced == nil || guards.CheckLeader == nil || guards.CheckVote == nil || guards.MayLead == nil {
-		panic(fmt.Sprintf("peers: a transport needs all its guards, but got %+v", guards))
+		panic(fmt.Sprintf("peers: NewTransport requires every field of Guards, but got %+v", guards))
 	}
 	t := &Transport{
 		Guards: guards,
@@ -518,7 +518,7 @@ func (t *Transport) checkRequest(command any) error {
 			return ErrMustNotLead
 		}
 		if t.Abstains() {
-			return errors.New("it has just stepped down")
+			return errors.New("the member has just stepped down, and declines leadership")
 		}
 	}
 	return nil

@@ -67,10 +67,10 @@ func (c *certificates) current() (*tls.Config, time.Time) {
 	}
 	switch left := time.Until(c.expires); {
 	case left <= 0:
-		c.logThrottled(c.logger.Error, "this member's certificate or its authority has expired, so new connections "+
-			"between members fail; replace the files, no restart is needed", about...)
+		c.logThrottled(c.logger.Error, "this member's certificate or its CA has expired, so new connections between "+
+			"members fail; replace the files, no restart is needed", about...)
 	case left < c.notice:
-		c.logThrottled(c.logger.Warn, "this member's certificate or its authority expires soon; replace the files, no "+
+		c.logThrottled(c.logger.Warn, "this member's certificate or its CA expires soon; replace the files, no "+
 			"restart is needed", about...)
 	}
 	return c.config, c.expires
@@ -129,7 +129,7 @@ func refuseClients(state tls.ConnectionState) error {
 	if len(uses) == 0 || slices.Contains(uses, x509.ExtKeyUsageServerAuth) || slices.Contains(uses, x509.ExtKeyUsageAny) {
 		return nil
 	}
-	return errors.New("the caller's certificate is not a member's: it must allow both serverAuth and clientAuth")
+	return errors.New("the peer's certificate is not a member certificate: it must allow both serverAuth and clientAuth")
 }
 
 // firstToExpire returns the certificate whose expiry breaks the chain from this member to its CA. Of several chains,

@@ -16,7 +16,7 @@ import (
 var tlsPrefix = [2]byte{0x16, 0x03}
 
 // errSpeaksTLS: tlsPrefix was read in the place of a message's length.
-var errSpeaksTLS = errors.New("the other end speaks TLS, and this node has no tls_certificate_file")
+var errSpeaksTLS = errors.New("the peer uses TLS, but this node has no tls_certificate_file")
 
 // clearTextHint explains a handshake in which both ends waited, or one hung up.
 const clearTextHint = "if only some members have tls_certificate_file, set tls_accept_clear_text on those"

@@ -57,9 +57,9 @@ func (m *Mux) unknownPeerFindings() (found []*pb.Finding) {
 	for _, nodeID := range m.clones.recentNodes(m.clones.deniedVoteAt) {
 		found = append(found, &pb.Finding{
 			Check:   "unknown_candidate",
-			Summary: fmt.Sprintf("refuses its vote to %s, which it does not know as a member and cannot call back", nodeID),
-			Remedy: fmt.Sprintf("Stop %s if it is a copy. Otherwise set its node.raft_advertise to an address that this "+
-				"node can reach, and restart it", nodeID),
+			Summary: fmt.Sprintf("refuses its vote to %s, which is not in its member list and is unreachable", nodeID),
+			Remedy: fmt.Sprintf("Stop %s if it is a clone. Otherwise set its node.raft_advertise to an address that "+
+				"this node can reach, and restart it", nodeID),
 		})
 	}
 	return found

@@ -131,7 +131,7 @@ func (s *Service) Propose(ctx context.Context, command *pb.Command) (*pb.Propose
 func (s *Service) Hello(_ context.Context, request *pb.HelloRequest) (*pb.HelloResponse, error) {
 	if request.GetProtocol() != config.Protocol {
 		return nil, status.Errorf(codes.FailedPrecondition,
-			"the node speaks protocol %d, this sidecar %d: build it again with `make sidecar`",
+			"the node uses protocol %d, but this sidecar uses %d: rebuild it with `make sidecar`",
 			request.GetProtocol(), config.Protocol)
 	}
 	response, err := s.engine.Hello()
