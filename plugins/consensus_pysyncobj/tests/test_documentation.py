@@ -19,7 +19,7 @@ SOURCES = "".join(
 )
 
 
-def test_the_configuration_is_taken(tmp_path: Path) -> None:
+def test_readme_configuration_is_valid(tmp_path: Path) -> None:
     """The configuration of a node that joins passes the checks of a start."""
     (text,) = (each for each in EXAMPLES if "auto_join" not in each)
     path = tmp_path / "raftkv.toml"
@@ -30,7 +30,7 @@ def test_the_configuration_is_taken(tmp_path: Path) -> None:
     assert resolution.warnings == []
 
 
-def test_every_message_exists() -> None:
+def test_documented_errors_exist_in_the_source() -> None:
     """The error messages in the table occur in the code."""
     table = PAGE.partition("## What each failure means")[2].partition("\n## ")[0]
     messages = re.findall(r"^\| `([^`]+)` \|", table, re.MULTILINE)
@@ -40,7 +40,7 @@ def test_every_message_exists() -> None:
         assert message in joined, message
 
 
-def test_every_number_is_explained() -> None:
+def test_every_metric_is_documented() -> None:
     """The table has exactly the numbers that this engine adds."""
     page = (ROOT / "docs/reference/metrics.md").read_text("utf-8")
     table = page.partition("## The engine `pysyncobj`")[2].partition("\n## ")[0]

@@ -42,7 +42,7 @@ from raftkv_testing.simulation.context import EPOCH
 
 
 @on_rig
-async def test_a_slow_peer_is_sent_no_entries(rig: Rig) -> None:
+async def test_peer_with_a_full_send_queue_gets_only_heartbeats(rig: Rig) -> None:
     """While too much is queued for it, it gets only heartbeats, and the others everything; later it gets the same
     entries."""
     term = await rig.lead()
@@ -63,7 +63,7 @@ async def test_a_slow_peer_is_sent_no_entries(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_slow_disk_is_sent_no_more_than_its_memory_should_hold(rig: Rig) -> None:
+async def test_unacknowledged_bytes_per_follower_are_limited(rig: Rig) -> None:
     """Unacknowledged entries are limited. The leader asks what the peer has and continues from there, whether the
     entries were lost or not."""
     term = await rig.lead()
@@ -90,7 +90,7 @@ async def test_a_slow_disk_is_sent_no_more_than_its_memory_should_hold(rig: Rig)
 
 
 @on_rig
-async def test_a_newcomer_counts_once_it_has_what_was_written_meanwhile(rig: Rig) -> None:
+async def test_new_member_votes_only_after_catching_up(rig: Rig) -> None:
     """Its store is outdated when it arrives. If the node counted already, nothing would be committed until it had the
     rest."""
     term = await rig.lead()
@@ -111,7 +111,7 @@ async def test_a_newcomer_counts_once_it_has_what_was_written_meanwhile(rig: Rig
 
 
 @on_rig
-async def test_a_newcomer_that_went_away_is_not_waited_for(rig: Rig) -> None:
+async def test_adding_a_disconnected_member_times_out(rig: Rig) -> None:
     """The leader waits only as long as a short absence takes, as no other member can be added or removed
     meanwhile."""
     term = await rig.lead()
@@ -128,7 +128,7 @@ async def test_a_newcomer_that_went_away_is_not_waited_for(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_change_that_is_not_committed_is_not_told_as_made(rig: Rig) -> None:
+async def test_uncommitted_membership_change_is_not_reported_as_done(rig: Rig) -> None:
     """A caller that repeats a change after an unknown outcome must not hear that it was made: the next leader may not
     know it. After that answer, an operator may delete a removed member's data, and a new member stops asking."""
     term = await rig.lead()
@@ -176,7 +176,7 @@ class NoStream:
 
 
 @on_rig
-async def test_a_stream_that_cannot_be_made_ends_at_once(rig: Rig) -> None:
+async def test_failed_snapshot_creation_closes_the_transfer(rig: Rig) -> None:
     """The peer does not wait any longer, the reason is logged, and the leader tries again."""
     made: list[NoStream] = []
 
@@ -200,7 +200,7 @@ async def test_a_stream_that_cannot_be_made_ends_at_once(rig: Rig) -> None:
 
 
 @on_rig
-async def test_one_that_lags_is_sent_a_part_a_turn(rig: Rig) -> None:
+async def test_lagging_follower_gets_one_batch_per_step(rig: Rig) -> None:
     """All missing entries at once would block the event loop, so they are sent in parts. The other peer gets none of
     them."""
     term = await rig.lead()
@@ -236,7 +236,7 @@ async def fall_behind(rig: Rig, parts: int, wait_s: float) -> int:
 
 
 @on_rig
-async def test_what_is_committed_is_sent_at_a_pace(rig: Rig) -> None:
+async def test_catch_up_entries_are_rate_limited(rig: Rig) -> None:
     """A member that is behind gets all entries in order, at the configured rate, and heartbeats from its leader."""
     term = await fall_behind(rig, parts=160, wait_s=1.0)
     sent = entries_to(rig, "node2")
@@ -251,7 +251,7 @@ async def test_what_is_committed_is_sent_at_a_pace(rig: Rig) -> None:
 
 
 @on_rig
-async def test_nothing_is_read_for_who_must_wait(rig: Rig) -> None:
+async def test_log_is_not_read_for_a_throttled_follower(rig: Rig) -> None:
     """The entries are on disk; each round would read a part of them and discard it."""
     term = await fall_behind(rig, parts=160, wait_s=0.5)
     reads: list[int] = []
@@ -272,14 +272,14 @@ async def test_nothing_is_read_for_who_must_wait(rig: Rig) -> None:
 
 
 @on_rig
-async def test_others_hear_their_leader_while_one_is_fed(rig: Rig) -> None:
+async def test_heartbeats_continue_while_a_follower_catches_up(rig: Rig) -> None:
     """The others get a heartbeat in every interval, or they would elect another leader."""
     await fall_behind(rig, parts=160, wait_s=1.0)
     assert len(rig.to("node3", Append)) >= 15
 
 
 @on_rig
-async def test_a_member_that_is_needed_is_not_held_up(rig: Rig) -> None:
+async def test_member_needed_for_quorum_is_not_throttled(rig: Rig) -> None:
     """Without the other member, nothing is committed until this one has everything, so it gets that at once."""
     term = await fall_behind(rig, parts=160, wait_s=0.1)
     assert len(entries_to(rig, "node2")) < 30
@@ -290,7 +290,7 @@ async def test_a_member_that_is_needed_is_not_held_up(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("silent", ["", "node3"])
-def test_members_that_are_fed_do_not_hold_each_other_up(silent: str) -> None:
+def test_two_lagging_members_needed_for_quorum_are_not_throttled(silent: str) -> None:
     """Two of five members are behind. When a third one fails, nothing can be committed without them."""
     voters = [
         Follower(peer, next_index, 0.0, connected=True)
@@ -308,7 +308,7 @@ def test_members_that_are_fed_do_not_hold_each_other_up(silent: str) -> None:
 
 
 @on_rig
-async def test_what_is_not_committed_is_not_held_up(rig: Rig) -> None:
+async def test_uncommitted_entries_are_not_throttled(rig: Rig) -> None:
     """Uncommitted entries are never delayed, however many there are, as clients wait for them."""
     term = await rig.lead()
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
@@ -387,7 +387,7 @@ async def begin_stream(rig: Rig, length_bytes: int = 16 << 20) -> tuple[int, Pos
 
 
 @on_rig
-async def test_a_stream_is_sent_at_a_pace(rig: Rig) -> None:
+async def test_snapshot_transfer_is_rate_limited(rig: Rig) -> None:
     """The rate is the same as for entries, and the remaining entries follow the stream."""
     term, _label, taken = await begin_stream(rig)
     await node3_answers(rig, term, 1.0)
@@ -398,7 +398,7 @@ async def test_a_stream_is_sent_at_a_pace(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_large_store_is_sent_in_minutes(rig: Rig) -> None:
+async def test_large_snapshot_gets_a_higher_rate_limit(rig: Rig) -> None:
     """A store that would take four times the longest duration of a stream is sent four times as fast."""
     term, _label, taken = await begin_stream(rig, length_bytes=4 * 240 * RATE)
     await node3_answers(rig, term, 0.3)
@@ -406,7 +406,7 @@ async def test_a_large_store_is_sent_in_minutes(rig: Rig) -> None:
 
 
 @on_rig
-async def test_the_log_waits_for_who_gets_a_stream(rig: Rig) -> None:
+async def test_log_is_retained_for_a_snapshot_receiver(rig: Rig) -> None:
     """The log keeps the entries after the stream until the member has them too; otherwise it would need another
     stream."""
     term, label, taken = await begin_stream(rig)
@@ -433,7 +433,7 @@ async def test_the_log_waits_for_who_gets_a_stream(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_stream_ends_once_it_is_acknowledged(rig: Rig) -> None:
+async def test_snapshot_connection_closes_after_the_acknowledgement(rig: Rig) -> None:
     """The sender takes the end of the connection as the end of the stream. An acknowledgement that comes later is too
     late, and the stream would be sent again, however little the disk lags."""
     await rig.follow(entry(2, 5))
@@ -468,7 +468,7 @@ class Unfinished(Given):
 
 
 @on_rig
-async def test_who_leads_next_does_not_wait_for_the_stream_of_a_dead_leader(rig: Rig) -> None:
+async def test_leader_change_aborts_an_incoming_snapshot(rig: Rig) -> None:
     """A member that was receiving a stream accepts the new leader's entries at once, as a majority may need it."""
     await rig.follow(entry(2, 5), commit=2)
     taking = asyncio.ensure_future(rig.engine.snapshots.receive("node2", Unfinished(5)))  # type: ignore[arg-type]
@@ -480,7 +480,7 @@ async def test_who_leads_next_does_not_wait_for_the_stream_of_a_dead_leader(rig:
 
 
 @on_rig
-async def test_the_log_waits_for_nobody_who_is_gone(rig: Rig) -> None:
+async def test_log_is_not_retained_for_a_dead_snapshot_receiver(rig: Rig) -> None:
     """A member that died during its stream needs another one anyway."""
     term, _label, taken = await begin_stream(rig)
     await node3_answers(rig, term, 0.1)
@@ -491,7 +491,7 @@ async def test_the_log_waits_for_nobody_who_is_gone(rig: Rig) -> None:
 
 
 @on_rig
-async def test_the_log_waits_with_a_bound(rig: Rig) -> None:
+async def test_log_retention_during_a_snapshot_is_bounded(rig: Rig) -> None:
     """However slow a stream is, the log does not fill the disk."""
     term, label, _taken = await begin_stream(rig)
     await node3_answers(rig, term, 0.1)
@@ -501,7 +501,7 @@ async def test_the_log_waits_with_a_bound(rig: Rig) -> None:
 
 
 @on_rig
-async def test_the_log_waits_for_who_is_away_within_its_budget(rig: Rig) -> None:
+async def test_log_is_retained_for_a_down_member_within_the_budget(rig: Rig) -> None:
     """The member then needs no stream. What was kept for it goes when it has caught up, without another `trim`."""
     term = await rig.lead()
     had = rig.engine.log.last_index
@@ -521,7 +521,7 @@ async def test_the_log_waits_for_who_is_away_within_its_budget(rig: Rig) -> None
 
 
 @on_rig
-async def test_a_member_that_refuses_streams_is_asked_less_often(rig: Rig) -> None:
+async def test_rejected_snapshots_are_retried_with_backoff(rig: Rig) -> None:
     """Each attempt syncs and pins the store. It is still asked, as somebody may have made room."""
     term, _label, taken = await begin_stream(rig)
     began: list[float] = []
@@ -553,7 +553,7 @@ class Incoming:
 
 
 @on_rig
-async def test_what_a_stream_brought_may_have_been_applied(rig: Rig) -> None:
+async def test_write_covered_by_a_snapshot_has_an_unknown_outcome(rig: Rig) -> None:
     """This holds even if the store is not durable for lack of space. It may contain a write that was forwarded to the
     leader earlier; a client that hears "not applied" would send it again."""
     await rig.follow(entry(2, 5), commit=2)
@@ -577,7 +577,7 @@ async def test_what_a_stream_brought_may_have_been_applied(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_crash_before_the_log_is_begun_anew_behind_a_stream(rig: Rig) -> None:
+async def test_restart_between_snapshot_and_log_reset_trusts_the_store(rig: Rig) -> None:
     """The log still has entries that a dead leader never committed; the start trusts the store."""
     log = rig.engine.log
     log.set_history(bytes.fromhex(EPOCH))
@@ -599,7 +599,7 @@ class TestWithoutSyncs(ConsensusKit):
     plugin = PYSYNCOBJ
 
     @on_cluster(started=False)
-    async def test_a_follower_that_lost_its_end_gets_it_again(self, cluster: ClusterUnderTest) -> None:
+    async def test_follower_that_lost_its_log_tail_receives_it_again(self, cluster: ClusterUnderTest) -> None:
         """The follower gets the entries again, although the leader has counted its acknowledgement."""
         unsynced = partial(DurableLog, sync=False)
         with patch("raftkv_testing.simulation.context.DurableLog", unsynced):

@@ -23,7 +23,7 @@ class TestForwarding(ConsensusKit):
     plugin = PYSYNCOBJ
 
     @on_cluster(seeds=3)
-    async def test_a_write_comes_in_the_term_of_its_leader_or_never(self, cluster: ClusterUnderTest) -> None:
+    async def test_forwarded_write_is_never_appended_in_a_later_term(self, cluster: ClusterUnderTest) -> None:
         """A leader that was cut off receives the write only when another one leads. The follower does not wait until
         the deadline: the next leader's first entry shows that the write is lost."""
         leader = await cluster.leader()
@@ -40,7 +40,7 @@ class TestForwarding(ConsensusKit):
         assert lost.applied is None
 
     @on_cluster(seeds=3)
-    async def test_what_a_dead_leader_passed_on_is_applied_once(self, cluster: ClusterUnderTest) -> None:
+    async def test_write_replicated_by_a_dead_leader_is_applied_once(self, cluster: ClusterUnderTest) -> None:
         """The leader took the write, one follower has the entry, and the answer was lost: only applying it settles
         the outcome."""
         leader = await cluster.leader()
@@ -56,7 +56,7 @@ class TestForwarding(ConsensusKit):
         await cluster.until(lambda: submission.applied, lambda: f"{other} has it and leads, so it is applied")
 
     @on_cluster(seeds=3)
-    async def test_nothing_is_forwarded_after_its_time(self, cluster: ClusterUnderTest) -> None:
+    async def test_expired_write_is_not_forwarded(self, cluster: ClusterUnderTest) -> None:
         """A follower waits for a leader while its machine is suspended for long. By then the client may have written
         a newer value elsewhere."""
         leader = await cluster.leader()
@@ -77,7 +77,7 @@ class TestForwarding(ConsensusKit):
         assert late.applied is None
 
     @on_cluster(seeds=3)
-    async def test_a_read_is_asked_again_of_the_next_leader(self, cluster: ClusterUnderTest) -> None:
+    async def test_read_is_retried_at_the_next_leader(self, cluster: ClusterUnderTest) -> None:
         """The leader that got the read is cut off. The next one answers it within the deadline."""
         leader = await cluster.leader()
         follower, _other = cluster.others(leader)
@@ -89,7 +89,7 @@ class TestForwarding(ConsensusKit):
         cluster.network.heal()
 
     @on_cluster()
-    async def test_each_life_has_numbers_of_its_own(self, cluster: ClusterUnderTest) -> None:
+    async def test_request_ids_differ_after_a_restart(self, cluster: ClusterUnderTest) -> None:
         """Request numbers differ after a restart, so a late answer to an earlier process matches no request."""
         follower = cluster.others(await cluster.leader())[0]
         assert isinstance(follower.engine, PySyncObjConsensus)

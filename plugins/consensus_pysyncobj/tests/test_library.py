@@ -28,7 +28,7 @@ READ = {
 }
 
 
-def test_the_library_is_as_it_was_read() -> None:
+def test_overridden_library_methods_are_unchanged() -> None:
     """Another release of PySyncObj may need other overrides."""
     sources = {name: inspect.getsource(getattr(stock.SyncObj, name)) for name in READ}
     changed = [name for name in READ if hashlib.sha256(sources[name].encode()).hexdigest() != READ[name]]

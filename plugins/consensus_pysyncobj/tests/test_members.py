@@ -13,7 +13,7 @@ def change(index: int, members: dict[str, str]) -> Entry:
     return Entry(index, 1, EntryKind.CONFIG, encode_members(members))
 
 
-def test_the_newest_holds_and_is_taken_back_when_it_is_cut_off() -> None:
+def test_truncation_restores_the_previous_membership() -> None:
     """After a truncation, the membership before it is in force again. The first one can be truncated too."""
     membership = Membership()
     assert membership.observe(change(1, ONE))
@@ -27,7 +27,7 @@ def test_the_newest_holds_and_is_taken_back_when_it_is_cut_off() -> None:
     assert membership.latest == {}
 
 
-def test_what_the_store_says_is_older_than_the_log() -> None:
+def test_membership_entries_already_in_the_store_are_ignored() -> None:
     """Entries that the store already reflects are not counted again; of the applied ones, only the newest is kept."""
     membership = Membership()
     membership.reset(Position(7, 1), encode_members(TWO))

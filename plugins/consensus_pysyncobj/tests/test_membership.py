@@ -83,7 +83,7 @@ class TestMembers(Nodes):
     """A running cluster."""
 
     @on_cluster()
-    async def test_every_node_tells_how_the_members_are(self, cluster: ClusterUnderTest) -> None:
+    async def test_every_node_reports_the_status_of_all_members(self, cluster: ClusterUnderTest) -> None:
         """Every node reports the log positions and lags from the leader, and shows an unreachable member as such."""
         leader = await cluster.leader()
         down = cluster.others(leader)[0]
@@ -131,7 +131,9 @@ class TestMembers(Nodes):
         assert "send_queue_bytes" in after
 
     @on_cluster()
-    async def test_writes_do_not_wait_long_for_who_does_not_take_over(self, cluster: ClusterUnderTest) -> None:
+    async def test_transfer_to_an_unreachable_member_blocks_writes_only_briefly(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """The leader goes on after a few seconds if the chosen member is away, however long the operator would
         wait."""
         leader = await cluster.leader()
@@ -145,7 +147,7 @@ class TestMembers(Nodes):
             await soon(handing)
 
     @on_cluster()
-    async def test_what_becomes_of_a_transfer_is_unknown_once_it_was_told(self, cluster: ClusterUnderTest) -> None:
+    async def test_unanswered_transfer_has_an_unknown_outcome(self, cluster: ClusterUnderTest) -> None:
         """The member was asked to stand for election while it had the whole log, and does so when it gets the
         message."""
         leader = await cluster.leader()
@@ -166,7 +168,7 @@ class TestMembers(Nodes):
         await (await cluster.leader()).write()
 
     @on_cluster()
-    async def test_a_newcomer_is_a_learner_while_it_is_fed(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_member_is_a_learner_while_it_catches_up(self, cluster: ClusterUnderTest) -> None:
         """It is listed before it counts. One that does not answer delays the next change only for seconds."""
         leader = await cluster.leader()
         adding = asyncio.ensure_future(leader.engine.add_member(Member("node9", "127.0.0.1:7999"), 600.0))
@@ -178,7 +180,7 @@ class TestMembers(Nodes):
         assert len(leader.engine.member_statuses()) == 3
 
     @on_cluster()
-    async def test_a_follower_has_the_leader_removed(self, cluster: ClusterUnderTest) -> None:
+    async def test_leader_can_be_removed_through_a_follower(self, cluster: ClusterUnderTest) -> None:
         """Any node accepts the request. The leader hands over first, so that no non-member leads."""
         leader = await cluster.leader()
         follower = cluster.others(leader)[0]
@@ -189,7 +191,7 @@ class TestMembers(Nodes):
         await (await cluster.leader()).write()
 
     @on_cluster()
-    async def test_a_member_that_is_gone_is_not_connected_to_for_ever(self, cluster: ClusterUnderTest) -> None:
+    async def test_removed_unreachable_member_is_no_longer_dialled(self, cluster: ClusterUnderTest) -> None:
         """Once it is removed and does not answer, no member tries to connect again."""
         leader = await cluster.leader()
         gone = cluster.others(leader)[0]
@@ -201,7 +203,7 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_a_member_that_was_removed_while_it_was_away_is_answered(self, cluster: ClusterUnderTest) -> None:
+    async def test_member_removed_while_down_gets_a_response_from_the_leader(self, cluster: ClusterUnderTest) -> None:
         """Its log does not show the removal, so its node asks the leader, which calls back. It does that only
         once, so no member may be called before this node listens, which takes a while on a busy machine."""
         leader = await cluster.leader()
@@ -225,7 +227,7 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_a_newcomer_with_the_id_of_the_leader_is_refused(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_member_with_the_leaders_id_is_refused(self, cluster: ClusterUnderTest) -> None:
         """This happens if its configuration was copied. The leader must not connect to itself."""
         leader = await cluster.leader()
         with pytest.raises(InvalidRequest, match=f"{leader.node_id} is a member already, at .*another id"):
@@ -233,7 +235,7 @@ class TestMembers(Nodes):
         assert leader.node_id not in engine_of(leader).peers.links
 
     @on_cluster()
-    async def test_a_new_node_says_that_nobody_calls_it(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_node_reports_that_no_member_has_connected(self, cluster: ClusterUnderTest) -> None:
         """This also covers a node that was given the id of a running member, which the others keep calling."""
         newcomer, _joining = cluster.add()
         await newcomer.start()
@@ -242,7 +244,7 @@ class TestMembers(Nodes):
         del cluster.members[newcomer.node_id]
 
     @on_cluster()
-    async def test_members_find_each_other_at_other_ports(self, cluster: ClusterUnderTest) -> None:
+    async def test_cluster_recovers_after_all_ports_change(self, cluster: ClusterUnderTest) -> None:
         """All members restart at other ports, one with a configuration that names only itself. They take writes,
         report their new addresses, and accept a new node that has no list of members."""
         await _stop_all(cluster)
@@ -265,7 +267,7 @@ class TestMembers(Nodes):
             )
 
     @on_cluster()
-    async def test_an_overridden_address_is_never_called(self, cluster: ClusterUnderTest) -> None:
+    async def test_overridden_address_is_never_dialled(self, cluster: ClusterUnderTest) -> None:
         """A stored address stays unused even if a peer calls from there, and nobody is at the configured one."""
         node = cluster.others(await cluster.leader())[0]
         await node.stop()
@@ -282,7 +284,7 @@ class TestMembers(Nodes):
         await node.start()
 
     @on_cluster()
-    async def test_a_newcomer_with_an_overridden_address_is_refused(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_member_with_an_overridden_address_is_refused(self, cluster: ClusterUnderTest) -> None:
         """A node that would never be called does not become a voter."""
         leader = await cluster.leader()
         newcomer, joining = cluster.add()
@@ -295,7 +297,9 @@ class TestMembers(Nodes):
         del cluster.members[newcomer.node_id]
 
     @on_cluster()
-    async def test_what_the_leader_does_not_know_is_not_known_to_who_asked(self, cluster: ClusterUnderTest) -> None:
+    async def test_unknown_outcome_of_a_change_reaches_the_forwarding_follower(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """If the leader proposed a change but did not see it committed, the follower that asked reports an unknown
         outcome."""
         leader = await cluster.leader()
@@ -310,7 +314,7 @@ class TestMembers(Nodes):
         cluster.network.heal()
 
     @on_cluster()
-    async def test_refusals_keep_their_code_on_the_way(self, cluster: ClusterUnderTest) -> None:
+    async def test_forwarded_change_keeps_its_error_code(self, cluster: ClusterUnderTest) -> None:
         """A refusal has the same code whether a follower or the leader was asked."""
         leader = await cluster.leader()
         for asked in cluster.running:
@@ -327,14 +331,14 @@ class TestBeginning(Nodes):
     """The start of a new cluster."""
 
     @on_cluster(started=False)
-    async def test_one_is_told(self, cluster: ClusterUnderTest) -> None:
+    async def test_one_node_bootstraps_after_all_peers_respond(self, cluster: ClusterUnderTest) -> None:
         """It begins the cluster when both others have answered, whichever starts first."""
         found = await begin_all(cluster, {"node1": list(cluster.configured)})
         assert found == {"node1": True, "node2": None, "node3": None}
         await (await cluster.leader()).write()
 
     @on_cluster(started=False, seeds=5)
-    async def test_all_are_told(self, cluster: ClusterUnderTest) -> None:
+    async def test_concurrent_bootstraps_form_one_cluster(self, cluster: ClusterUnderTest) -> None:
         """They form one cluster, in whatever order they answer."""
         found = await begin_all(cluster, {member.node_id: list(cluster.configured) for member in cluster.configured})
         assert True in found.values()
@@ -344,7 +348,7 @@ class TestBeginning(Nodes):
         assert logs == {1}
 
     @on_cluster(started=False, seeds=5)
-    async def test_all_are_told_on_slow_disks(self, cluster: ClusterUnderTest) -> None:
+    async def test_concurrent_bootstraps_on_slow_disks_form_one_cluster(self, cluster: ClusterUnderTest) -> None:
         """They also form one cluster if others ask while a member's first entry is being written."""
         with mock.patch.object(context, "LATENCY_S", (0.1, 0.5)):
             found = await begin_all(
@@ -354,7 +358,7 @@ class TestBeginning(Nodes):
         await (await cluster.leader()).write()
 
     @on_cluster(started=False)
-    async def test_nothing_is_begun_while_a_member_does_not_answer(self, cluster: ClusterUnderTest) -> None:
+    async def test_bootstrap_waits_for_an_unreachable_member(self, cluster: ClusterUnderTest) -> None:
         """The node waits, and tells others that it belongs to no cluster."""
         first, second, _third = cluster.members.values()
         first.make()
@@ -371,7 +375,7 @@ class TestBeginning(Nodes):
         first.node.end()
 
     @on_cluster(started=False)
-    async def test_different_members_are_refused(self, cluster: ClusterUnderTest) -> None:
+    async def test_bootstrap_with_different_member_lists_is_refused(self, cluster: ClusterUnderTest) -> None:
         """Two nodes that would begin different clusters begin none, and the errors name the difference."""
         first, second, third = cluster.members.values()
         for member in (first, second, third):
@@ -392,7 +396,7 @@ class TestBeginning(Nodes):
             member.node.end()
 
     @on_cluster()
-    async def test_a_node_without_its_disk_begins_no_second_cluster(self, cluster: ClusterUnderTest) -> None:
+    async def test_node_that_lost_its_disk_bootstraps_no_second_cluster(self, cluster: ClusterUnderTest) -> None:
         """It still has `bootstrap` set, and gets an error with its name. Members refuse its old id, and it cannot
         become a member under another name with the same request."""
         await cluster.leader()
@@ -408,7 +412,7 @@ class TestBeginning(Nodes):
         lost.node.end()
 
     @on_cluster(started=False)
-    async def test_a_node_without_its_disk_is_not_let_in_under_its_old_id(self, cluster: ClusterUnderTest) -> None:
+    async def test_node_that_lost_its_disk_cannot_rejoin_with_its_old_id(self, cluster: ClusterUnderTest) -> None:
         """It receives no entries, its votes do not count, and another request to join is refused with the remedy.
         Under a new id it can join."""
         await begin_all(cluster, {"node1": list(cluster.configured)})
@@ -434,7 +438,7 @@ class TestBeginning(Nodes):
         await newcomer.write()
 
     @on_cluster()
-    async def test_a_node_that_began_alone_and_lost_its_disk_begins_no_second_cluster(
+    async def test_sole_founder_that_lost_its_disk_bootstraps_no_second_cluster(
         self, cluster: ClusterUnderTest
     ) -> None:
         """Its configuration names no members to ask, as they joined later. But they call it, which is enough."""
@@ -453,7 +457,7 @@ class TestBeginning(Nodes):
         lost.node.end()
 
     @on_cluster(started=False)
-    async def test_a_node_says_while_it_decides_alone(self, cluster: ClusterUnderTest) -> None:
+    async def test_node_reports_whether_it_is_the_only_member(self, cluster: ClusterUnderTest) -> None:
         """It is alone once its first entry is applied, until a new member begins to catch up: from then on, reads
         need the others."""
         alone, newcomer, third = cluster.members.values()
@@ -476,7 +480,7 @@ class TestBeginning(Nodes):
         assert not cluster.referee.alone
 
     @on_cluster(started=False)
-    async def test_a_newcomer_hears_of_no_commit_that_a_crash_may_take(self, cluster: ClusterUnderTest) -> None:
+    async def test_new_member_is_sent_no_unsynced_commit(self, cluster: ClusterUnderTest) -> None:
         """A single leader commits an entry once its disk has it, and not before. If it is killed earlier, it writes
         other entries in the same place, and the new member must be able to follow."""
         alone, newcomer, third = cluster.members.values()
@@ -507,7 +511,7 @@ class TestBeginning(Nodes):
         assert newcomer.machine.applied == alone.machine.applied
 
     @on_cluster(started=False)
-    async def test_a_member_that_comes_back_with_an_empty_disk_is_fed(self, cluster: ClusterUnderTest) -> None:
+    async def test_member_added_again_with_an_empty_disk_catches_up(self, cluster: ClusterUnderTest) -> None:
         """It was removed and added again under its old id. Acknowledgements from its old disk must not count for the
         new one, even if a sync ends at that moment."""
         await begin_all(cluster, {"node1": list(cluster.configured)})
@@ -533,7 +537,7 @@ class TestBeginning(Nodes):
         assert newcomer.machine.applied == leader.machine.applied
 
     @on_cluster(started=False)
-    async def test_two_that_lost_their_disks_elect_nobody(self, cluster: ClusterUnderTest) -> None:
+    async def test_two_members_that_lost_their_disks_elect_no_leader(self, cluster: ClusterUnderTest) -> None:
         """Two of three members lost their disks and would bootstrap. They wait for the third, which then refuses
         them. It cannot decide anything alone."""
         await begin_all(cluster, {"node1": list(cluster.configured)})
@@ -564,7 +568,9 @@ class TestBeginning(Nodes):
             await member.stop()
 
     @on_cluster(started=False)
-    async def test_a_disk_lost_during_a_change_of_members_does_not_vote(self, cluster: ClusterUnderTest) -> None:
+    async def test_node_that_lost_its_disk_during_a_membership_change_is_not_elected(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """A new member acknowledges a write and loses its disk before a slow member learns that it counts. The slow
         member knew the empty node before it learnt whose place it has, and must not elect it without the write."""
         await begin_all(cluster, {"node1": list(cluster.configured)})

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.mark.parametrize("storage", [pytest.param("memory", marks=pytest.mark.long), "lmdb"])
-def test_the_data_goes_on_in_a_new_history(tmp_path: Path, storage: str) -> None:
+def test_recovery_keeps_the_data_and_starts_a_new_epoch(tmp_path: Path, storage: str) -> None:
     """Every key is there, revisions continue far above the old ones, and cluster and node keep their ids. A second
     recovery does all of it again."""
     config = make_config(tmp_path / "data", "pysyncobj", storage)
@@ -50,7 +50,7 @@ def test_the_data_goes_on_in_a_new_history(tmp_path: Path, storage: str) -> None
     "crash", ["history", *(pytest.param(name, marks=pytest.mark.long) for name in ("folders", "cluster", "end"))]
 )
 @pytest.mark.long
-def test_a_crash_leaves_what_can_be_finished(
+def test_interrupted_recovery_can_be_finished(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, storage: str, crash: str
 ) -> None:
     """No node starts with it, and the error names the remedy. Another recovery finishes without further questions."""
@@ -79,7 +79,7 @@ def test_a_crash_leaves_what_can_be_finished(
 
 
 @pytest.mark.long
-def test_a_refusal_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_declined_recovery_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After an answer of "no", the history is unchanged. A terminal shows the progress of slow steps, but nothing
     during the question."""
     config = make_config(tmp_path / "data", "pysyncobj")
@@ -101,7 +101,7 @@ def test_a_refusal_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert asyncio.run(check_node(config))["history_id"] == before["history_id"]
 
 
-def test_what_cannot_be_recovered(tmp_path: Path) -> None:
+def test_recovery_refuses_running_empty_and_solo_nodes(tmp_path: Path) -> None:
     """A running node, an empty directory and a single-node engine are refused, with an alternative."""
     config = make_config(tmp_path / "data", "pysyncobj")
     with pytest.raises(DataDirectoryError, match="nothing to recover"):
@@ -118,7 +118,7 @@ def test_what_cannot_be_recovered(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_empty_nodes_join_what_was_recovered_or_restored(tmp_path: Path) -> None:
+def test_empty_nodes_join_a_recovered_or_restored_cluster(tmp_path: Path) -> None:
     """Both a recovered node and one with the backup of a single node can be the first member of a growing cluster."""
     recovered, restored = (make_config(tmp_path / name, "pysyncobj") for name in ("recovered", "restored"))
     asyncio.run(fill(recovered))

@@ -40,7 +40,7 @@ from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 
 
 @on_rig
-async def test_a_sign_of_life_commits_nothing(rig: Rig) -> None:
+async def test_heartbeat_without_a_log_position_commits_nothing(rig: Rig) -> None:
     """A leader that must send a stream says nothing about this log, so its heartbeat commits no entries."""
     await rig.follow(entry(2, 5))
     assert rig.engine.raft.commit == 1
@@ -49,7 +49,7 @@ async def test_a_sign_of_life_commits_nothing(rig: Rig) -> None:
 
 
 @on_rig
-async def test_c_repeated_message_cuts_nothing(rig: Rig) -> None:
+async def test_repeated_append_does_not_truncate_the_log_defect_c(rig: Rig) -> None:
     """Repeated entries and older messages leave the log unchanged, and are acknowledged as far as they go."""
     await rig.follow(entry(2, 5), entry(3, 5), entry(4, 5), commit=4)
     assert await rig.hear("node2", Append(5, 2, 1, 1, 4, [entry(2, 5)])) == [Ack(5, 2, True, 2)]
@@ -59,7 +59,7 @@ async def test_c_repeated_message_cuts_nothing(rig: Rig) -> None:
 
 
 @on_rig
-async def test_c_part_that_is_new_is_taken(rig: Rig) -> None:
+async def test_overlapping_append_adds_only_new_entries_defect_c(rig: Rig) -> None:
     """A message that overlaps the log adds its new entries; different ones replace only uncommitted entries."""
     await rig.follow(entry(2, 5), entry(3, 5))
     assert Ack(5, 2, True, 4) in await rig.hear("node2", Append(5, 2, 1, 1, 1, [entry(n, 5) for n in (2, 3, 4)]))
@@ -68,7 +68,7 @@ async def test_c_part_that_is_new_is_taken(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_leader_at_another_address_is_no_witness(rig: Rig) -> None:
+async def test_leader_at_an_unlisted_address_cannot_stop_the_node(rig: Rig) -> None:
     """A leader that may be a copy stops no node, changes no committed entry, and leaves no marks to accuse others."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
     rig.engine.rollback.record_link("node3", "127.0.0.1:1", b"copy")
@@ -80,7 +80,7 @@ async def test_a_leader_at_another_address_is_no_witness(rig: Rig) -> None:
 
 
 @on_rig
-async def test_what_was_committed_is_never_replaced(rig: Rig) -> None:
+async def test_conflict_with_a_committed_entry_stops_the_node(rig: Rig) -> None:
     """If a leader's log contradicts committed entries, the node stops with an error instead of changing data."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
     await rig.hear("node3", Append(6, 2, 1, 1, 1, [entry(2, 6)]))
@@ -90,7 +90,7 @@ async def test_what_was_committed_is_never_replaced(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_gap_is_answered_with_what_is_wanted(rig: Rig) -> None:
+async def test_append_after_a_gap_is_rejected_with_the_next_index(rig: Rig) -> None:
     """Entries after a gap or after a different entry are refused, and the answer says from where to send."""
     await rig.follow(entry(2, 5))
     assert await rig.hear("node2", Append(5, 2, 7, 5, 1, [entry(8, 5)])) == [Ack(5, 2, False, 3)]
@@ -99,14 +99,14 @@ async def test_a_gap_is_answered_with_what_is_wanted(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_long_tail_that_differs_is_stepped_over(rig: Rig) -> None:
+async def test_conflicting_tail_is_skipped_by_whole_terms(rig: Rig) -> None:
     """Whole terms are skipped, not single entries, as each step takes a round trip."""
     await rig.follow(*(entry(index, 5) for index in range(2, 40)))
     assert await rig.hear("node3", Append(7, 2, 39, 6, 1, [])) == [Ack(7, 2, False, 2)]
 
 
 @on_rig
-async def test_f_acknowledgements_and_votes_wait_for_the_disk(rig: Rig) -> None:
+async def test_acknowledgements_and_votes_wait_for_the_log_sync_defect_f(rig: Rig) -> None:
     """While the disk does not answer, no message leaves that promises durability."""
     await asyncio.sleep(ELECTION_S)
     rig.node.executor.stalled = True
@@ -118,7 +118,7 @@ async def test_f_acknowledgements_and_votes_wait_for_the_disk(rig: Rig) -> None:
 
 
 @on_rig
-async def test_f_leader_does_not_count_what_it_has_not_synced(rig: Rig) -> None:
+async def test_leader_does_not_commit_before_its_own_sync_defect_f(rig: Rig) -> None:
     """An acknowledgement that is ahead of the leader's own disk counts once that has caught up."""
     term = await rig.lead()
     rig.node.executor.stalled = True
@@ -132,7 +132,7 @@ async def test_f_leader_does_not_count_what_it_has_not_synced(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_new_leader_counts_from_its_own_first_entry(rig: Rig) -> None:
+async def test_new_leader_counts_commits_from_its_first_entry(rig: Rig) -> None:
     """This must not take longer if the log before it is long, or the others would start another election."""
     await rig.follow(*(entry(index, 5) for index in range(2, 2_000)))
     term = await rig.lead()
@@ -154,7 +154,7 @@ async def test_a_new_leader_counts_from_its_own_first_entry(rig: Rig) -> None:
 
 
 @on_rig
-async def test_g_acknowledgement_of_an_earlier_term_does_not_count(rig: Rig) -> None:
+async def test_acknowledgement_of_an_earlier_term_does_not_count_defect_g(rig: Rig) -> None:
     """A peer's log under an earlier leader says nothing about its log now."""
     term = await rig.lead()
     last = rig.engine.log.last_index
@@ -165,7 +165,7 @@ async def test_g_acknowledgement_of_an_earlier_term_does_not_count(rig: Rig) -> 
 
 
 @on_rig
-async def test_h_vote_counts_once_and_from_members_only(rig: Rig) -> None:
+async def test_vote_counts_once_and_only_from_members_defect_h(rig: Rig) -> None:
     """Votes from strangers and from other terms elect nobody."""
     await asyncio.sleep(ELECTION_S)
     term = rig.engine.raft.term + 1
@@ -178,7 +178,7 @@ async def test_h_vote_counts_once_and_from_members_only(rig: Rig) -> None:
 
 
 @on_rig
-async def test_no_term_begins_without_a_majority_for_it(rig: Rig) -> None:
+async def test_term_does_not_advance_without_a_prevote_majority(rig: Rig) -> None:
     """A member that nobody hears keeps asking for pre-votes, and its term stays the same."""
     term = rig.engine.raft.term
     await asyncio.sleep(5 * ELECTION_S)
@@ -188,7 +188,7 @@ async def test_no_term_begins_without_a_majority_for_it(rig: Rig) -> None:
 
 
 @on_rig
-async def test_who_hears_a_leader_votes_for_nobody_else(rig: Rig) -> None:
+async def test_follower_with_a_live_leader_refuses_votes(rig: Rig) -> None:
     """The exception is a member that the leader itself asked to stand."""
     await rig.follow(entry(2, 5))
     last = 2, 5
@@ -200,7 +200,7 @@ async def test_who_hears_a_leader_votes_for_nobody_else(rig: Rig) -> None:
 
 
 @on_rig
-async def test_who_has_just_started_votes_for_nobody(rig: Rig) -> None:
+async def test_restarted_member_refuses_votes_at_first(rig: Rig) -> None:
     """Before its restart, it may have confirmed a leader's lease."""
     assert await rig.hear("node3", VoteRequest(6, 9, 5, False)) == []
     await asyncio.sleep(ELECTION_S)
@@ -208,7 +208,7 @@ async def test_who_has_just_started_votes_for_nobody(rig: Rig) -> None:
 
 
 @on_rig
-async def test_who_asks_for_a_vote_again_gets_it_again(rig: Rig) -> None:
+async def test_repeated_vote_request_is_granted_again(rig: Rig) -> None:
     """The first answer may have been lost. Another candidate in that term still gets no vote."""
     await asyncio.sleep(ELECTION_S)
     for _ in range(2):
@@ -217,7 +217,7 @@ async def test_who_asks_for_a_vote_again_gets_it_again(rig: Rig) -> None:
 
 
 @on_rig
-async def test_an_old_leader_hears_that_its_term_is_over(rig: Rig) -> None:
+async def test_leader_steps_down_on_a_newer_term(rig: Rig) -> None:
     """It steps down at once; otherwise a member with a newer term would ignore it for ever."""
     await rig.follow(entry(2, 5))
     assert await rig.hear("node3", Append(4, 9, 1, 1, 1, [])) == [Newer(5)]
@@ -228,7 +228,7 @@ async def test_an_old_leader_hears_that_its_term_is_over(rig: Rig) -> None:
 
 
 @on_rig
-async def test_takeover_is_taken_from_the_leader_only(rig: Rig) -> None:
+async def test_takeover_is_accepted_only_from_the_current_leader(rig: Rig) -> None:
     """The takeover must also be for the current term."""
     await rig.follow(entry(2, 5))
     assert await rig.hear("node3", Takeover(5)) == []
@@ -246,7 +246,7 @@ def tick_often(election: Any) -> None:
 
 
 @on_rig
-async def test_time_that_passes_within_a_tick_lets_nobody_stand(rig: Rig) -> None:
+async def test_timeout_during_a_tick_does_not_skip_the_prevote(rig: Rig) -> None:
     """A deadline that passes between our read of the clock and PySyncObj's must not start an election without
     pre-votes."""
     tick_often(rig.engine.raft.election)
@@ -256,7 +256,7 @@ async def test_time_that_passes_within_a_tick_lets_nobody_stand(rig: Rig) -> Non
 
 
 @on_virtual
-async def test_time_that_passes_within_a_tick_makes_no_cluster_of_one(rig: Rig) -> None:
+async def test_node_without_members_does_not_elect_itself_during_a_tick(rig: Rig) -> None:
     """A node that knows no members yet must not elect itself either, and begin its own history."""
     await rig.engine.start(rig.machine)
     tick_often(rig.engine.raft.election)
@@ -273,7 +273,7 @@ async def test_a_write_without_a_leader_is_refused_at_its_timeout(rig: Rig) -> N
 
 
 @on_rig
-async def test_a_read_needs_an_answer_to_a_round_begun_after_it(rig: Rig) -> None:
+async def test_read_waits_for_a_round_that_started_after_it(rig: Rig) -> None:
     """Answers to earlier rounds do not show who leads now."""
     term = await rig.lead()
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
@@ -288,7 +288,7 @@ async def test_a_read_needs_an_answer_to_a_round_begun_after_it(rig: Rig) -> Non
 
 
 @on_rig
-async def test_a_leader_whose_disk_is_silent_leads_no_more(rig: Rig) -> None:
+async def test_leader_with_a_stalled_disk_steps_down(rig: Rig) -> None:
     """It steps down after several election timeouts, as the others' disks may be just as slow. The others answer it
     throughout."""
     term = await rig.lead()
@@ -304,7 +304,7 @@ async def test_a_leader_whose_disk_is_silent_leads_no_more(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_leader_that_is_gone_at_once_is_waited_for_again(rig: Rig) -> None:
+async def test_request_keeps_waiting_if_the_new_leader_is_lost_at_once(rig: Rig) -> None:
     """A message may unset the leader before the waiting task runs; then it waits again."""
     rig.engine.peers.links["node2"].close()
     rig.engine.peers.links["node2"] = Reached()  # type: ignore[assignment]
@@ -320,7 +320,7 @@ async def test_a_leader_that_is_gone_at_once_is_waited_for_again(rig: Rig) -> No
 
 
 @on_rig
-async def test_a_member_that_the_leader_does_not_hear_is_away(rig: Rig) -> None:
+async def test_silent_connected_member_is_reported_unreachable(rig: Rig) -> None:
     """It is still connected, as the kernel keeps the connection of a suspended process open."""
     for peer in ("node2", "node3"):
         rig.engine.peers.links[peer].close()
@@ -339,7 +339,7 @@ async def test_a_member_that_the_leader_does_not_hear_is_away(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_bug_in_the_middle_of_a_message_stops_the_node(rig: Rig) -> None:
+async def test_exception_in_a_message_handler_stops_the_node(rig: Rig) -> None:
     """The node stops, as a half-finished change cannot be undone; replaying the log restores a correct state."""
 
     def broken(_node_id: str, _message: object) -> None:
@@ -351,7 +351,7 @@ async def test_a_bug_in_the_middle_of_a_message_stops_the_node(rig: Rig) -> None
 
 
 @on_rig
-async def test_a_bug_after_a_sync_stops_the_node_too(rig: Rig) -> None:
+async def test_exception_after_a_log_sync_stops_the_node(rig: Rig) -> None:
     """This covers both kinds of work after a sync: sending queued messages, and counting acknowledgements."""
     term = await rig.lead()
 
@@ -369,7 +369,7 @@ async def test_a_bug_after_a_sync_stops_the_node_too(rig: Rig) -> None:
 
 
 @on_rig
-async def test_what_is_committed_counts_as_far_as_the_logs_agree(rig: Rig) -> None:
+async def test_commit_index_is_limited_to_matched_entries(rig: Rig) -> None:
     """A commit index alone says nothing about this log. It counts only up to entries that this term's leader sent or
     compared."""
     await rig.follow(entry(2, 4), entry(3, 4), term=4)
@@ -385,7 +385,7 @@ async def test_what_is_committed_counts_as_far_as_the_logs_agree(rig: Rig) -> No
 
 
 @on_rig
-async def test_who_has_the_entries_is_told_what_is_committed(rig: Rig) -> None:
+async def test_followers_are_notified_of_a_commit_at_once(rig: Rig) -> None:
     """The leader tells them at once, without a round of appends and without an answer."""
     term = await rig.lead()
     position = rig.engine.append(EntryKind.COMMAND, entry(9, term)[3])
@@ -396,7 +396,7 @@ async def test_who_has_the_entries_is_told_what_is_committed(rig: Rig) -> None:
 
 
 @on_virtual
-async def test_a_refusal_without_a_witness_awaits_all_that_are_members(rig: Rig) -> None:
+async def test_forgotten_refusal_without_a_witness_delays_voting_until_all_members_are_reached(rig: Rig) -> None:
     """After a refusal of release 0.1.5 is forgotten, a node votes once each member was met or removed."""
     engine = rig.engine
     await engine.context.notes.save(msgspec.msgpack.encode({"marks": {}, "refusal": "lacks committed entry"}))

@@ -23,7 +23,7 @@ def leader_of(others: int) -> Any:
     return SimpleNamespace(voters=voters, round=100 * ROUNDS_PER_SECOND, term=1)
 
 
-def test_a_majority_agrees_with_this_node() -> None:
+def test_round_is_confirmed_by_a_majority_including_the_leader() -> None:
     """One other member of two is enough, and two of four. A single member agrees to each round at once."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, agreed in ((0, True), (2, True), (4, False)):
@@ -35,7 +35,7 @@ def test_a_majority_agrees_with_this_node() -> None:
 
 
 @on_rig
-async def test_answers_to_what_was_never_sent_count_nothing(rig: Rig) -> None:
+async def test_acknowledgements_of_unsent_or_older_rounds_are_ignored(rig: Rig) -> None:
     """An older answer does not replace a newer one either."""
     term = await rig.lead()
     newest = rig.engine.raft.round
@@ -46,7 +46,7 @@ async def test_answers_to_what_was_never_sent_count_nothing(rig: Rig) -> None:
 
 
 @on_rig
-async def test_rounds_of_one_moment_differ(rig: Rig) -> None:
+async def test_simultaneous_rounds_get_distinct_numbers(rig: Rig) -> None:
     """Each read waits for an answer to its own round, however quickly they follow each other."""
     await rig.lead()
     before = rig.engine.raft.round
@@ -55,7 +55,7 @@ async def test_rounds_of_one_moment_differ(rig: Rig) -> None:
     assert rig.engine.raft.round >= before + 2
 
 
-def test_a_lease_counts_from_the_sending() -> None:
+def test_lease_starts_when_its_round_is_sent() -> None:
     """It counts from the start of an answered round, however late the answer came. Giving it up holds for that
     term."""
     now = [100.0 + LEASE_S - 0.01]
@@ -85,7 +85,7 @@ def test_more_clock_drift_shortens_the_lease() -> None:
 
 
 @on_rig
-async def test_question_of_a_voter_confirms_the_leader(rig: Rig) -> None:
+async def test_read_request_of_a_voter_confirms_the_leader(rig: Rig) -> None:
     """It needs no round if it names the leader's term. Release 0.1.6 names none."""
     term = await rig.lead()
     last = rig.engine.log.last_index
@@ -97,7 +97,7 @@ async def test_question_of_a_voter_confirms_the_leader(rig: Rig) -> None:
     assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
 
 
-def test_one_voter_makes_a_majority_of_three_at_most() -> None:
+def test_leader_and_one_voter_are_a_majority_of_at_most_three() -> None:
     """An observer never does."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):

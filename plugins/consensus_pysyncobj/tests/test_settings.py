@@ -16,7 +16,7 @@ from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
         ({"election_max_ms": 300}, "election_max_ms must be above election_min_ms"),
     ],
 )
-def test_times_that_contradict_each_other_are_refused(table: dict[str, Any], said: str) -> None:
+def test_inconsistent_timeouts_are_refused(table: dict[str, Any], said: str) -> None:
     """They would cause elections before heartbeats can arrive, or let all members stand at once."""
     with pytest.raises(msgspec.ValidationError, match=said):
         msgspec.convert(table, PySyncObjSettings)

@@ -17,7 +17,7 @@ from raftkv_testing.simulation.virtual import run_virtual
 
 
 @pytest.mark.parametrize("members", [[], ["node1"], ["node1", "node2", "node3"]])
-def test_a_stall_in_a_tick_makes_nobody_stand(members: list[str]) -> None:
+def test_process_pause_during_a_tick_starts_no_election(members: list[str]) -> None:
     """The process may be suspended between any two reads of the clock. No member may become a candidate without
     pre-votes, least of all a node that knows no members, as it would elect itself."""
 
@@ -47,7 +47,7 @@ def test_a_stall_in_a_tick_makes_nobody_stand(members: list[str]) -> None:
 
 
 @on_rig
-async def test_a_member_whose_disk_is_busy_is_heard(rig: Rig) -> None:
+async def test_follower_with_a_busy_disk_still_responds_to_heartbeats(rig: Rig) -> None:
     """Otherwise a leader whose followers share a disk would step down. Entries are acknowledged once they are
     durable."""
     await rig.follow(entry(2, 5))
@@ -59,7 +59,7 @@ async def test_a_member_whose_disk_is_busy_is_heard(rig: Rig) -> None:
 
 
 @on_rig
-async def test_a_replay_leaves_turns_to_others(rig: Rig) -> None:
+async def test_log_replay_yields_to_the_event_loop(rig: Rig) -> None:
     """At most a few hundred entries are applied at once, however small they are. Otherwise nobody would hear the
     leader, and elections would repeat until the replay ends."""
     runs: list[int] = []

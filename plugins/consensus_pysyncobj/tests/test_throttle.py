@@ -20,7 +20,7 @@ def throttle_of(clock: Any) -> Throttle:
     return Throttle(clock, RATE, burst_s=0.1)
 
 
-def test_the_rate_is_kept() -> None:
+def test_throughput_matches_the_configured_rate() -> None:
     """Sending for ten seconds whenever it is allowed gives ten seconds' worth of data and at most one burst."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -33,7 +33,7 @@ def test_the_rate_is_kept() -> None:
     assert 10 * RATE <= sent <= 10.2 * RATE
 
 
-def test_the_wait_is_what_was_sent_too_much() -> None:
+def test_oversized_send_delays_the_next_one() -> None:
     """A part is never split, so it may exceed the allowance; the next one waits for the difference."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -44,7 +44,7 @@ def test_the_wait_is_what_was_sent_too_much() -> None:
     assert round(throttle.wait_s("node2"), 6) == 0.0
 
 
-def test_nothing_is_saved_up() -> None:
+def test_idle_time_allows_only_one_burst() -> None:
     """Even after an idle hour, only one burst is sent at once."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -54,14 +54,14 @@ def test_nothing_is_saved_up() -> None:
     assert round(throttle.wait_s("node2"), 6) == 0.2
 
 
-def test_each_member_has_its_own() -> None:
+def test_each_member_has_its_own_limit() -> None:
     """A member that catches up does not delay another one."""
     throttle = throttle_of(Clock())
     throttle.sent("node2", RATE)
     assert throttle.wait_s("node3") == 0.0
 
 
-def test_it_gains_on_whatever_is_written() -> None:
+def test_allowance_grows_with_the_write_rate() -> None:
     """With writes at ten times the rate, twice that is sent: the member gains as fast as the log grows, plus the
     rate."""
     clock = Clock()
@@ -77,7 +77,7 @@ def test_it_gains_on_whatever_is_written() -> None:
     assert 2 * written + 9 * RATE <= sent <= 2 * written + 11 * RATE
 
 
-def test_what_is_earned_has_a_bound() -> None:
+def test_allowance_from_writes_is_bounded() -> None:
     """A member that accepts nothing for a while is not flooded later."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -91,7 +91,7 @@ def test_what_is_earned_has_a_bound() -> None:
     assert 10 * RATE <= sent <= 10.2 * RATE
 
 
-def test_who_has_caught_up_is_forgotten() -> None:
+def test_caught_up_member_is_no_longer_tracked() -> None:
     """Later writes add no allowance for a member that has caught up."""
     clock = Clock()
     throttle = throttle_of(clock)

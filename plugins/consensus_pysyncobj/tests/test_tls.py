@@ -83,7 +83,7 @@ def member(folder: Path, authority: Authority = AUTHORITY, *, both: bool = False
 
 
 @pytest.mark.parametrize(("caller", "called"), list(product(range(3), repeat=2)))
-def test_neighbouring_steps_of_the_change_to_tls_talk(tmp_path: Path, caller: int, called: int) -> None:
+def test_adjacent_steps_of_the_tls_migration_connect(tmp_path: Path, caller: int, called: int) -> None:
     """Clear text, both, TLS: only the first and the last refuse each other, and name the setting."""
     steps = End(), member(tmp_path / "both", both=True), member(tmp_path / "tls")
     result = call(steps[caller], steps[called])
@@ -93,7 +93,7 @@ def test_neighbouring_steps_of_the_change_to_tls_talk(tmp_path: Path, caller: in
 
 
 @pytest.mark.parametrize(("caller", "called"), list(product(range(4), repeat=2)))
-def test_members_that_share_one_secret_talk(caller: int, called: int) -> None:
+def test_members_that_share_one_secret_connect(caller: int, called: int) -> None:
     """Old, both, new; and a node without a secret, which an unset previous secret must not let in."""
     steps = End(), End(secret=NEW, previous_secret=OLD), End(secret=NEW), End(secret=b"")
     shared = caller == called or (abs(caller - called) == 1 and 3 not in (caller, called))
@@ -126,7 +126,7 @@ def test_a_certificate_for_another_host_is_refused(tmp_path: Path) -> None:
     assert "mismatch" in result.refusal
 
 
-def test_a_clients_certificate_does_not_pass_as_a_members(tmp_path: Path) -> None:
+def test_client_certificate_is_refused_on_the_peer_port(tmp_path: Path) -> None:
     """It has the members' authority, and the cluster has no secret."""
     good, client = member(tmp_path / "good"), member(tmp_path / "client", client_only=True)
     result = call(client._replace(secret=b""), good._replace(secret=b""))
@@ -140,7 +140,7 @@ def test_tls_does_not_replace_the_secret(tmp_path: Path) -> None:
     assert "the secrets differ" in call(good._replace(secret=NEW), good).refusal
 
 
-def test_a_bad_certificate_causes_no_outage_in_the_first_round(tmp_path: Path) -> None:
+def test_bad_certificate_falls_back_to_clear_text_during_migration(tmp_path: Path) -> None:
     """Members that accept both go on in clear text, and say why."""
     result = call(member(tmp_path / "good", both=True), member(tmp_path / "bad", both=True, days=-1))
     assert result.arrived
@@ -172,7 +172,7 @@ def test_only_tls_1_3_with_a_certificate_is_accepted(tmp_path: Path) -> None:
         handshake(ssl.create_default_context(cadata=AUTHORITY.pem.decode()), server)
 
 
-def test_records_arrive_whole_however_they_are_cut_and_changed_ones_do_not(tmp_path: Path) -> None:
+def test_split_records_are_reassembled_and_altered_ones_rejected(tmp_path: Path) -> None:
     """Nothing waits in the session once its record is complete."""
     server, client = member(tmp_path).tls.tls_contexts()
     caller, called = handshake(client, server)

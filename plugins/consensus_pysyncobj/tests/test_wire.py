@@ -47,7 +47,7 @@ def on_rig(*secrets: bytes) -> Callable[[Callable[[Rig], Awaitable[None]]], Call
 
 
 @on_rig(SECRET, SECRET)
-async def test_members_talk(rig: Rig) -> None:
+async def test_member_with_the_secret_can_send_messages(rig: Rig) -> None:
     """A member that knows the secret can connect, and its messages arrive with its name."""
     rig.wires[1].link("node1", rig.address)
     await asyncio.sleep(0.1)
@@ -57,7 +57,7 @@ async def test_members_talk(rig: Rig) -> None:
 
 
 @on_rig(SECRET, b"another secret, as long")
-async def test_another_secret_is_refused(rig: Rig) -> None:
+async def test_wrong_secret_is_refused(rig: Rig) -> None:
     """Both sides refuse, with the remedy, and nothing is sent."""
     link = rig.wires[1].link("node1", rig.address)
     await asyncio.sleep(0.2)
@@ -76,7 +76,7 @@ async def test_another_node_at_the_address_is_refused(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_a_refusal_that_comes_again_is_not_logged_each_time(rig: Rig) -> None:
+async def test_repeated_refusal_is_not_logged_each_time(rig: Rig) -> None:
     """A member that looks for the previous node at this address tries twice a second."""
     rig.wires[1].link("node3", rig.address)
 
@@ -90,7 +90,7 @@ async def test_a_refusal_that_comes_again_is_not_logged_each_time(rig: Rig) -> N
 
 
 @on_rig(SECRET, SECRET)
-async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
+async def test_replayed_handshake_is_refused(rig: Rig) -> None:
     """A recorded greeting that was accepted once is refused the second time."""
     member = await rig.raw()
     sent: list[bytes] = []
@@ -109,7 +109,7 @@ async def test_a_recorded_proof_is_of_no_use(rig: Rig) -> None:
     assert shown == [b"", None], "neither a proof nor an introduction"
 
 
-def test_parts_of_a_proof_do_not_run_into_one() -> None:
+def test_proof_depends_on_the_boundaries_of_its_parts() -> None:
     """A proof for one list of parts is not valid for another, wherever the borders are."""
     rig_proof = Handshaker(context=None, secret=SECRET).proof  # type: ignore[arg-type]
     assert rig_proof("hello", b"a\0b", "c") != rig_proof("hello", b"a", "b\0c")
@@ -117,7 +117,7 @@ def test_parts_of_a_proof_do_not_run_into_one() -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_what_is_no_member_is_told_as_that(rig: Rig) -> None:
+async def test_foreign_server_causes_a_connection_error(rig: Rig) -> None:
     """Another server at a member's address causes an ordinary connection error, for streams too."""
 
     async def accept(reader: Any, writer: Any) -> None:
@@ -132,7 +132,7 @@ async def test_what_is_no_member_is_told_as_that(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_nothing_is_read_from_strangers(rig: Rig) -> None:
+async def test_invalid_handshake_closes_the_connection(rig: Rig) -> None:
     """Garbage, a greeting that is too long, and silence end the connection before any message is read."""
     for sent in (b"\xff" * 100, msgspec.msgpack.encode([Beat(1, 1)])):
         connection = await rig.raw()
@@ -150,7 +150,7 @@ async def test_nothing_is_read_from_strangers(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_an_impostor_is_not_sent_anything(rig: Rig) -> None:
+async def test_listener_without_the_secret_is_sent_no_messages(rig: Rig) -> None:
     """A node that answers in a member's place must also prove that it knows the secret."""
 
     async def accept(reader: Any, writer: Any) -> None:
@@ -167,7 +167,7 @@ async def test_an_impostor_is_not_sent_anything(rig: Rig) -> None:
 
 
 @on_rig(SECRET)
-async def test_a_link_that_was_replaced_leaves_its_successor_alone(rig: Rig) -> None:
+async def test_replaced_link_does_not_remove_its_successor(rig: Rig) -> None:
     """This holds even if its cancellation was lost during an attempt that then fails, and the peer is not wanted any
     more."""
     wire = rig.wires[0]
@@ -190,7 +190,7 @@ async def test_a_link_that_was_replaced_leaves_its_successor_alone(rig: Rig) -> 
 
 
 @on_rig(SECRET, SECRET)
-async def test_frames_come_as_the_network_cuts_them(rig: Rig) -> None:
+async def test_split_and_coalesced_frames_are_reassembled(rig: Rig) -> None:
     """Several frames may arrive at once, or one in parts: each is returned once it is complete."""
     reader = asyncio.StreamReader()
     connection = PeerConnection(reader, None)
@@ -207,7 +207,7 @@ async def test_frames_come_as_the_network_cuts_them(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_messages_come_as_the_network_cuts_them(rig: Rig) -> None:
+async def test_split_and_coalesced_messages_arrive_in_order(rig: Rig) -> None:
     """Each message is delivered once it is complete, and in order."""
     member = await rig.raw()
     await rig.wires[1].handshaker.initiate(member, "node1", "messages")
@@ -220,7 +220,7 @@ async def test_messages_come_as_the_network_cuts_them(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_who_was_let_in_before_the_members_were_known_is_judged_again(rig: Rig) -> None:
+async def test_connected_peer_is_checked_again_once_members_are_known(rig: Rig) -> None:
     """A node with another data directory than the member with its id is disconnected."""
     here, there = rig.wires
     there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
@@ -240,7 +240,7 @@ async def test_who_was_let_in_before_the_members_were_known_is_judged_again(rig:
 
 
 @on_rig(SECRET, SECRET)
-async def test_who_is_greeted_while_the_members_change_is_judged_again(rig: Rig) -> None:
+async def test_peer_is_checked_again_if_members_change_during_the_handshake(rig: Rig) -> None:
     """The members may change between the greeting and the first message, which is then ignored."""
     here, there = rig.wires
     there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
@@ -262,7 +262,7 @@ async def test_who_is_greeted_while_the_members_change_is_judged_again(rig: Rig)
 
 
 @on_rig(SECRET, SECRET)
-async def test_who_takes_nothing_is_connected_to_anew(rig: Rig) -> None:
+async def test_full_send_queue_causes_a_reconnect(rig: Rig) -> None:
     """The queue for it is limited; later messages go over a new connection."""
     link = rig.wires[1].link("node1", rig.address)
     await asyncio.sleep(0.1)
@@ -281,7 +281,7 @@ async def test_who_takes_nothing_is_connected_to_anew(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_both_ends_of_a_link_watch_the_other_machine(rig: Rig) -> None:
+async def test_both_ends_of_a_link_set_the_tcp_user_timeout(rig: Rig) -> None:
     """A side that only listens would keep dead connections until there is no room for others. Streams have their own
     signs of life."""
     watched: list[float] = []
@@ -298,7 +298,7 @@ async def test_both_ends_of_a_link_watch_the_other_machine(rig: Rig) -> None:
 
 
 @on_rig(SECRET)
-async def test_a_lost_disk_is_told_wherever_the_peer_is_found(rig: Rig) -> None:
+async def test_lost_disk_is_reported_from_any_address_of_the_peer(rig: Rig) -> None:
     """The error is reported even if nothing answers at the configured address."""
     [wire] = rig.wires
 
@@ -328,7 +328,7 @@ def test_a_mistyped_address_of_a_peer_stops_no_node(address: str) -> None:
     assert uvloop.run(refusal()).startswith(f"{address!r} is not a valid address")
 
 
-def test_who_hangs_up_at_once_is_no_fault() -> None:
+def test_immediate_disconnect_raises_no_error() -> None:
     """A load balancer does this to check whether a port is open. It must raise nothing, as that would log a traceback
     each time. This uses a real socket, because uvloop's then refuse writes."""
 
@@ -351,7 +351,7 @@ def test_who_hangs_up_at_once_is_no_fault() -> None:
     assert uvloop.run(knock()) == [None]
 
 
-def test_the_system_ends_a_connection_whose_other_machine_is_silent() -> None:
+def test_kernel_closes_a_connection_to_a_silent_host() -> None:
     """This holds for idle and busy connections. It needs real sockets, as it cannot be simulated; the robustness
     tests cut real links."""
 

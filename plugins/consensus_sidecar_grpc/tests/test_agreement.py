@@ -73,7 +73,7 @@ async def run(engine: str, folder: Path, sent: Sequence[bytes]) -> tuple[list[Ou
 
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.long
-def test_the_same_commands_end_in_the_same_state(tmp_path: Path, seed: int) -> None:
+def test_same_commands_produce_the_same_state(tmp_path: Path, seed: int) -> None:
     """The outcomes and the digest of all data are equal."""
     sent = sequence(seed)
     ended = {engine: asyncio.run(run(engine, tmp_path / engine, sent)) for engine in ENGINES}

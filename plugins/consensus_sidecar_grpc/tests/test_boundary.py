@@ -21,7 +21,7 @@ def place(tmp_path: Path) -> OneNode:
     return OneNode(tmp_path)
 
 
-def test_what_comes_again_is_skipped(place: OneNode) -> None:
+def test_repeated_entries_are_skipped(place: OneNode) -> None:
     """The sidecar sends each run again, from entry 1 on."""
     place.plan(apply="replay")
 
@@ -37,7 +37,7 @@ def test_what_comes_again_is_skipped(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_gap_is_refused(place: OneNode) -> None:
+def test_entries_after_a_gap_are_refused(place: OneNode) -> None:
     """The node applies none of these entries, and reports its position. It also refuses entries from an earlier
     session."""
     place.plan(apply="gap")
@@ -54,7 +54,7 @@ def test_a_gap_is_refused(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_another_history_is_refused(place: OneNode) -> None:
+def test_entry_with_a_conflicting_term_is_refused(place: OneNode) -> None:
     """The entry at the node's position has another term than the one applied there."""
     place.plan(apply="history")
 
@@ -68,7 +68,7 @@ def test_another_history_is_refused(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_membership_is_the_engines_state(place: OneNode) -> None:
+def test_membership_is_stored_as_engine_state(place: OneNode) -> None:
     """Storage keeps it with the entry that brought it."""
 
     async def scenario() -> None:
@@ -81,7 +81,7 @@ def test_a_membership_is_the_engines_state(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_node_that_cannot_go_on_acknowledges_nothing(place: OneNode) -> None:
+def test_failed_node_acknowledges_no_entries(place: OneNode) -> None:
     """The sidecar gets an error and keeps trying."""
 
     async def scenario() -> None:
@@ -99,7 +99,7 @@ def test_a_node_that_cannot_go_on_acknowledges_nothing(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_bug_stops_the_node(place: OneNode) -> None:
+def test_exception_in_a_handler_stops_the_node(place: OneNode) -> None:
     """gRPC would swallow an exception raised in a call."""
 
     async def scenario() -> None:
@@ -149,7 +149,7 @@ class TestStreams:
             assert line["label"] == place.machine.applied.index
         return path
 
-    def test_one_goes_out_and_comes_in(self, tmp_path: Path) -> None:
+    def test_snapshot_round_trip_preserves_the_data(self, tmp_path: Path) -> None:
         """The stream has the announced length, and the other node then has the same data, durably."""
         source, target = OneNode(tmp_path / "source"), OneNode(tmp_path / "target")
 
@@ -166,7 +166,7 @@ class TestStreams:
 
     @pytest.mark.parametrize(("how", "said"), [("cut", "cut"), ("short", "not restored")])
     @pytest.mark.long
-    def test_one_that_breaks_off_changes_nothing(self, tmp_path: Path, how: str, said: str) -> None:
+    def test_interrupted_snapshot_leaves_the_store_unchanged(self, tmp_path: Path, how: str, said: str) -> None:
         """The sidecar may disconnect, or end the stream too early."""
         source, target = OneNode(tmp_path / "source"), OneNode(tmp_path / "target")
 
@@ -195,7 +195,7 @@ class TestChanges:
             ({"outcome": 3, "reason": "the leader did not answer"}, OutcomeUnknown, "outcome_unknown"),
         ],
     )
-    def test_each_outcome_is_named(
+    def test_each_change_outcome_maps_to_its_error(
         self, place: OneNode, answer: dict[str, Any], error: type[Exception], code: str
     ) -> None:
         async def scenario() -> None:
@@ -210,7 +210,7 @@ class TestChanges:
         asyncio.run(scenario())
 
     @pytest.mark.long
-    def test_a_sidecar_that_dies_leaves_it_open(self, place: OneNode) -> None:
+    def test_sidecar_exit_makes_the_change_outcome_unknown(self, place: OneNode) -> None:
         """The outcome is unknown; the list of members shows it."""
 
         async def scenario() -> None:

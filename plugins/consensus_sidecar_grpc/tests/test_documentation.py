@@ -23,7 +23,7 @@ FOLDER = Path(raftkv_consensus_sidecar_grpc.__file__).parents[1]
 README = (FOLDER / "README.md").read_text("utf-8")
 
 
-def test_the_settings_shown_are_all_and_their_defaults() -> None:
+def test_readme_lists_all_settings_with_their_defaults() -> None:
     """The README shows exactly the existing settings, with their defaults."""
     shown = re.search(r"^```toml\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
     assert shown is not None
@@ -31,7 +31,7 @@ def test_the_settings_shown_are_all_and_their_defaults() -> None:
     assert table == msgspec.to_builtins(SidecarSettings())
 
 
-def test_every_number_is_explained(tmp_path: Path) -> None:
+def test_every_metric_is_documented(tmp_path: Path) -> None:
     """The README explains the numbers counted by the node, and those that docs-boundary.md lists for the sidecar."""
     table = README.partition("## Metrics")[2]
     explained = set(re.findall(r"`([a-z_]+)`", "".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))))
@@ -46,7 +46,7 @@ def _counted_here(folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs-boundary.md"])
-def test_commands_exist(page: str) -> None:
+def test_documented_make_targets_exist(page: str) -> None:
     """Every `make X` is a target of the Makefile."""
     makefile = (FOLDER.parents[1] / "Makefile").read_text("utf-8")
     for target in set(re.findall(r"make (\w+)", (FOLDER / page).read_text("utf-8"))):

@@ -98,7 +98,7 @@ async def serving(
 
 
 @pytest.mark.install
-def test_it_sets_and_deletes(tmp_path: Path, program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_legacy_api_sets_and_deletes_keys(tmp_path: Path, program: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A program writes over TCP without a token, all clients read its values, and the node logs a warning."""
     monkeypatch.setattr(first_version, "TIMEOUT_S", 60.0)  # the disk may have other work
     lines: list[dict[str, Any]] = []
@@ -126,7 +126,7 @@ def warnings(lines: list[dict[str, Any]]) -> int:
     return sum("can write without a token" in str(line["event"]) for line in lines)
 
 
-def test_a_token_is_asked_for_if_there_is_a_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_file_makes_a_token_required(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With `token_file` only calls that carry one of its tokens write, at the sidecar's address and at the node's."""
     monkeypatch.setattr(first_version, "TIMEOUT_S", 60.0)
     (tmp_path / "tokens").write_text("open-sesame\n")
@@ -173,7 +173,7 @@ async def _outcome(answer: Outcome | Exception, left_s: float | None = None) -> 
     return await propose(send, pb.Command(op="SET", key="a", value="b"), left_s), given[0]
 
 
-def test_each_outcome_is_told_truly() -> None:
+def test_legacy_api_reports_each_outcome() -> None:
     """A command can be applied, refused by the state machine, refused earlier, or have an unknown outcome."""
     for answer, outcome, error in (
         (Outcome(0, 7), pb.OUTCOME_DONE, ""),
@@ -187,6 +187,6 @@ def test_each_outcome_is_told_truly() -> None:
 
 
 @pytest.mark.parametrize(("left_s", "timeout_s"), [(None, 5.0), (60.0, 5.0), (1.0, 0.9), (0.05, 0.001)])
-def test_the_answer_comes_before_the_deadline(left_s: float | None, timeout_s: float) -> None:
+def test_response_arrives_before_the_callers_deadline(left_s: float | None, timeout_s: float) -> None:
     """This applies if the caller has a deadline."""
     assert asyncio.run(_outcome(Outcome(0, 1), left_s))[1] == pytest.approx(timeout_s)

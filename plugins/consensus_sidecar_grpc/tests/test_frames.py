@@ -36,7 +36,7 @@ async def ask(wire: FrameSocket, number: int, timeout_s: float = 60.0) -> pb.Rea
     return pb.ReadIndexResponse.FromString(await wire.call(pb.FRAME_READ_INDEX, request, timeout_s))
 
 
-def test_each_gets_its_answer() -> None:
+def test_concurrent_requests_get_their_own_responses() -> None:
     """The number, order and size of the requests do not matter."""
     asked: list[int] = []
     all_asked = asyncio.Event()
@@ -57,7 +57,7 @@ def test_each_gets_its_answer() -> None:
     asyncio.run(scenario())
 
 
-def test_a_refusal_says_why() -> None:
+def test_refusal_carries_its_code_and_reason() -> None:
     """Its code shows that nothing was done."""
 
     async def answer(_kind: int, _message: bytes) -> Message:
@@ -72,7 +72,7 @@ def test_a_refusal_says_why() -> None:
     asyncio.run(scenario())
 
 
-def test_an_answer_that_comes_late_is_nobodys() -> None:
+def test_late_response_is_discarded() -> None:
     """The request fails at its deadline, and the next one gets its own answer."""
     late = asyncio.Event()
 
@@ -134,7 +134,7 @@ class Stranger(asyncio.Protocol):
     [b"", (4).to_bytes(4, "big") + bytes(5), (MESSAGE_BYTES_MAX + 6).to_bytes(4, "big") + bytes(5)],
     ids=["hangs up", "too short", "too long"],
 )
-def test_a_broken_wire_ends_every_wait(data: bytes) -> None:
+def test_broken_socket_fails_pending_requests(data: bytes) -> None:
     """The other end may be gone or send an invalid frame; the outcome of the request is unknown."""
 
     async def scenario() -> None:

@@ -24,7 +24,7 @@ def test_the_stubs_are_current() -> None:
     assert SIDECAR.made() == SIDECAR.committed()
 
 
-def test_the_libraries_are_as_new_as_the_stubs_ask() -> None:
+def test_dependency_minimums_match_the_generated_stubs() -> None:
     """The stubs refuse older libraries at import, so pip must not choose those."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     floors = {each.name: str(each.specifier) for each in map(Requirement, project["dependencies"])}

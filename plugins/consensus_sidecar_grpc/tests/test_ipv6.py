@@ -21,7 +21,7 @@ PORT = 8088
 @pytest.mark.long
 @pytest.mark.needs("root", "namespaces")
 @pytest.mark.parametrize("hosts", [["::1"], ["::1", "127.0.0.1"]], ids=["without IPv4", "with both"])
-def test_the_members_port_answers_at_every_address_of_the_host(tmp_path: Path, hosts: list[str]) -> None:
+def test_peer_port_listens_on_every_address_of_the_host(tmp_path: Path, hosts: list[str]) -> None:
     """A host may have no IPv4 address at all, not even 127.0.0.1."""
     config = make_config(tmp_path, "sidecar")
     node = replace(config.node, raft_bind=f"[::]:{PORT}", raft_advertise=f"[::1]:{PORT}", raft_insecure=True)

@@ -51,7 +51,7 @@ def is_there(pid: int) -> bool:
         return False
 
 
-def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
+def test_killed_sidecar_is_restarted(place: OneNode) -> None:
     """Until then requests fail with the reason; afterwards everything continues, and nothing is lost."""
 
     async def scenario() -> None:
@@ -75,7 +75,7 @@ def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suspended_sidecar_is_detected(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node lets it run; it leads again once it reports that."""
     monkeypatch.setattr(sidecar_consensus, "STATUS_INTERVAL_S", 0.5)
 
@@ -104,7 +104,7 @@ def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> None:
+def test_node_is_not_ready_while_its_sidecar_is_suspended(tmp_path: Path) -> None:
     """This uses the real sidecar with its default timeouts; the reason names the sidecar."""
     config = Config(
         node=NodeSettings(data_dir=str(tmp_path), bootstrap=True, raft_bind=f"127.0.0.1:{free_ports(1)[0]}"),
@@ -135,7 +135,7 @@ def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
+def test_refusal_to_lead_survives_sidecar_restarts(place: OneNode) -> None:
     """The running sidecar learns it at once, and later ones before they take part."""
 
     async def scenario() -> None:
@@ -155,7 +155,7 @@ def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sidecar_that_ignores_refuse_to_lead_is_killed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would continue to lead with faulty data."""
     monkeypatch.setattr(supervisor, "REFUSE_TIMEOUT_S", 0.1)
     place.plan(refuse="stall")
@@ -172,7 +172,7 @@ def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatc
 
 
 @pytest.mark.long
-def test_it_waits_longer_each_time(place: OneNode) -> None:
+def test_restart_backoff_grows(place: OneNode) -> None:
     """The node keeps restarting a sidecar that cannot run, but with growing pauses."""
     slept: list[float] = []
 
@@ -204,7 +204,9 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
     ],
 )
 @pytest.mark.long
-def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type[Exception], said: str) -> None:
+def test_failed_start_reports_the_sidecars_reason(
+    place: OneNode, status: int, error: type[Exception], said: str
+) -> None:
     """The error has the sidecar's own words, and no process is left."""
     place.plan(exits=[[status, "bind is no address"]] * 4)
 
@@ -218,7 +220,7 @@ def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type
 
 
 @pytest.mark.long
-def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> None:
+def test_transient_failure_of_the_first_start_is_retried(place: OneNode) -> None:
     """The sidecar of a killed node may still hold the directory."""
     place.plan(exits=[[74, "the log is locked"]] * 3)
 
@@ -230,7 +232,7 @@ def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> N
 
 
 @pytest.mark.long
-def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNode) -> None:
+def test_sidecar_that_dies_during_the_bootstrap_check_is_restarted(place: OneNode) -> None:
     """The wait can take hours at the first start of a cluster; the next sidecar asks again."""
     place.plan(ask="stall")
 
@@ -248,7 +250,7 @@ def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNod
 
 
 @pytest.mark.long
-def test_a_later_one_waits_for_its_port(place: OneNode) -> None:
+def test_restart_is_retried_while_the_port_is_in_use(place: OneNode) -> None:
     """The sidecar before it may still be exiting."""
 
     async def scenario() -> None:
@@ -262,7 +264,7 @@ def test_a_later_one_waits_for_its_port(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_raises_directory_full(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The core then serves what it has, and restarts once there is room."""
     place.plan(exits=[[74, "no space left on device"]])
     monkeypatch.setattr(supervisor, "free_bytes", lambda _directory: (16 << 20) - 1)
@@ -279,7 +281,7 @@ def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.long
-def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
+def test_state_mismatch_after_startup_stops_the_node(place: OneNode) -> None:
     """Another sidecar would fail in the same way."""
 
     async def scenario() -> None:
@@ -295,7 +297,7 @@ def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_another_protocol_is_refused(place: OneNode) -> None:
+def test_protocol_mismatch_is_refused(place: OneNode) -> None:
     """The error names both versions and the remedy."""
     place.plan(protocol=2)
 
@@ -309,7 +311,7 @@ def test_another_protocol_is_refused(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_does_not_stop_is_killed(place: OneNode) -> None:
+def test_sidecar_that_does_not_stop_is_killed(place: OneNode) -> None:
     """This happens within the deadline of the stop."""
 
     async def scenario() -> None:
@@ -323,7 +325,7 @@ def test_one_that_does_not_stop_is_killed(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_its_log_is_the_nodes(place: OneNode) -> None:
+def test_sidecar_log_is_forwarded_to_the_node_log(place: OneNode) -> None:
     """The node's log has each line with its level, message and fields, marked as the sidecar's."""
 
     async def scenario() -> None:
@@ -348,7 +350,7 @@ def failing_starts(monkeypatch: pytest.MonkeyPatch, *errors: int | None) -> None
 
 
 @pytest.mark.long
-def test_what_a_process_lacks_may_come_back(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transient_spawn_errors_are_retried(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """This applies to the first start and to later ones."""
     failing_starts(monkeypatch, errno.EAGAIN, None, errno.ENOMEM, errno.EMFILE)
 
@@ -367,7 +369,7 @@ def test_what_a_process_lacks_may_come_back(place: OneNode, monkeypatch: pytest.
     asyncio.run(scenario())
 
 
-def test_a_node_that_gets_no_process_says_so(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_persistent_spawn_error_is_reported(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """It reports that after some attempts."""
     failing_starts(monkeypatch, *[errno.EAGAIN] * 4)
 
@@ -382,9 +384,7 @@ def test_a_node_that_gets_no_process_says_so(place: OneNode, monkeypatch: pytest
 
 @pytest.mark.parametrize("number", [errno.ENOENT, errno.EACCES, errno.ENOEXEC])
 @pytest.mark.long
-def test_a_program_that_cannot_run_here_stops_the_node(
-    place: OneNode, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
+def test_unrunnable_binary_stops_the_node(place: OneNode, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     """The error names the command that builds the program."""
     failing_starts(monkeypatch, None, number)
 
@@ -399,7 +399,7 @@ def test_a_program_that_cannot_run_here_stops_the_node(
 
 
 @pytest.mark.long
-def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -> None:
+def test_binary_replaced_by_an_upgrade_is_not_started(place: OneNode) -> None:
     """It would run beside a node of the old release, so the node stops."""
 
     def upgrade() -> None:
@@ -416,7 +416,7 @@ def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -
     asyncio.run(scenario())
 
 
-def test_a_program_of_another_release_names_what_builds_it(place: OneNode) -> None:
+def test_binary_of_another_release_reports_the_build_command(place: OneNode) -> None:
     """The program does not know one of this node's settings."""
     place.plan(exits=[[64, 'the configuration: json: unknown field "new"']])
 
@@ -431,7 +431,7 @@ def test_a_program_of_another_release_names_what_builds_it(place: OneNode) -> No
     asyncio.run(scenario())
 
 
-def test_a_program_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_binary_reports_the_build_command(tmp_path: Path) -> None:
     """The error names the command that builds it."""
     place = OneNode(tmp_path)
     place.program.unlink()
@@ -443,7 +443,7 @@ async def _make(place: OneNode) -> Any:
     return place.make()
 
 
-def test_sockets_are_the_owners_alone(place: OneNode) -> None:
+def test_sockets_are_accessible_only_to_their_owner(place: OneNode) -> None:
     """They are removed when the node stops."""
 
     def folder_of_sockets() -> Path:
@@ -475,7 +475,7 @@ asyncio.run(main())
 
 
 @pytest.mark.long
-def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
+def test_sidecar_does_not_outlive_its_node(tmp_path: Path) -> None:
     """This holds however the node dies; here by kill -9."""
     node = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(NODE), str(tmp_path)], cwd=ROOT, stdout=subprocess.PIPE, text=True
@@ -489,7 +489,7 @@ def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_what_a_killed_node_left_is_used_again(tmp_path: Path) -> None:
+def test_socket_directory_of_a_killed_node_is_reused(tmp_path: Path) -> None:
     """The next start uses the same folder of sockets, so only one exists."""
     folders = set()
     for _ in range(2):

@@ -7,7 +7,7 @@ from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 
 
-def test_it_has_the_voters_that_the_sidecar_has_not_reported_yet(tmp_path):
+def test_member_list_includes_voters_not_yet_reported(tmp_path):
     """What the sidecar has reported is kept, and learners come last."""
     a, b, c = (pb.Member(node_id=name, address=f"{name}:1") for name in "abc")
 

@@ -49,7 +49,7 @@ class TestOperations(Operations):
 
     engine = "sidecar"
 
-    def test_a_cluster_goes_on_at_other_ports(self, nodes: Nodes) -> None:
+    def test_cluster_recovers_after_all_ports_change(self, nodes: Nodes) -> None:
         """Every member is stopped and started with another address, as with `raftkv up --http-port`."""
         cluster = nodes.make("node1", "node2", "node3")
         for moves in (False, True):
@@ -67,7 +67,7 @@ class TestOperations(Operations):
         assert {each["address"] for each in cluster[1].status()["members"]} == set(nodes.addresses().values())
 
     @pytest.mark.needs("openssl")
-    def test_certificates_that_end_are_announced_and_renewed(self, nodes: Nodes, tmp_path: Path) -> None:
+    def test_expiring_certificates_are_reported_and_can_be_renewed(self, nodes: Nodes, tmp_path: Path) -> None:
         """Log and metrics warn first. After the end, a restarted member names the cause, and new files let it back
         in without another restart."""
         issue(tmp_path, 3)

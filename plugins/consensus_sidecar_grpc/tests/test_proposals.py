@@ -21,7 +21,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> OneNode:
     return OneNode(tmp_path)
 
 
-def test_a_refusal_may_be_sent_again(place: OneNode) -> None:
+def test_refused_proposal_is_retryable(place: OneNode) -> None:
     """The error has the sidecar's reason."""
 
     async def scenario() -> None:
@@ -36,7 +36,7 @@ def test_a_refusal_may_be_sent_again(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_sidecar_that_dies_leaves_it_open(place: OneNode) -> None:
+def test_sidecar_exit_makes_the_outcome_unknown(place: OneNode) -> None:
     """The entry was appended, and is applied once another sidecar runs."""
 
     async def scenario() -> None:
@@ -51,7 +51,7 @@ def test_a_sidecar_that_dies_leaves_it_open(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_panic_is_told(place: OneNode) -> None:
+def test_panic_is_reported_as_the_exit_reason(place: OneNode) -> None:
     """The first line of the panic is the reason; the log has all of it."""
 
     async def scenario() -> None:
@@ -66,7 +66,7 @@ def test_a_panic_is_told(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_keeps_silent_leaves_it_open(place: OneNode) -> None:
+def test_unanswered_proposal_has_an_unknown_outcome(place: OneNode) -> None:
     """The error comes by the deadline."""
 
     async def scenario() -> None:
@@ -79,7 +79,7 @@ def test_one_that_keeps_silent_leaves_it_open(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_a_stopped_sidecar_leaves_it_open(place: OneNode) -> None:
+def test_suspended_sidecar_makes_the_outcome_unknown(place: OneNode) -> None:
     """It answers nothing; when it resumes, it receives no entry twice."""
 
     async def scenario() -> None:
@@ -97,7 +97,7 @@ def test_a_stopped_sidecar_leaves_it_open(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_nothing_is_sent_before_the_start(place: OneNode) -> None:
+def test_proposal_before_start_is_not_applied(place: OneNode) -> None:
     """So the entry certainly never takes effect."""
 
     async def scenario() -> None:
@@ -111,7 +111,7 @@ def test_nothing_is_sent_before_the_start(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_what_is_in_flight_at_a_stop_is_open(place: OneNode) -> None:
+def test_proposal_in_flight_at_stop_has_an_unknown_outcome(place: OneNode) -> None:
     """The request ends with the stop, and its outcome is unknown."""
 
     async def scenario() -> None:
@@ -125,7 +125,7 @@ def test_what_is_in_flight_at_a_stop_is_open(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_when_nobody_answers_its_term_is_known(place: OneNode) -> None:
+def test_proposal_unanswered_by_the_leader_reports_its_term(place: OneNode) -> None:
     """The sidecar answers UNKNOWN, with the only term that the entry can have in a log."""
 
     async def scenario() -> None:

@@ -18,7 +18,7 @@ from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
 from tests.integration.recovering import check_node, do_recover, fill, join, make_config, restore_from_solo
 
 
-def test_the_log_is_applied_and_a_new_history_begun(tmp_path: Path) -> None:
+def test_recovery_replays_the_log_and_starts_a_new_epoch(tmp_path: Path) -> None:
     """Storage has nothing durable, so every key comes from the log."""
     config = make_config(tmp_path / "data", "sidecar")
     before = asyncio.run(fill(config, in_order=False))
@@ -35,7 +35,7 @@ def test_the_log_is_applied_and_a_new_history_begun(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_crash_leaves_what_can_be_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_recovery_can_be_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The crash happens in the last step, which is the engine's."""
     config = make_config(tmp_path / "data", "sidecar")
     asyncio.run(fill(config, in_order=False))
@@ -54,9 +54,7 @@ def test_a_crash_leaves_what_can_be_finished(tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.long
-def test_a_log_that_does_not_reach_down_to_the_store_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_gap_between_store_and_log_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever the engine reports, the entries in between would be lost unnoticed."""
     config = make_config(tmp_path / "data", "sidecar")
     asyncio.run(fill(config))
@@ -85,7 +83,7 @@ def test_an_empty_directory_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_empty_nodes_join_what_was_recovered_or_restored(tmp_path: Path) -> None:
+def test_empty_nodes_join_a_recovered_or_restored_cluster(tmp_path: Path) -> None:
     """Both a recovered node and one with the backup of a single node can be the first member of a growing cluster."""
     recovered, restored = (make_config(tmp_path / name, "sidecar") for name in ("recovered", "restored"))
     asyncio.run(fill(recovered))

@@ -71,18 +71,18 @@ def line(context: ConsensusContext, settings: SidecarSettings, cluster_id: bytes
         ({"tcp": True, "sidecar_bind": "localhost:50051"}, "node_bind and sidecar_bind must differ"),
     ],
 )
-def test_what_contradicts_itself_is_refused(table: dict[str, Any], said: str) -> None:
+def test_inconsistent_settings_are_refused(table: dict[str, Any], said: str) -> None:
     """The error uses the names in the file."""
     with pytest.raises(msgspec.ValidationError, match=said):
         msgspec.convert(table, SidecarSettings)
 
 
-def test_addresses_do_not_matter_on_unix_sockets() -> None:
+def test_tcp_addresses_are_ignored_with_unix_sockets() -> None:
     """They may be the defaults from the file, or anything else."""
     assert msgspec.convert({"node_bind": "0.0.0.0:1"}, SidecarSettings).tcp is False
 
 
-def test_certificates_are_as_good_as_a_secret() -> None:
+def test_certificates_replace_the_cluster_secret() -> None:
     """Beyond loopback, the core requires the cluster's secret, unless members authenticate by certificates."""
     tls = {f"tls_{name}_file": name for name in ("certificate", "key", "authority")}
     assert SIDECAR.protected(SidecarSettings(**tls))  # type: ignore[arg-type]
@@ -90,14 +90,14 @@ def test_certificates_are_as_good_as_a_secret() -> None:
     assert not SIDECAR.protected(SidecarSettings(**tls, tls_accept_clear_text=True))  # type: ignore[arg-type]
 
 
-def test_a_missing_certificate_is_named(files: dict[str, str]) -> None:
+def test_missing_certificate_is_a_configuration_error(files: dict[str, str]) -> None:
     """The error comes before the node writes anything."""
     Path(files["tls_key_file"]).unlink()
     with pytest.raises(ConfigError, match="tls_key_file cannot be read"):
         SIDECAR.check(SidecarSettings(**files))  # type: ignore[arg-type]
 
 
-def test_a_token_file_without_tokens_is_named(tmp_path: Path) -> None:
+def test_empty_token_file_is_a_configuration_error(tmp_path: Path) -> None:
     """A `token_file` that contains no token is an error before the node starts, not an open port."""
     (tmp_path / "tokens").write_text("# none yet\n")
     with pytest.raises(ConfigError, match=r"\[consensus.sidecar\] token_file: .* contains no token"):
@@ -138,7 +138,7 @@ def test_an_idle_leader_renews_a_short_lease(context: ConsensusContext, table: d
     assert line(context, msgspec.convert(table, SidecarSettings))["commit_timeout_ms"] == sent_ms
 
 
-def test_defaults_are_the_sidecars(context: ConsensusContext) -> None:
+def test_defaults_match_the_documented_sidecar_defaults(context: ConsensusContext) -> None:
     """The table in docs-boundary.md has the same defaults."""
     sent = line(context, SidecarSettings())
     table = PAGE.read_text("utf-8").partition("### The configuration line")[2].partition("\n### ")[0]
@@ -150,13 +150,13 @@ def test_defaults_are_the_sidecars(context: ConsensusContext) -> None:
     assert found == 13
 
 
-def test_the_stores_cluster_is_told(context: ConsensusContext) -> None:
+def test_cluster_id_of_the_store_reaches_the_sidecar(context: ConsensusContext) -> None:
     """The id comes from the store once that knows it; until then from the configuration."""
     assert line(context, SidecarSettings())["cluster_id"] == context.identity.cluster_id
     assert line(context, SidecarSettings(), cluster_id=b"\x01" * 16)["cluster_id"] == "01" * 16
 
 
-def test_a_missing_program_names_what_builds_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_binary_reports_the_build_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error has one line."""
     monkeypatch.setattr(program, "PACKED", tmp_path / "raftkv-sidecar")
     with pytest.raises(ConfigError, match=r"is missing; the first start .*\. To build it: make sidecar"):

@@ -84,7 +84,7 @@ async def still() -> None:
         await asyncio.sleep(0)
 
 
-def test_a_client_that_is_gone_before_the_end_is_told_to_the_machine() -> None:
+def test_disconnect_during_a_snapshot_fails_the_restore() -> None:
     """The stream must not look complete, as half a store is useless."""
 
     async def scenario() -> None:
@@ -100,7 +100,7 @@ def test_a_client_that_is_gone_before_the_end_is_told_to_the_machine() -> None:
     asyncio.run(scenario())
 
 
-def test_a_client_that_is_gone_after_the_end_stops_nothing() -> None:
+def test_disconnect_after_a_complete_snapshot_does_not_cancel_the_restore() -> None:
     """The change to another store must not stop halfway."""
 
     async def scenario() -> None:
@@ -117,7 +117,7 @@ def test_a_client_that_is_gone_after_the_end_stops_nothing() -> None:
     asyncio.run(scenario())
 
 
-def test_a_broken_link_is_no_fault_of_the_sender() -> None:
+def test_broken_link_raises_no_error_in_the_sender() -> None:
     """gRPC would log a traceback, which the doctor asks the user to report."""
     boundary = FsmService(Mock(), Mock())
     boundary._authorize = AsyncMock(return_value=Machine([b"data"], 4))  # type: ignore[method-assign]
@@ -126,7 +126,7 @@ def test_a_broken_link_is_no_fault_of_the_sender() -> None:
     context.write.assert_awaited_once()
 
 
-def test_one_is_installed_after_the_other() -> None:
+def test_snapshots_are_installed_one_at_a_time() -> None:
     """An earlier sidecar may leave an installation that is still running. The next stream waits for it, and so does
     anything that needs the machine's position or closes storage."""
 
@@ -164,7 +164,7 @@ def test_one_is_installed_after_the_other() -> None:
         ([header(5), chunk(b"12345"), header(5)], "longer than its header says"),
     ],
 )
-def test_only_the_announced_length_is_taken(requests: list[pb.RestoreRequest], said: str) -> None:
+def test_snapshot_must_match_its_announced_length(requests: list[pb.RestoreRequest], said: str) -> None:
     async def scenario() -> None:
         machine: Any = Machine()
         with pytest.raises(StreamInvalid, match=said):
@@ -175,7 +175,7 @@ def test_only_the_announced_length_is_taken(requests: list[pb.RestoreRequest], s
     asyncio.run(scenario())
 
 
-def test_a_machine_that_refuses_ends_it() -> None:
+def test_state_machine_error_aborts_the_transfer() -> None:
     """This may happen long before the stream's end; the error has the machine's own reason."""
 
     class Refusing(Machine):
@@ -193,7 +193,7 @@ def test_a_machine_that_refuses_ends_it() -> None:
 
 
 @pytest.mark.long
-def test_one_goes_out_in_parts_that_fit() -> None:
+def test_snapshot_is_sent_in_bounded_chunks() -> None:
     """The header has label and length; no message is larger than 1 MiB."""
     data = bytes(range(256)) * (3 * CHUNK_BYTES_MAX // 256)
 
@@ -211,7 +211,7 @@ def test_one_goes_out_in_parts_that_fit() -> None:
 
 
 @pytest.mark.parametrize("length_bytes", [4, 6])
-def test_one_that_is_not_as_long_as_announced_is_an_error(length_bytes: int) -> None:
+def test_outgoing_snapshot_of_the_wrong_length_is_an_error(length_bytes: int) -> None:
     """HashiCorp Raft would accept the part that has arrived as complete."""
 
     async def scenario() -> None:
@@ -224,7 +224,7 @@ def test_one_that_is_not_as_long_as_announced_is_an_error(length_bytes: int) -> 
     asyncio.run(scenario())
 
 
-def test_one_that_breaks_off_is_told_although_the_call_is_cancelled_too() -> None:
+def test_interrupted_and_cancelled_transfer_fails_the_restore() -> None:
     """gRPC does both, one after the other, and the machine may be slow."""
 
     async def scenario() -> None:

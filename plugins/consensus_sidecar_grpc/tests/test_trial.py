@@ -10,7 +10,7 @@ from raftkv_consensus_sidecar_grpc.trial import try_members
 from raftkv_core.errors import ConfigError
 
 
-def test_a_broken_program_is_not_taken_for_an_old_one(tmp_path: Path) -> None:
+def test_crashing_binary_is_not_mistaken_for_an_old_one(tmp_path: Path) -> None:
     """An old one cannot tell, but would start."""
     program = tmp_path / "sidecar"
     program.write_text("#!/bin/sh\necho 'usage: raftkv-sidecar run | version' >&2; exit 2")

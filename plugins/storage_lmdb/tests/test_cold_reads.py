@@ -48,7 +48,7 @@ def test_only_long_reads_read_ahead(
             assert reads_ahead(directory) == is_long
 
 
-def test_heads_agree_with_the_cursor(opens: Opens) -> None:
+def test_btree_reader_agrees_with_the_cursor(opens: Opens) -> None:
     """In a deep tree with long keys and deleted rows, and in a snapshot that later commits have left behind."""
     dice, storage = random.Random(1), opens()
     keys = [dice.randbytes(2).ljust(dice.choice((2, 300, 511, 600)), b"k") + dice.randbytes(1) for _ in range(1_500)]
@@ -79,7 +79,7 @@ def test_a_list_of_keys_leaves_large_values_unread(opens: Opens) -> None:
     assert page == [(key, (1, 2, 3, 0, b"", each)) for key, each in attributes.items()]
 
 
-def test_heads_end_with_their_snapshot(opens: Opens) -> None:
+def test_btree_reader_fails_after_its_transaction_closes(opens: Opens) -> None:
     """Its pages may hold other rows by then."""
     storage = opens()
     fill(storage, {"kv": dict.fromkeys((b"a", b"b", b"c"), bytes(9_000))})
@@ -90,7 +90,7 @@ def test_heads_end_with_their_snapshot(opens: Opens) -> None:
         next(heads)
 
 
-def test_heads_notice_a_page_number_that_no_file_has(opens: Opens, directory: Path) -> None:
+def test_btree_reader_detects_an_impossible_page_number(opens: Opens, directory: Path) -> None:
     """A wrong high bit in the page number of a large value is reported as damage, not as an OverflowError."""
     storage = opens()
     fill(storage, {"kv": {b"a": bytes(9_000), b"marked": bytes(9_000)}})
@@ -100,7 +100,7 @@ def test_heads_notice_a_page_number_that_no_file_has(opens: Opens, directory: Pa
         list(txn.scan_sizes("kv", b"", b"z", 0))
 
 
-def test_heads_notice_a_damaged_page(opens: Opens, directory: Path) -> None:
+def test_btree_reader_detects_a_corrupt_page(opens: Opens, directory: Path) -> None:
     """They return no bytes from a page that is not the one they asked for."""
     storage = opens()
     fill(storage, {"kv": {b"a": bytes(9_000), b"b": b"marked" * 2_000}})
@@ -138,9 +138,7 @@ def test_a_count_works_without_a_second_map(opens: Opens) -> None:
     ("offset", "junk"),
     [(0, bytes(8)), (10, b"\1\0"), (12, bytes(2)), (12, b"\x11\0"), (12, b"\0\7"), (12, b"\xff\xff")],
 )
-def test_a_count_notices_an_implausible_leaf(
-    opens: Opens, directory: Path, row: bytes, offset: int, junk: bytes
-) -> None:
+def test_count_detects_a_corrupt_leaf(opens: Opens, directory: Path, row: bytes, offset: int, junk: bytes) -> None:
     """A leaf in the middle or at the end of the range has a wrong number, kind or end of its nodes."""
     storage = opens()
     fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})
@@ -151,7 +149,7 @@ def test_a_count_notices_an_implausible_leaf(
 
 
 @pytest.mark.parametrize("depth", [0, 1, 2, 4, 7, 19])
-def test_a_count_notices_a_wrong_depth_of_the_tree(opens: Opens, directory: Path, depth: int) -> None:
+def test_count_detects_a_wrong_tree_depth(opens: Opens, directory: Path, depth: int) -> None:
     """A tree of three levels that states another depth gives an error, not a wrong or endless count."""
     storage = opens()
     fill(storage, {"kv": {b"%0400d" % number: bytes(20) for number in range(300)}})

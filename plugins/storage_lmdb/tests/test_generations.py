@@ -32,7 +32,7 @@ def _names(directory: Path) -> set[str]:
     return {path.name for path in directory.iterdir()}
 
 
-def test_nobody_else_may_read_it(opens: Opens, directory: Path) -> None:
+def test_files_are_accessible_only_to_their_owner(opens: Opens, directory: Path) -> None:
     """Only the owner can access folders and files."""
     fill(opens(reserve_bytes=1 << 20).begin_restore(), ROWS)
     for path in [directory, *directory.rglob("*")]:
@@ -57,7 +57,7 @@ def test_old_generations_are_removed(opens: Opens, directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("filled")
-def test_rubbish_of_a_crash_is_removed(opens: Opens, directory: Path) -> None:
+def test_crash_leftovers_are_removed_on_open(opens: Opens, directory: Path) -> None:
     """The next opening removes unfinished stores, and generations that are not in CURRENT."""
     for name in ("unfinished", "generation-2", "generation-17"):
         shutil.copytree(directory / "generation-1", directory / name)
@@ -70,7 +70,7 @@ def test_rubbish_of_a_crash_is_removed(opens: Opens, directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("filled")
-def test_a_store_without_its_current_is_found(opens: Opens, directory: Path) -> None:
+def test_single_generation_opens_without_a_current_file(opens: Opens, directory: Path) -> None:
     """A single generation without CURRENT is used with its rows. Readers wait until the writer has confirmed it."""
     (directory / "CURRENT").unlink()
     with pytest.raises(StorageError):
@@ -79,7 +79,7 @@ def test_a_store_without_its_current_is_found(opens: Opens, directory: Path) -> 
 
 
 @pytest.mark.usefixtures("filled")
-def test_several_generations_without_a_current_are_refused(opens: Opens, directory: Path) -> None:
+def test_several_generations_without_a_current_file_are_refused(opens: Opens, directory: Path) -> None:
     """The engine does not guess which store is valid, and removes nothing."""
     shutil.copytree(directory / "generation-1", directory / "generation-2")
     (directory / "CURRENT").unlink()
@@ -94,7 +94,7 @@ def test_several_generations_without_a_current_are_refused(opens: Opens, directo
     [b"", b"generation-1\n", b'{"format":2,"engine":"0.9","generation":1}', b'{"format":1,"engine":"0.9"}'],
     ids=["empty", "no JSON", "newer format", "incomplete"],
 )
-def test_a_damaged_current_is_refused(opens: Opens, directory: Path, current: bytes) -> None:
+def test_corrupt_current_file_is_refused(opens: Opens, directory: Path, current: bytes) -> None:
     """The error names the file, and nothing is removed."""
     (directory / "CURRENT").write_bytes(current)
     for opening in (opens, lambda: LmdbReader(directory, LmdbSettings())):
@@ -127,7 +127,7 @@ def test_a_missing_store_is_refused(opens: Opens, directory: Path) -> None:
 
 @pytest.mark.usefixtures("filled")
 @pytest.mark.parametrize("name", ["data.mdb", "lock.mdb"])
-def test_a_reader_makes_no_file_that_is_missing(directory: Path, name: str) -> None:
+def test_reader_does_not_create_missing_files(directory: Path, name: str) -> None:
     """LMDB would create the file, but a reader must not."""
     missing = directory / "generation-1" / name
     missing.unlink()
@@ -147,7 +147,7 @@ def test_another_lmdb_version_is_refused(opens: Opens, directory: Path) -> None:
 
 
 @pytest.mark.usefixtures("filled")
-def test_a_file_that_is_no_store_is_refused(opens: Opens, directory: Path) -> None:
+def test_overwritten_data_file_is_refused(opens: Opens, directory: Path) -> None:
     """Opening a store detects overwritten pages at its beginning."""
     data = directory / "generation-1" / "data.mdb"
     with data.open("r+b") as file:

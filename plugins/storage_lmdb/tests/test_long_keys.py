@@ -34,7 +34,9 @@ def test_deleted_keys_leave_no_rows(opens: Opens, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_page_costs_the_same_among_thousands(opens: Opens, monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
+def test_scan_cost_does_not_grow_with_keys_that_share_a_prefix(
+    opens: Opens, monkeypatch: pytest.MonkeyPatch, reverse: bool
+) -> None:
     """It reads its own rows and their branches, not all keys that share a branch."""
     stem, steps, read = b"k" * 1_200, long_keys._iterate_cursor, []
 

@@ -47,7 +47,7 @@ def test_a_map_that_fills_up_is_enlarged(opens: Opens, directory: Path) -> None:
     _grow(storage, 4, first=40)
 
 
-def test_snapshots_of_the_newest_commit_live_through_it(opens: Opens) -> None:
+def test_snapshots_of_the_newest_commit_survive_map_growth(opens: Opens) -> None:
     """A snapshot of the newest commit, and a scan in it, continue in the new map."""
     storage = opens(map_size=MIB)
     fill(storage, {"meta": {b"%03d" % number: b"old" for number in range(100)}})
@@ -66,7 +66,7 @@ def test_snapshots_of_the_newest_commit_live_through_it(opens: Opens) -> None:
     raise AssertionError("the map was never enlarged")
 
 
-def test_an_old_snapshot_holds_growth_up_until_it_would_harm_the_writer(opens: Opens) -> None:
+def test_old_snapshot_delays_growth_until_the_map_is_nearly_full(opens: Opens) -> None:
     """A backup's snapshot delays the growth. Before the map is full, it is ended, and its reader gets an error."""
     storage = opens(map_size=8 * MIB)
     with storage.read() as old:
@@ -80,7 +80,7 @@ def test_an_old_snapshot_holds_growth_up_until_it_would_harm_the_writer(opens: O
     assert len(contents(storage)["kv"]) == 1_000
 
 
-def test_a_closed_old_snapshot_no_longer_holds_growth_up(opens: Opens) -> None:
+def test_map_grows_once_an_old_snapshot_is_closed(opens: Opens) -> None:
     """The next commit after it closes enlarges the map."""
     storage = opens(map_size=8 * MIB)
     old = storage.read()
@@ -91,7 +91,7 @@ def test_a_closed_old_snapshot_no_longer_holds_growth_up(opens: Opens) -> None:
     assert storage.figures()["map_bytes"] == 16 * MIB
 
 
-def test_the_size_limit_ends_growth(opens: Opens) -> None:
+def test_map_never_exceeds_the_size_limit(opens: Opens) -> None:
     """The map never exceeds `size_max`, however small it was at first."""
     storage = opens(map_size=MIB, size_max=5 * MIB)
     with pytest.raises(StorageError, match="size_max"):
@@ -163,7 +163,7 @@ def test_an_aborted_transaction_does_not_wait_for_readers(opens: Opens) -> None:
 
 
 @pytest.mark.long
-def test_readers_elsewhere_follow_the_map(opens: Opens, directory: Path) -> None:
+def test_readers_in_other_processes_follow_map_growth(opens: Opens, directory: Path) -> None:
     """A reader with a small map can read rows stored beyond it. Only its older snapshot is ended."""
     storage = opens(map_size=MIB)
     _grow(storage, 1)
@@ -219,7 +219,7 @@ except Exception as error:
 
 
 @pytest.mark.long
-def test_a_small_address_space(directory: Path) -> None:
+def test_limited_address_space_gets_a_smaller_map(directory: Path) -> None:
     """If the system refuses the map, a smaller one is used. If that cannot grow, the error says so, and no data is
     lost."""
     command = [sys.executable, "-c", SMALL_ADDRESS_SPACE, str(directory)]

@@ -23,7 +23,7 @@ from raftkv_testing.storage_child.roles import Spec
 Opens = Callable[..., LmdbStorage]
 
 
-def test_it_is_known_without_importing_lmdb() -> None:
+def test_plugin_registers_without_importing_lmdb() -> None:
     """The entry point's module imports neither LMDB nor the engine."""
     program = "import sys, raftkv_storage_lmdb.plugin; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
@@ -34,7 +34,7 @@ def test_it_is_known_without_importing_lmdb() -> None:
 
 @pytest.mark.parametrize("metasync", [False, True])
 @pytest.mark.parametrize("engine", ["0.9", "1.0"])
-def test_it_always_delivers_the_same(metasync: bool, engine: str) -> None:
+def test_capabilities_do_not_depend_on_settings(metasync: bool, engine: str) -> None:
     """With any settings, the storage is durable and readable from other processes."""
     registered: list[StoragePlugin] = []
     lmdb_plugin.raftkv_register_storage(registered.append)
@@ -61,7 +61,7 @@ def test_commits_at_risk_follow_metasync(opens: Opens) -> None:
     assert opens(metasync=True).commits_at_risk == 0
 
 
-def test_too_many_readers_are_told_so(opens: Opens) -> None:
+def test_too_many_readers_error_names_the_setting(opens: Opens) -> None:
     """The error names the setting, and closing a reader makes room."""
     storage = opens(max_readers=8)
     reads = [storage.read() for _number in range(8)]
@@ -91,7 +91,7 @@ def test_the_slot_of_a_dead_reader_is_freed(opens: Opens, directory: Path) -> No
     assert storage.figures()["readers"] == before
 
 
-def test_figures_add_up(opens: Opens) -> None:
+def test_metrics_match_the_stored_data(opens: Opens) -> None:
     """The figures for rows, pages and the file match the stored data."""
     storage = opens()
     fill(storage, {"kv": {b"%05d" % number: bytes(500) for number in range(2_000)}, "meta": {b"m": b"v"}})

@@ -43,7 +43,7 @@ def test_a_removed_store_can_be_closed(opens: Opens, monkeypatch: pytest.MonkeyP
     storage.close()
 
 
-def test_a_full_store_refuses_puts_and_takes_deletes(opens: Opens) -> None:
+def test_full_store_refuses_puts_and_accepts_deletes(opens: Opens) -> None:
     """At the size limit, a put raises StorageFull with the remedy. Deletes work, and make room for new puts."""
     storage = opens(size_max=16 * MIB, reserve_bytes=2 * MIB)
     rows = _fill_up(storage)
@@ -70,7 +70,7 @@ def test_deletes_alone_empty_a_full_store(opens: Opens) -> None:
     assert contents(storage) == {}
 
 
-def test_the_reserve_is_what_finishes_a_full_store(opens: Opens) -> None:
+def test_released_reserve_lets_a_full_store_accept_puts(opens: Opens) -> None:
     """Once the reserve is released, refused puts succeed; once it is restored, they are refused again."""
     storage = opens(size_max=16 * MIB, reserve_bytes=2 * MIB)
     rows = _fill_up(storage)
@@ -86,7 +86,7 @@ def test_the_reserve_is_what_finishes_a_full_store(opens: Opens) -> None:
     assert storage.space().reserve_bytes == 2 * MIB
 
 
-def test_long_rows_use_free_pages_that_lie_apart(opens: Opens) -> None:
+def test_large_values_use_scattered_free_pages(opens: Opens) -> None:
     """In a full file, every second short row is deleted, so that no free pages are adjacent. Long rows can still be
     stored, read, replaced and deleted, also after a restart."""
     storage = opens(size_max=16 * MIB)
@@ -122,7 +122,7 @@ def test_long_rows_use_free_pages_that_lie_apart(opens: Opens) -> None:
     assert storage.figures()["file_bytes"] <= 16 * MIB
 
 
-def test_a_row_that_looks_like_a_note_is_a_row(opens: Opens) -> None:
+def test_value_resembling_a_chunk_pointer_is_stored_intact(opens: Opens) -> None:
     """A stored row is never mistaken for the note of a split row, or the other way round."""
     note, _pieces = split_value(bytes(10_000), 5, 0, 4_000)
     storage = opens()
@@ -131,7 +131,7 @@ def test_a_row_that_looks_like_a_note_is_a_row(opens: Opens) -> None:
     assert contents(storage) == {"kv": rows}
 
 
-def test_what_does_not_fit_never_happened(opens: Opens, directory: Path) -> None:
+def test_oversized_transaction_changes_nothing(opens: Opens, directory: Path) -> None:
     """A transaction larger than the room raises StorageFull and changes nothing, also after a restart."""
     storage = opens(size_max=8 * MIB)
     fill(storage, {"kv": {b"kept": b"1"}})
@@ -161,7 +161,7 @@ def test_one_commit_may_exceed_the_limit(opens: Opens) -> None:
     assert contents(opens(size_max=8 * MIB)) == {"kv": rows}
 
 
-def test_space_counts_pages_that_can_be_used_again(opens: Opens) -> None:
+def test_reusable_pages_count_as_free_space(opens: Opens) -> None:
     """Deleted rows count as free although the file does not shrink, and the figures are nearly exact."""
     storage = opens(size_max=64 * MIB)
     empty = storage.space()
@@ -179,7 +179,7 @@ def test_space_counts_pages_that_can_be_used_again(opens: Opens) -> None:
     assert storage.figures()["file_bytes"] > 20 * MIB
 
 
-def test_the_reserve_is_really_on_the_disk(opens: Opens, directory: Path) -> None:
+def test_reserve_file_has_allocated_blocks(opens: Opens, directory: Path) -> None:
     """Its file has allocated blocks and survives a restart. Another size replaces it, and 0 removes it."""
     for reserve_bytes in (4 * MIB, 4 * MIB, 2 * MIB, 0):
         storage = opens(reserve_bytes=reserve_bytes)
@@ -253,7 +253,7 @@ print("done")
 @pytest.mark.needs("root", "mount")
 @pytest.mark.parametrize("reserve_bytes", [0, 4 * MIB])
 @pytest.mark.long
-def test_a_full_file_system(tmp_path: Path, reserve_bytes: int) -> None:
+def test_full_file_system_refuses_puts_and_accepts_deletes(tmp_path: Path, reserve_bytes: int) -> None:
     """Writes raise StorageFull, a restart finds no half commit, and the reserve allows deletes."""
     assert "free space" in on_a_small_disk(FULL_DISK, tmp_path, reserve_bytes)
 

@@ -79,7 +79,7 @@ func (l *life) status() *pb.Status {
 
 // A leader that was suspended while another one took over serves no stale read. This includes a read that arrived
 // during the suspension, when responses to the leader's earlier messages are still in its sockets.
-func TestStoppedLeaderServesNoOldRead(t *testing.T) {
+func TestSuspendedLeaderServesNoStaleRead(t *testing.T) {
 	t.Parallel()
 	lives, _ := three(t, false)
 	for round := range 4 {
@@ -121,7 +121,7 @@ func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 
 // A leader that stops transfers leadership to the running follower, and votes for it, while the other follower is
 // suspended.
-func TestStopHandsOverToWhoLives(t *testing.T) {
+func TestStopTransfersLeadershipToTheRunningFollower(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	for still := range 2 { // the leader tries the followers in order
@@ -144,7 +144,7 @@ func TestStopHandsOverToWhoLives(t *testing.T) {
 
 // A leadership transfer to a suspended member that lacks entries fails, and writes continue meanwhile; HashiCorp Raft
 // alone would refuse them. A transfer without a target then picks the running follower.
-func TestTransferToOneThatStandsStill(t *testing.T) {
+func TestTransferToASuspendedMemberFailsWithoutBlockingWrites(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	lives, _ := three(t, true)
@@ -179,7 +179,7 @@ func TestTransferToOneThatStandsStill(t *testing.T) {
 }
 
 // Whichever sidecar is killed, or all at once: every node applies the same entries, each once.
-func TestKillsOfThree(t *testing.T) {
+func TestNodesApplyTheSameEntriesAfterSidecarsAreKilled(t *testing.T) {
 	t.Parallel()
 	lives, nodes := three(t, false)
 	for round := range 6 {

@@ -192,7 +192,7 @@ func begin(t *testing.T, line map[string]any, node *testnode.Node) *life {
 }
 
 // A killed sidecar restarts with all acknowledged entries, and delivers none twice.
-func TestKilled(t *testing.T) {
+func TestKilledSidecarKeepsAcknowledgedEntries(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	line := settings(t, node, t.TempDir())
@@ -222,7 +222,7 @@ func TestKilled(t *testing.T) {
 }
 
 // Stop responds before the sidecar exits. Only the owner has access to the sidecar's socket.
-func TestStop(t *testing.T) {
+func TestStopRespondsBeforeTheProcessExits(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	line := settings(t, node, t.TempDir())
@@ -240,7 +240,7 @@ func TestStop(t *testing.T) {
 }
 
 // A client of Watch receives a last status when the sidecar stops, and does not delay the stop.
-func TestStopWhileWatched(t *testing.T) {
+func TestStopSendsWatchersALastStatus(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	l := begin(t, settings(t, node, t.TempDir()), node)
@@ -268,7 +268,7 @@ func TestStopWhileWatched(t *testing.T) {
 }
 
 // A silent connection to the socket does not delay the stop. gRPC would wait two minutes for it.
-func TestStopWhileSomebodyIsSilent(t *testing.T) {
+func TestSilentConnectionDoesNotDelayStop(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	line := settings(t, node, t.TempDir())
@@ -290,7 +290,7 @@ func TestStopWhileSomebodyIsSilent(t *testing.T) {
 }
 
 // The sidecar exits on SIGTERM, and when its standard input closes, as it does when the node is killed.
-func TestEndOfNode(t *testing.T) {
+func TestSidecarExitsOnSIGTERMOrClosedInput(t *testing.T) {
 	t.Parallel()
 	for name, end := range map[string]func(*life) error{
 		"SIGTERM": func(l *life) error { return l.command.Process.Signal(syscall.SIGTERM) },
@@ -310,7 +310,7 @@ func TestEndOfNode(t *testing.T) {
 }
 
 // A suspended sidecar does not outlive its node, even if its input is still open.
-func TestStoppedSidecarDiesWithItsNode(t *testing.T) {
+func TestSuspendedSidecarDiesWithItsNode(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	data, err := json.Marshal(settings(t, node, t.TempDir()))
@@ -367,7 +367,7 @@ func alive(pid int) bool {
 }
 
 // An invalid configuration has its own exit status, and the last line of the log gives the reason.
-func TestRefusedConfiguration(t *testing.T) {
+func TestInvalidConfigurationHasItsOwnExitStatus(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	line := settings(t, node, t.TempDir())
@@ -388,7 +388,7 @@ func TestRefusedConfiguration(t *testing.T) {
 }
 
 // A log without one of its files is permanently corrupt, so the exit status tells the node not to try again.
-func TestMissingSegment(t *testing.T) {
+func TestMissingSegmentIsAPermanentFailure(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	line := settings(t, node, t.TempDir())
@@ -415,7 +415,7 @@ func TestMissingSegment(t *testing.T) {
 }
 
 // Unusable TLS files count as configuration errors, whether they exist or not.
-func TestUselessTLSFiles(t *testing.T) {
+func TestUnusableTLSFilesAreAConfigurationError(t *testing.T) {
 	t.Parallel()
 	for _, content := range []string{"", "no PEM"} {
 		node := testnode.New(t)
@@ -435,7 +435,7 @@ func TestUselessTLSFiles(t *testing.T) {
 }
 
 // An address in use has its own exit status, because the error may be transient.
-func TestAddressIsTaken(t *testing.T) {
+func TestAddressInUseHasItsOwnExitStatus(t *testing.T) {
 	t.Parallel()
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -455,7 +455,7 @@ func TestAddressIsTaken(t *testing.T) {
 }
 
 // Two sidecars cannot share a directory.
-func TestDirectoryIsTaken(t *testing.T) {
+func TestLockedDirectoryIsRefused(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	directory := t.TempDir()
@@ -470,7 +470,7 @@ func TestDirectoryIsTaken(t *testing.T) {
 
 // Calls without the current session id are refused, except the legacy Propose, which returns the result of the node's
 // proposer.
-func TestSessionAndPropose(t *testing.T) {
+func TestAllCallsButProposeRequireTheSessionID(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	node.OnCommand = func(command *pb.Command) *pb.ApplyResponse {
@@ -506,7 +506,7 @@ func TestSessionAndPropose(t *testing.T) {
 }
 
 // Watch sends a status at once, and another when this member becomes leader.
-func TestWatch(t *testing.T) {
+func TestWatchReportsRoleChanges(t *testing.T) {
 	t.Parallel()
 	node := testnode.New(t)
 	l := begin(t, settings(t, node, t.TempDir()), node)
@@ -527,7 +527,7 @@ func TestWatch(t *testing.T) {
 }
 
 // The program prints its version without running a sidecar.
-func TestVersion(t *testing.T) {
+func TestVersionCommandPrintsTheVersion(t *testing.T) {
 	t.Parallel()
 	output, err := exec.Command(program, "version").Output()
 	var found struct{ Protocol int }

@@ -31,7 +31,7 @@ func read(t *testing.T, changes map[string]any) (*config.Config, error) {
 }
 
 // Omitted settings have the documented defaults.
-func TestDefaults(t *testing.T) {
+func TestOmittedSettingsGetDefaults(t *testing.T) {
 	c, err := read(t, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestDefaults(t *testing.T) {
 }
 
 // Invalid values are refused, and the error names them.
-func TestRefusals(t *testing.T) {
+func TestInvalidValuesAreRefusedByName(t *testing.T) {
 	for name, c := range map[string]struct {
 		changes map[string]any
 		reason  string
@@ -78,7 +78,7 @@ func TestRefusals(t *testing.T) {
 }
 
 // An address beyond loopback is accepted with a secret, with TLS, or with insecure = true.
-func TestBeyondLoopback(t *testing.T) {
+func TestNonLoopbackBindNeedsSecretOrTLSOrInsecure(t *testing.T) {
 	for _, changes := range []map[string]any{
 		{"secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}, {"insecure": true},
 		{"tls": map[string]any{"certificate": "c", "key": "k", "authority": "a"}},

@@ -38,7 +38,7 @@ func join(t *testing.T, c *cluster, nodeID string, change func(*config.Config)) 
 func figure(m *member, name string) float64 { return m.engine.Status().GetFigures()[name] }
 
 // A new member receives a snapshot, even if the log still has entry 1, and becomes a voter afterwards.
-func TestNewcomerGetsAStream(t *testing.T) {
+func TestNewMemberReceivesASnapshot(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
 	c.members[0].mustSubmit("before")
@@ -62,7 +62,7 @@ func TestNewcomerGetsAStream(t *testing.T) {
 }
 
 // A new member keeps as much of its log for others as every other member.
-func TestNewcomerKeepsItsLog(t *testing.T) {
+func TestNewMemberRetainsItsLog(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -79,7 +79,7 @@ func TestNewcomerKeepsItsLog(t *testing.T) {
 }
 
 // A member whose missing entries were trimmed receives a snapshot, and continues after restarts too.
-func TestLaggardGetsAStream(t *testing.T) {
+func TestLaggingMemberReceivesASnapshot(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	laggard := c.others(leader)[0]
@@ -112,7 +112,7 @@ func TestLaggardGetsAStream(t *testing.T) {
 
 // An old leader needs only one snapshot, even if its long uncommitted tail extends past the index at which the other
 // members trimmed their logs.
-func TestStreamBelowALongTail(t *testing.T) {
+func TestLongUncommittedTailNeedsOnlyOneSnapshot(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
@@ -155,7 +155,7 @@ func TestStreamBelowALongTail(t *testing.T) {
 
 // An old leader whose log diverges at its first entry catches up without a snapshot, although the preceding entry
 // exists only in its store.
-func TestLogThatPartsWhereItBegins(t *testing.T) {
+func TestLogDivergingAtItsFirstEntryNeedsNoSnapshot(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
@@ -214,7 +214,7 @@ func leaveBehind(t *testing.T, change func(*config.Config)) (c *cluster, leader,
 }
 
 // After a snapshot, the log still has the entries that follow it, however much is written and trimmed meanwhile.
-func TestLogStaysForWhoGotAStream(t *testing.T) {
+func TestLogIsRetainedForASnapshotReceiver(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	_, leader, laggard := leaveBehind(t, func(c *config.Config) {
@@ -245,7 +245,7 @@ func TestLogStaysForWhoGotAStream(t *testing.T) {
 }
 
 // The log stays bounded while a snapshot is sent, however long that takes.
-func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
+func TestLogIsBoundedWhileASnapshotIsSent(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader, laggard := leaveBehind(t, patiently)
@@ -284,7 +284,7 @@ func TestLogIsBoundedWhileAStreamIsSent(t *testing.T) {
 
 // Every member retains log entries for a member that is down, within the budget, and trims them once it has caught
 // up.
-func TestLogStaysForWhoIsAway(t *testing.T) {
+func TestLogIsRetainedForADownMember(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, func(c *config.Config) { c.KeepEntries, c.MaxAppendEntries = 10, 4 })
 	for _, m := range c.members {
@@ -323,7 +323,7 @@ func TestLogStaysForWhoIsAway(t *testing.T) {
 }
 
 // A new member whose snapshot took long votes only once it has the entries that were written meanwhile.
-func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
+func TestNewMemberVotesOnlyAfterCatchingUp(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, func(c *config.Config) { c.MaxAppendEntries = 1 })
@@ -361,7 +361,7 @@ func TestNewcomerVotesOnceItHasCaughtUp(t *testing.T) {
 }
 
 // A snapshot that is interrupted or has the wrong length is not installed; the next one is.
-func TestBrokenStreams(t *testing.T) {
+func TestIncompleteSnapshotIsNotInstalled(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -391,7 +391,7 @@ func TestBrokenStreams(t *testing.T) {
 }
 
 // A member starts again after a crash between the replacement of its store and that of its log.
-func TestCrashWhileInstalling(t *testing.T) {
+func TestMemberRestartsAfterACrashDuringSnapshotInstall(t *testing.T) {
 	t.Parallel()
 	c, leader, laggard := leaveBehind(t, nil)
 	// The node has installed the snapshot, and both processes died before the sidecar knew.
@@ -411,7 +411,7 @@ func TestCrashWhileInstalling(t *testing.T) {
 }
 
 // The log is never trimmed above the store's durable index.
-func TestTrimWaitsForDurable(t *testing.T) {
+func TestTrimStopsAtTheDurableIndex(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -444,7 +444,7 @@ func TestTrimWaitsForDurable(t *testing.T) {
 }
 
 // A log whose base was lost is refused, with the remedy.
-func TestLostBase(t *testing.T) {
+func TestLogWithoutItsBaseIsRefused(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -468,7 +468,7 @@ func TestLostBase(t *testing.T) {
 }
 
 // A log stays bounded without any call of Trim.
-func TestLogBoundsItself(t *testing.T) {
+func TestLogStaysBoundedWithoutTrimCalls(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, func(c *config.Config) { c.KeepEntries, c.KeepBytes = 20, 1<<20 })
@@ -484,7 +484,7 @@ func TestLogBoundsItself(t *testing.T) {
 }
 
 // A removed member no longer counts; a leader transfers leadership before it is removed.
-func TestRemove(t *testing.T) {
+func TestRemovedMemberNoLongerCounts(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	leader := c.leader()
@@ -513,7 +513,7 @@ func TestRemove(t *testing.T) {
 }
 
 // Leadership moves to the requested member.
-func TestTransfer(t *testing.T) {
+func TestTransferMovesLeadershipToTheRequestedMember(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for _, to := range c.members {
@@ -530,7 +530,7 @@ func TestTransfer(t *testing.T) {
 }
 
 // A new member that does not respond or does not catch up is removed again.
-func TestNewcomerThatFails(t *testing.T) {
+func TestNewMemberThatDoesNotCatchUpIsRemoved(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -558,7 +558,7 @@ func TestNewcomerThatFails(t *testing.T) {
 }
 
 // The leader stops adding a new member once another node responds at its address, as after the loss of its disk.
-func TestNewcomerThatIsReplaced(t *testing.T) {
+func TestAddFailsIfAnotherNodeTakesTheNewMembersAddress(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	leader := begin(t, 1, nil).members[0]
@@ -617,7 +617,7 @@ func TestSlowObserverBlocksNoChange(t *testing.T) {
 }
 
 // A request that is repeated while the observer receives its snapshot succeeds, like the first one.
-func TestObserverIsAddedTwiceAtOnce(t *testing.T) {
+func TestConcurrentAddsOfOneObserverBothSucceed(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	leader := begin(t, 1, nil).members[0]
@@ -646,7 +646,7 @@ func TestObserverIsAddedTwiceAtOnce(t *testing.T) {
 }
 
 // The leader waits for a new member that is still starting, and makes other changes meanwhile.
-func TestNewcomerThatStartsLate(t *testing.T) {
+func TestAddWaitsForAMemberThatStartsLate(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -677,7 +677,7 @@ func TestNewcomerThatStartsLate(t *testing.T) {
 }
 
 // A member that lost its disk gets an error that explains how to replace it; its old id stays taken.
-func TestLostDirectory(t *testing.T) {
+func TestMemberThatLostItsDiskIsRefusedWithTheRemedy(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	lost := c.others(leader)[0]
@@ -705,7 +705,7 @@ func TestLostDirectory(t *testing.T) {
 
 // A node that bootstrapped alone and then lost its disk has no configured peer to query. The other members connect to
 // it, which keeps it from bootstrapping a second cluster.
-func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
+func TestSoleFounderThatLostItsDiskBootstrapsNoSecondCluster(t *testing.T) {
 	testnode.Long(t)
 	c, _ := three(t, nil)
 	for _, m := range c.members {
@@ -730,7 +730,7 @@ func TestLostDirectoryOfOneThatBeganAlone(t *testing.T) {
 }
 
 // All members bootstrap at the same time, and form one cluster.
-func TestAllBootstrap(t *testing.T) {
+func TestConcurrentBootstrapsFormOneCluster(t *testing.T) {
 	t.Parallel()
 	c := &cluster{t: t}
 	for i := range 3 {
@@ -769,7 +769,7 @@ func TestAllBootstrap(t *testing.T) {
 }
 
 // A member can bootstrap its cluster after a crash between writing the first term and the first entry.
-func TestCrashWhileBootstrapping(t *testing.T) {
+func TestBootstrapCanBeRepeatedAfterACrash(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
@@ -793,7 +793,7 @@ func TestCrashWhileBootstrapping(t *testing.T) {
 }
 
 // A node refuses to bootstrap if a peer has a different member list, or already belongs to a cluster.
-func TestWrongBootstrap(t *testing.T) {
+func TestBootstrapWithConflictingPeersIsRefused(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 2, nil)
 	stranger := newMember(t, "n9", nil)
@@ -821,7 +821,7 @@ func TestWrongBootstrap(t *testing.T) {
 }
 
 // After a change of engine, the log begins above the sealed position, and a new member receives a snapshot.
-func TestBootstrapAtABase(t *testing.T) {
+func TestBootstrapAtABaseStartsTheLogAboveIt(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
@@ -851,7 +851,7 @@ func TestBootstrapAtABase(t *testing.T) {
 }
 
 // Before a start, the whole log can be read, committed or not.
-func TestReadLog(t *testing.T) {
+func TestWholeLogIsReadableBeforeStart(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 1, nil)
 	m := c.members[0]
@@ -881,7 +881,7 @@ func TestReadLog(t *testing.T) {
 }
 
 // Reading below the base of an empty log fails too.
-func TestReadLogBelowItsBase(t *testing.T) {
+func TestReadLogBelowTheBaseFails(t *testing.T) {
 	t.Parallel()
 	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil)}}
 	m := c.members[0]
@@ -899,7 +899,7 @@ func TestReadLogBelowItsBase(t *testing.T) {
 }
 
 // A node with the wrong secret cannot connect to members, and accepts none.
-func TestWrongSecret(t *testing.T) {
+func TestWrongSecretIsRefusedInBothDirections(t *testing.T) {
 	t.Parallel()
 	with := func(secret string) func(*config.Config) {
 		return func(c *config.Config) { c.Secret = secretOf(secret) }
@@ -926,7 +926,7 @@ func TestWrongSecret(t *testing.T) {
 }
 
 // ListMembers returns the leader's view.
-func TestListMembers(t *testing.T) {
+func TestListMembersReturnsTheLeadersView(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	away := c.others(leader)[0]
@@ -945,7 +945,7 @@ func TestListMembers(t *testing.T) {
 }
 
 // An uncommitted membership change may be undone, so it is neither reported as done nor listed, even after a restart.
-func TestChangeWithoutAMajority(t *testing.T) {
+func TestUncommittedMembershipChangeIsNotReportedAsDone(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	for _, m := range c.others(leader) {
@@ -971,7 +971,7 @@ func TestChangeWithoutAMajority(t *testing.T) {
 }
 
 // A leader that loses its quorum, and thus its leadership, reports no successful transfer.
-func TestTransferWithoutAMajority(t *testing.T) {
+func TestTransferWithoutAMajorityDoesNotSucceed(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -1011,7 +1011,7 @@ func moved(t *testing.T) *cluster {
 }
 
 // A cluster that moved to other ports keeps its data and continues.
-func TestMovedPorts(t *testing.T) {
+func TestClusterRecoversAfterAllPortsChange(t *testing.T) {
 	t.Parallel()
 	c := moved(t)
 	for _, m := range c.members {
@@ -1022,7 +1022,7 @@ func TestMovedPorts(t *testing.T) {
 
 // A new node with a former member's id is refused while cluster.members lists the old address, because no peer would
 // connect to it. Once that is corrected, peers use the new node, although the old node still runs.
-func TestReplacedAfterItWasConfigured(t *testing.T) {
+func TestReusedIDIsRefusedWhileItsOldAddressIsConfigured(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	old := c.others(c.leader())[0]
@@ -1055,7 +1055,7 @@ func TestReplacedAfterItWasConfigured(t *testing.T) {
 
 // After all addresses change, the member with the complete log can lead, even if it has no recorded or configured
 // address for its peers.
-func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
+func TestMovedMemberLeadsWithoutConfiguredPeerAddresses(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, whole := three(t, nil)
@@ -1081,7 +1081,7 @@ func TestMovedPortsOfWhoIsNotConfigured(t *testing.T) {
 }
 
 // After all addresses change, a follower still receives the response to a slow membership change that it forwarded.
-func TestLongChangeAfterAMove(t *testing.T) {
+func TestSlowForwardedChangeCompletesAfterAddressesChange(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := moved(t)

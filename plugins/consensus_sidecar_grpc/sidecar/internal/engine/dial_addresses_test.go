@@ -67,7 +67,7 @@ func (c *cluster) restartAsLocalhost() {
 }
 
 // The cluster works if every member advertises an alias of its listed address.
-func TestAnotherNameForTheSameAddress(t *testing.T) {
+func TestMembersMayAdvertiseAnAliasOfTheirAddress(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)

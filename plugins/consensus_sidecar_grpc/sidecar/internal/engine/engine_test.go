@@ -46,7 +46,7 @@ func TestCommitsReachFollowersAtOnce(t *testing.T) {
 }
 
 // A corrupt entry is refused without affecting the rest of its batch.
-func TestDamagedEntryIsRefused(t *testing.T) {
+func TestCorruptEntryIsRefused(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for _, m := range []*member{c.leader(), c.others(c.leader())[0]} {
@@ -69,7 +69,7 @@ func TestDamagedEntryIsRefused(t *testing.T) {
 }
 
 // On every member, a read index covers everything acknowledged before, and is applied soon.
-func TestReadIndex(t *testing.T) {
+func TestReadIndexCoversAcknowledgedWrites(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for i, m := range c.members {
@@ -89,7 +89,7 @@ func TestReadIndex(t *testing.T) {
 
 // A follower's read-index request replaces the heartbeat round only if the follower is a voter in the leader's term,
 // and the two form a majority.
-func TestQuestionOfAVoterConfirmsTheLeader(t *testing.T) {
+func TestReadRequestOfAVoterConfirmsTheLeader(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	var leader, follower *member
@@ -114,7 +114,7 @@ func TestQuestionOfAVoterConfirmsTheLeader(t *testing.T) {
 }
 
 // A read is served right after an election, even if nothing is written.
-func TestReadAfterElection(t *testing.T) {
+func TestReadSucceedsRightAfterAnElection(t *testing.T) {
 	t.Parallel()
 	c, first := three(t, nil)
 	first.stop()
@@ -131,7 +131,7 @@ func TestReadAfterElection(t *testing.T) {
 }
 
 // Followers learn of new members too, and soon report the same status as the leader.
-func TestStatusOfFollowers(t *testing.T) {
+func TestFollowersReportTheLeadersStatus(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for _, m := range c.members {
@@ -143,7 +143,7 @@ func TestStatusOfFollowers(t *testing.T) {
 }
 
 // Without a majority, reads and new entries fail, and the entries are reported as not applied.
-func TestNoMajority(t *testing.T) {
+func TestReadsAndWritesFailWithoutAMajority(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	leader := c.leader()
@@ -163,7 +163,7 @@ func TestNoMajority(t *testing.T) {
 }
 
 // A sidecar that was suspended does not append an entry whose deadline has passed.
-func TestWhatWasGivenUpIsNotAppended(t *testing.T) {
+func TestExpiredProposalIsNotAppended(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	c.leader().mustSubmit("before")
@@ -183,7 +183,7 @@ func TestWhatWasGivenUpIsNotAppended(t *testing.T) {
 
 // An entry that only a leader has appended gets its position there. Once the next leader's entry is applied at that
 // index, the first one is known to be lost.
-func TestAppendedAndReplaced(t *testing.T) {
+func TestUnreplicatedEntryIsReplacedByTheNextLeader(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, patiently)
@@ -200,7 +200,7 @@ func TestAppendedAndReplaced(t *testing.T) {
 }
 
 // After a failover, the old leader returns as a follower, and its log and node stay usable.
-func TestFailoverAndReturn(t *testing.T) {
+func TestOldLeaderRejoinsAsAFollower(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	for round := range 3 {
@@ -219,7 +219,7 @@ func TestFailoverAndReturn(t *testing.T) {
 }
 
 // A node that was killed with its sidecar receives the entries that its storage had not committed.
-func TestNodeComesBackBehind(t *testing.T) {
+func TestRestartedNodeReceivesTheEntriesItLost(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, nil)
@@ -236,7 +236,7 @@ func TestNodeComesBackBehind(t *testing.T) {
 }
 
 // The sidecar waits while its node is unreachable, then delivers all entries.
-func TestNodeGoesAway(t *testing.T) {
+func TestEntriesAreDeliveredAfterTheNodeReconnects(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	follower := c.others(c.leader())[0]
@@ -252,7 +252,7 @@ func TestNodeGoesAway(t *testing.T) {
 }
 
 // A leader whose node accepts no entries first transfers leadership, and its sidecar exits later.
-func TestNodeStalls(t *testing.T) {
+func TestStalledNodeCausesATransferAndThenAnExit(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, func(c *config.Config) { c.NodePatienceMS, c.NodeTimeoutMS = 500, 15_000 })
@@ -271,7 +271,7 @@ func TestNodeStalls(t *testing.T) {
 }
 
 // A leader whose node is stuck for a moment does not delay the others, as Raft does not wait for the node.
-func TestStuckNodeHoldsUpNobody(t *testing.T) {
+func TestStalledLeaderNodeDoesNotDelayFollowers(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 3, func(c *config.Config) {
@@ -295,7 +295,7 @@ func TestStuckNodeHoldsUpNobody(t *testing.T) {
 }
 
 // A store that is inconsistent with the log is refused at startup, with the reason.
-func TestMisfitAtStart(t *testing.T) {
+func TestInconsistentStoreIsRefusedAtStart(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c := begin(t, 1, nil)
@@ -340,7 +340,7 @@ func TestSingleMemberNeverLeadsATermTwice(t *testing.T) {
 
 // All members submit many entries while leaders change. An entry with a position is either applied there, or replaced
 // by one from another term and applied nowhere. An entry reported as not applied is applied nowhere.
-func TestLoadAndTransfers(t *testing.T) {
+func TestOutcomesStayCorrectDuringTransfersUnderLoad(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	const each = 60

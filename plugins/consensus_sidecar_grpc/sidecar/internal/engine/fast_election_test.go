@@ -78,7 +78,7 @@ func (p *proxy) reset() {
 }
 
 // A healthy leader is not deposed when all connections are reset, or when only one follower finds its port closed.
-func TestProxiesDeposeNoHealthyLeader(t *testing.T) {
+func TestConnectionResetsDoNotDeposeAHealthyLeader(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	proxies := map[string]*proxy{}

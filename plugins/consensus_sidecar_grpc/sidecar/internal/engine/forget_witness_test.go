@@ -31,7 +31,7 @@ func rolledBack(t *testing.T) (witness, old, other *member) {
 }
 
 // A peer's report of a rollback stops a member only if that peer runs at its listed address.
-func TestOnlyTheProcessAtTheAddressIsAWitness(t *testing.T) {
+func TestRollbackReportCountsOnlyFromAListedAddress(t *testing.T) {
 	t.Parallel()
 	witness, old, _ := rolledBack(t)
 	twin := witness.copied()
@@ -48,7 +48,7 @@ func TestOnlyTheProcessAtTheAddressIsAWitness(t *testing.T) {
 }
 
 // A leader at an unlisted address whose log has diverged is refused, and the member keeps running.
-func TestALeaderAtAnotherAddressIsNoWitness(t *testing.T) {
+func TestLeaderAtAnUnlistedAddressCannotStopAMember(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	original, one, two := rolledBack(t)
@@ -70,7 +70,7 @@ func TestALeaderAtAnotherAddressIsNoWitness(t *testing.T) {
 }
 
 // Entries that a process at another address has acknowledged do not count against the member.
-func TestAMemberReturnsAfterACopyStoodIn(t *testing.T) {
+func TestAcknowledgementsOfACloneDoNotCountAgainstTheMember(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -91,7 +91,7 @@ func TestAMemberReturnsAfterACopyStoodIn(t *testing.T) {
 }
 
 // After forget-witness, a member that really was rolled back does not vote, so the acknowledged write survives.
-func TestARealRollbackIsRefusedAgain(t *testing.T) {
+func TestRolledBackMemberDoesNotVoteAfterForgetWitness(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	witness, old, other := rolledBack(t)

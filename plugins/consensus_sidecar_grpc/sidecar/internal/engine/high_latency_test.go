@@ -50,7 +50,7 @@ func apart(t *testing.T, delay func()) func(*config.Config) {
 
 // With pipelined replication and overlapping read-index rounds, every read covers the writes applied before it. This
 // also holds after a large entry, a member's restart and a leadership transfer.
-func TestDistantMembers(t *testing.T) {
+func TestReadsStayLinearizableWithHighLatency(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, apart(t, func() { time.Sleep(5 * time.Millisecond) }))
@@ -84,7 +84,7 @@ func TestDistantMembers(t *testing.T) {
 	}
 }
 
-func TestTransferToAnotherContinent(t *testing.T) {
+func TestTransferSucceedsWithHighLatency(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, apart(t, func() { time.Sleep(80 * time.Millisecond) }))
@@ -94,7 +94,7 @@ func TestTransferToAnotherContinent(t *testing.T) {
 }
 
 // Forwarded requests return when the leader vanishes with its connections still open, long before their timeouts.
-func TestRequestsLeaveALostLeader(t *testing.T) {
+func TestForwardedRequestsReturnWhenTheLeaderVanishes(t *testing.T) {
 	t.Parallel()
 	const hourMS = 3_600_000
 	var lost atomic.Value
@@ -135,7 +135,7 @@ func TestRequestsLeaveALostLeader(t *testing.T) {
 	}
 }
 
-func TestOneCandidateLeavesTimeForOthers(t *testing.T) {
+func TestWaitForOneTransfereeLeavesTimeForOthers(t *testing.T) {
 	t.Parallel()
 	for _, ms := range []struct{ election, remaining, wait time.Duration }{
 		{500, 5_000, 250}, {3_000, 5_000, 1_500}, {3_000, 750, 250}, {100, 5_000, 150},
@@ -149,7 +149,7 @@ func TestOneCandidateLeavesTimeForOthers(t *testing.T) {
 
 // A leader that is deposed while it waits for a new member notifies the requesting member at once, so the outcome of
 // the change is known.
-func TestAddAcrossATransfer(t *testing.T) {
+func TestAddMemberHasAKnownOutcomeAcrossATransfer(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, func(settings *config.Config) { settings.PeerTimeoutMS = 7_000 })

@@ -15,7 +15,7 @@ import (
 )
 
 // A member that is unreachable or has not started keeps the time of its last response.
-func TestSilenceIsCountedFromTheLastWord(t *testing.T) {
+func TestUnreachableMemberKeepsItsLastResponseTime(t *testing.T) {
 	t.Parallel()
 	var p probes
 	p.record(map[raft.ServerID]probe{"n2": {response: &peerpb.ProbeResponse{Last: &pb.Position{Index: 5}}}})
@@ -29,7 +29,7 @@ func TestSilenceIsCountedFromTheLastWord(t *testing.T) {
 }
 
 // An empty log accepts entries above its base, even if the leader's message begins below it.
-func TestAppendBelowTheBaseOfAnEmptyLog(t *testing.T) {
+func TestEmptyLogAcceptsAnAppendThatStartsBelowItsBase(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
 	disk, err := logstore.OpenDisk(folder, 1<<20, hclog.NewNullLogger())

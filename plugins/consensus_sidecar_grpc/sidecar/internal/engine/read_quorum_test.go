@@ -11,7 +11,7 @@ import (
 
 // A read contacts the fastest majority first, and the other voters only if needed. It never succeeds without a
 // majority.
-func TestQuorum(t *testing.T) {
+func TestReadQuorumTriesTheFastestMajorityFirst(t *testing.T) {
 	for name, each := range map[string]struct {
 		voters, refusing, silent, asked string
 		patience                        time.Duration

@@ -53,7 +53,7 @@ func (m *member) refusesToStart(words string) {
 
 // A member that was rolled back is refused even if it lacks only one entry, because the leader records each
 // acknowledgement at once.
-func TestAMemberThatWentBackIsRefused(t *testing.T) {
+func TestRolledBackMemberIsRefused(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	member, other := c.others(leader)[0], c.others(leader)[1]
@@ -74,7 +74,7 @@ func TestAMemberThatWentBackIsRefused(t *testing.T) {
 
 // Saved marks (each member's acknowledged position) keep a restarted follower from forming a majority with a
 // rolled-back member. A member's own marks reveal that its log lost its tail. A corrupt marks file is ignored.
-func TestMarksAreSaved(t *testing.T) {
+func TestRollbackIsDetectedAfterARestart(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, nil)
 	member, other := c.others(leader)[0], c.others(leader)[1]
@@ -115,7 +115,7 @@ func TestMarksAreSaved(t *testing.T) {
 
 // A rollback that no running member can detect loses writes. The member that still has them exits with an error
 // instead of discarding them.
-func TestTheOnlyCopyIsKept(t *testing.T) {
+func TestMemberWithTheOnlyCopyOfWritesExitsAndKeepsThem(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, leader := three(t, nil)
@@ -137,7 +137,7 @@ func TestTheOnlyCopyIsKept(t *testing.T) {
 }
 
 // A clone is excluded even if it starts first. The process at the member's listed address rejoins the cluster.
-func TestTheMemberAtTheAddressWins(t *testing.T) {
+func TestCloneIsExcludedEvenIfItStartsFirst(t *testing.T) {
 	t.Parallel()
 	c, original := three(t, nil)
 	clone, other := original.copied(), c.others(original)[0]

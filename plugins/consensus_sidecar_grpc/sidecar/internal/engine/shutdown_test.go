@@ -22,7 +22,7 @@ func (stranger) ClosedReason() string      { return "" }
 
 // A peer that falls silent after its handshake does not delay the stop. gRPC would wait two minutes for its first
 // bytes.
-func TestStopWhilePeerIsSilent(t *testing.T) {
+func TestSilentPeerDoesNotDelayStop(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	m := begin(t, 1, nil).members[0]

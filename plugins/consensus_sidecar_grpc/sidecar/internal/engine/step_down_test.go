@@ -12,7 +12,7 @@ import (
 
 // A leader that must not lead transfers leadership at once. It is never elected again, but votes for others, and
 // declines leadership, whether a transfer names it or not.
-func TestRefuseToLead(t *testing.T) {
+func TestRefuseToLeadTransfersLeadershipPermanently(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	faulty := c.leader()
@@ -46,7 +46,7 @@ func TestRefuseToLead(t *testing.T) {
 
 // A member that must not lead from startup is never elected, though its election timeout expires first. It requests
 // no votes, so the term stays the same until another member campaigns.
-func TestRefuseToLeadFromTheStart(t *testing.T) {
+func TestMemberThatRefusesToLeadNeverCampaigns(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	c, _ := three(t, func(c *config.Config) {
@@ -78,7 +78,7 @@ func TestRefuseToLeadFromTheStart(t *testing.T) {
 }
 
 // A stopping leader tries the next member if the first declines leadership, which avoids an election timeout.
-func TestStopAsksAnother(t *testing.T) {
+func TestStopTriesTheNextMemberIfOneDeclinesLeadership(t *testing.T) {
 	t.Parallel()
 	c, leader := three(t, func(c *config.Config) {
 		if c.NodeID != "n1" {
@@ -96,7 +96,7 @@ func TestStopAsksAnother(t *testing.T) {
 }
 
 // A leader that steps down is replaced, and its vote elects a third leader while it still abstains.
-func TestStepDownWithASecondFailure(t *testing.T) {
+func TestLeaderThatSteppedDownStillVotes(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	first := c.leader()
@@ -116,7 +116,7 @@ func TestStepDownWithASecondFailure(t *testing.T) {
 }
 
 // If no other member can lead, a leader that stepped down is elected again.
-func TestAbstentionEnds(t *testing.T) {
+func TestLeaderThatSteppedDownCanBeElectedAgain(t *testing.T) {
 	t.Parallel()
 	c := begin(t, 3, nil)
 	first := c.leader()

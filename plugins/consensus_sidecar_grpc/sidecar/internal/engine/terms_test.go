@@ -87,7 +87,7 @@ func beginAmongVoices(t *testing.T, change func(*config.Config)) (*member, []*vo
 }
 
 // A candidate that has heard from the next term's leader follows it, even if its votes arrive then.
-func TestVotesThatComeLate(t *testing.T) {
+func TestCandidateIgnoresLateVotesAfterANewerLeader(t *testing.T) {
 	t.Parallel()
 	m, voices := beginAmongVoices(t, func(c *config.Config) {
 		c.HeartbeatTimeoutMS, c.ElectionTimeoutMS, c.LeaderLeaseTimeoutMS = 500, 120_000, 500
@@ -135,7 +135,7 @@ func TestVotesThatComeLate(t *testing.T) {
 }
 
 // A member that is receiving a snapshot responds to heartbeats, but learns of a newer term only afterwards.
-func TestHeartbeatsWhileAStreamComes(t *testing.T) {
+func TestSnapshotReceiverRespondsToHeartbeats(t *testing.T) {
 	t.Parallel()
 	m, voices := beginAmongVoices(t, func(c *config.Config) {
 		c.HeartbeatTimeoutMS, c.ElectionTimeoutMS, c.LeaderLeaseTimeoutMS = 120_000, 120_000, 1_000

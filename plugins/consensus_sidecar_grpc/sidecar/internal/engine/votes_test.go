@@ -78,7 +78,7 @@ func loneVoter(t *testing.T) *member {
 }
 
 // A non-member cannot depose the leader by setting LeadershipTransfer in a vote request, whatever its log.
-func TestAnOutsiderDeposesNoLeader(t *testing.T) {
+func TestNonMemberCannotDeposeTheLeader(t *testing.T) {
 	t.Parallel()
 	leader := begin(t, 1, nil).leader()
 	ask := candidate(t, newMember(t, "removed", nil))
@@ -91,7 +91,7 @@ func TestAnOutsiderDeposesNoLeader(t *testing.T) {
 
 // A candidate missing from the voter's member list gets a vote only if its log is newer and it is not a clone. The
 // voter still votes only once per term.
-func TestVotesForUnlistedCandidates(t *testing.T) {
+func TestUnlistedCandidateNeedsANewerLogForAVote(t *testing.T) {
 	t.Parallel()
 	voter, unlisted := loneVoter(t), newMember(t, "n4", nil)
 	clone := *unlisted
@@ -113,7 +113,7 @@ func TestVotesForUnlistedCandidates(t *testing.T) {
 }
 
 // A member that may have lost data gives an unlisted candidate no vote either.
-func TestAMemberThatAwaitsAWitnessVotesForNoOutsider(t *testing.T) {
+func TestMemberAwaitingAWitnessRefusesUnlistedCandidates(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	voter := loneVoter(t)

@@ -13,7 +13,7 @@ const encoded = "02000000000102030405060708090a0b0c0d0e0f0123456789abcdef0000000
 	"930001020000000e7365636f6e6420636f6d6d616e64"
 
 // An entry from the node's proposer is accepted; with any single bit changed, it is refused.
-func TestCheck(t *testing.T) {
+func TestCheckRefusesAnyFlippedBit(t *testing.T) {
 	entry, err := hex.DecodeString(encoded)
 	if err != nil {
 		t.Fatal(err)

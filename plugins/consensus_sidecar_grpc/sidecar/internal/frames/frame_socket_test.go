@@ -43,7 +43,7 @@ func ask(t *testing.T, socket *frames.Socket, index uint64) (*pb.ReadIndexRespon
 }
 
 // Many requests can be open at once, and each gets its own response, in any order.
-func TestEachGetsItsAnswer(t *testing.T) {
+func TestConcurrentRequestsGetTheirOwnResponses(t *testing.T) {
 	const count = 100
 	var all sync.WaitGroup
 	all.Add(count)
@@ -72,7 +72,7 @@ func TestEachGetsItsAnswer(t *testing.T) {
 }
 
 // A refusal arrives with its code and reason, and so does the error for a response that is too long.
-func TestFailures(t *testing.T) {
+func TestFailureCarriesItsCodeAndReason(t *testing.T) {
 	socket := pair(t, func(_ pb.Frame, message []byte) (proto.Message, error) {
 		if len(message) > 0 {
 			return nil, status.Error(codes.FailedPrecondition, "a gap")
@@ -88,7 +88,7 @@ func TestFailures(t *testing.T) {
 }
 
 // When the other end closes the socket, pending requests fail, with a code that means that the outcome is unknown.
-func TestHangUp(t *testing.T) {
+func TestClosedSocketFailsPendingRequests(t *testing.T) {
 	first, second := net.Pipe()
 	socket := frames.New(first, bufio.NewReader(first))
 	ended := make(chan error, 1)
@@ -106,7 +106,7 @@ func TestHangUp(t *testing.T) {
 }
 
 // An invalid frame closes the socket before any memory is allocated for it.
-func TestNoFrame(t *testing.T) {
+func TestInvalidFrameClosesTheSocket(t *testing.T) {
 	for _, length := range []uint32{0, 4, frames.MessageBytesMax + 6, 1<<32 - 1} {
 		first, second := net.Pipe()
 		ended := make(chan error, 1)

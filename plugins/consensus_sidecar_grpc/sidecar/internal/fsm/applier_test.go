@@ -116,7 +116,7 @@ func TestEveryIndexReachesTheNode(t *testing.T) {
 }
 
 // Repeated and late calls have no effect.
-func TestRepeatedAndLateCalls(t *testing.T) {
+func TestRepeatedAndLateCallsHaveNoEffect(t *testing.T) {
 	s := begin(t, 20)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan struct{})
@@ -134,7 +134,7 @@ func TestRepeatedAndLateCalls(t *testing.T) {
 }
 
 // If a response is lost after the node applied the entries, it does not apply them again.
-func TestLostAnswer(t *testing.T) {
+func TestLostResponseDoesNotApplyEntriesTwice(t *testing.T) {
 	s := begin(t, 12)
 	lost := 0
 	s.node.AfterApply = func(*pb.ApplyEntriesRequest) error {
@@ -151,7 +151,7 @@ func TestLostAnswer(t *testing.T) {
 }
 
 // A call that fails before the node applied the entries is retried, and no entry is skipped.
-func TestFailedCall(t *testing.T) {
+func TestFailedCallIsRetriedWithoutSkippingEntries(t *testing.T) {
 	s := begin(t, 12)
 	failed := 0
 	s.node.BeforeApply = func(*pb.ApplyEntriesRequest) (*pb.NodeState, error) {
@@ -165,7 +165,7 @@ func TestFailedCall(t *testing.T) {
 }
 
 // A killed node lacks entries that its storage had not committed. They are read from the log and sent first.
-func TestNodeComesBackBehind(t *testing.T) {
+func TestRestartedNodeReceivesTheEntriesItLost(t *testing.T) {
 	s := begin(t, 20)
 	s.mustFeed(14)
 	s.node.Close()
@@ -176,7 +176,7 @@ func TestNodeComesBackBehind(t *testing.T) {
 }
 
 // Entries are also resent if the node loses them during a call and the connection stays open.
-func TestNodeFallsBackWithinACall(t *testing.T) {
+func TestEntriesLostDuringACallAreResent(t *testing.T) {
 	s := begin(t, 20)
 	s.mustFeed(14)
 	once := false
@@ -193,7 +193,7 @@ func TestNodeFallsBackWithinACall(t *testing.T) {
 }
 
 // The applier waits for a node that is unreachable.
-func TestNodeIsAway(t *testing.T) {
+func TestApplierWaitsForAnUnreachableNode(t *testing.T) {
 	s := begin(t, 8)
 	s.mustFeed(4)
 	s.node.Close()
@@ -216,7 +216,7 @@ func TestNodeIsAway(t *testing.T) {
 }
 
 // If a node reports success without applying the entries, they are sent again, and the node still counts as busy.
-func TestNodeTakesNothing(t *testing.T) {
+func TestUnappliedEntriesAreResent(t *testing.T) {
 	s := begin(t, 8)
 	s.node.BeforeApply = func(*pb.ApplyEntriesRequest) (*pb.NodeState, error) { return s.node.State(), nil }
 	ctx, cancel := context.WithCancel(context.Background())
@@ -231,7 +231,7 @@ func TestNodeTakesNothing(t *testing.T) {
 }
 
 // The sidecar exits if its node reports a state that is inconsistent with the log.
-func TestLies(t *testing.T) {
+func TestInconsistentNodeStateExitsTheProcess(t *testing.T) {
 	for name, lie := range map[string]struct {
 		tell   func(*setting)
 		reason string
@@ -266,7 +266,7 @@ func TestLies(t *testing.T) {
 }
 
 // The log's history id is stored once the node has one.
-func TestHistoryIsRemembered(t *testing.T) {
+func TestHistoryIDIsSaved(t *testing.T) {
 	s := begin(t, 3)
 	s.mustFeed(1)
 	if s.state.Get().HistoryID != "" {
@@ -280,7 +280,7 @@ func TestHistoryIsRemembered(t *testing.T) {
 }
 
 // CheckConsistency accepts and refuses states as documented.
-func TestFit(t *testing.T) {
+func TestCheckConsistencyFollowsTheDocumentedRules(t *testing.T) {
 	log := raft.NewInmemStore()
 	for index := uint64(11); index <= 20; index++ {
 		if err := log.StoreLog(&raft.Log{Index: index, Term: 3}); err != nil {
@@ -348,7 +348,7 @@ func waitFor(t *testing.T, condition func() bool) {
 
 // WaitForProgress returns at the node's next response, even below the awaited index, and at once if the node has that
 // index.
-func TestAwaitTaken(t *testing.T) {
+func TestWaitForProgressReturnsAtTheNextResponse(t *testing.T) {
 	s := begin(t, 10_000)
 	s.mustFeed(3)
 	s.feeder.WaitForProgress(3, time.Hour)

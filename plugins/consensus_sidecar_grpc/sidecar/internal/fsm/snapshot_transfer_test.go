@@ -11,7 +11,7 @@ import (
 
 // A snapshot is refused if the log has received its entries meanwhile. Until a snapshot is complete, the store is not
 // marked as newer than the log.
-func TestStreamOfWhatTheLogHolds(t *testing.T) {
+func TestSnapshotIsRefusedIfTheLogHasItsEntries(t *testing.T) {
 	s := begin(t, 13)
 	holds := true
 	snapshots := fsm.NewSnapshots(context.Background(), s.machine, s.feeder, s.state, s.faults, func() {},

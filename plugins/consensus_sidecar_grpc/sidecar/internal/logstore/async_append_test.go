@@ -13,7 +13,7 @@ import (
 
 // A leader's entries can be read, and so sent, while they are being written; but WaitSynced does not return before the
 // sync.
-func TestLeaderDoesNotWaitForItsDisk(t *testing.T) {
+func TestLeadersEntriesAreReadableBeforeTheirSync(t *testing.T) {
 	s, d := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	d.stall = make(chan struct{})
 	s.SetLeaderCheck(func() bool { return true })
@@ -64,7 +64,7 @@ func TestLeaderDoesNotWaitForItsDisk(t *testing.T) {
 
 // If a leader loses its lease while an entry is being written, the proposal still gets its position, because the
 // entry may have been sent already.
-func TestLostLeaseDecidesNothingThatPassed(t *testing.T) {
+func TestStoredProposalKeepsItsPositionAfterALostLease(t *testing.T) {
 	s, d := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	d.stall = make(chan struct{})
 	s.SetLeaderCheck(func() bool { return true })
@@ -80,7 +80,7 @@ func TestLostLeaseDecidesNothingThatPassed(t *testing.T) {
 }
 
 // A membership change is synced before it counts, as it may leave the leader as the only member.
-func TestMembersWaitForTheDisk(t *testing.T) {
+func TestMembershipChangeIsSyncedBeforeStoreLogsReturns(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	s.SetLeaderCheck(func() bool { return true })
 	store(t, s, entries(1, 1, 1))

@@ -51,7 +51,7 @@ func reopened(folder string) (string, error) {
 
 // Corruption of any file is either harmless, or fails every start with an error that names the file and the remedy.
 // Only a corrupt last batch is treated as a torn write.
-func TestDamageIsRefusedAtTheStart(t *testing.T) {
+func TestCorruptionIsRefusedAtStart(t *testing.T) {
 	folder := scratch(t)
 	log, tail, lastBatch := filled(folder)
 	expected, whole := must(contentOf(log)), imageOf(folder)
@@ -91,7 +91,7 @@ func TestDamageIsRefusedAtTheStart(t *testing.T) {
 }
 
 // No part of an entry that was corrupted after startup is returned, not even its term.
-func TestDamageIsFoundByARead(t *testing.T) {
+func TestReadDetectsACorruptEntry(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)
 	defer log.Close()
@@ -112,7 +112,7 @@ func TestDamageIsFoundByARead(t *testing.T) {
 
 // Votes and entries that 0.1.4 wrote in between, its short segment, and another segment size do not count as
 // corruption.
-func TestLogOfTheLastReleaseIsNoDamage(t *testing.T) {
+func TestLogOfAnOlderReleaseIsNotCorruption(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)
 	check(log.Close())
@@ -140,7 +140,7 @@ func (fullDisk) Create(folder, name string, _ uint64) (types.WritableFile, error
 }
 
 // A segment that a full disk left empty does not count as corruption, even if a trim removed it from the metadata.
-func TestFullDiskAtASealIsNoDamage(t *testing.T) {
+func TestEmptySegmentFromAFullDiskIsNotCorruption(t *testing.T) {
 	for _, trimmed := range []uint64{100, 101} {
 		folder := scratch(t)
 		log, _, _ := filled(folder)
@@ -155,7 +155,7 @@ func TestFullDiskAtASealIsNoDamage(t *testing.T) {
 }
 
 // A torn entry whose value contains valid batches of another log does not count as corruption.
-func TestValueThatLooksLikeABatchIsNone(t *testing.T) {
+func TestTornValueContainingBatchesIsNotCorruption(t *testing.T) {
 	folder := scratch(t)
 	log, tail, _ := filled(folder)
 	expected, before := must(contentOf(log)), imageOf(folder)
@@ -178,7 +178,7 @@ func TestValueThatLooksLikeABatchIsNone(t *testing.T) {
 }
 
 // Metadata that needs branch and overflow pages does not count as corruption.
-func TestLargeMetadataIsNoDamage(t *testing.T) {
+func TestLargeMetadataIsNotCorruption(t *testing.T) {
 	folder := scratch(t)
 	log, _, _ := filled(folder)
 	for number := range 40 {

@@ -220,7 +220,7 @@ func recovers(t *testing.T, folder string, crashed image, allowed []string) []mo
 
 // A crash at any write or sync, also during the recovery, loses nothing that was synced and is never mistaken for
 // corruption.
-func TestCrashAtEveryWriteAndSync(t *testing.T) {
+func TestCrashAtAnyWriteOrSyncLosesNothingSynced(t *testing.T) {
 	appends := func(sizes ...int) func(Disk) { return func(log Disk) { appendBatch(log, sizes...) } }
 	removes := func(first, last uint64) func(Disk) { return func(log Disk) { check(log.DeleteRange(first, last)) } }
 	steps := []struct {

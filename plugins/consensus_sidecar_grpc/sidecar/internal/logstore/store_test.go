@@ -81,7 +81,7 @@ func bounds(t *testing.T, s *logstore.Store) string {
 }
 
 // After a crash between writing the vote's term and its candidate, the last candidate has no vote in the new term.
-func TestHalfAVoteIsNone(t *testing.T) {
+func TestHalfWrittenVoteDoesNotCount(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	term, candidate := []byte("LastVoteTerm"), []byte("LastVoteCand") // Raft's keys, in the order in which it writes them
 	for _, err := range []error{s.SetUint64(term, 4), s.Set(candidate, []byte("n1")), s.SetUint64(term, 5)} {
@@ -95,7 +95,7 @@ func TestHalfAVoteIsNone(t *testing.T) {
 }
 
 // A proposal gets its entry's position once the entry is synced.
-func TestProposalIsToldItsPosition(t *testing.T) {
+func TestProposalGetsItsPositionAfterTheSync(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	logs := entries(1, 3, 4)
 	proposal := s.RegisterProposal(logs[1].Data, 4)
@@ -130,7 +130,7 @@ func TestLateProposalBecomesANoop(t *testing.T) {
 }
 
 // A failed write terminates the process: nothing is retried or acknowledged.
-func TestFailingDisk(t *testing.T) {
+func TestFailedWriteExitsTheProcess(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := open(t, t.TempDir(), faults, 0)
 	d.fail = errors.New("input/output error")
@@ -150,7 +150,7 @@ func TestFailingDisk(t *testing.T) {
 }
 
 // A read after Close returns an error, which does not count as a failure of the disk.
-func TestReadAfterClose(t *testing.T) {
+func TestReadAfterCloseIsNoDiskFailure(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, _ := open(t, t.TempDir(), faults, 0)
 	store(t, s, entries(1, 3, 1))
@@ -164,7 +164,7 @@ func TestReadAfterClose(t *testing.T) {
 }
 
 // A write that takes too long terminates the process while it is still blocked.
-func TestStallingDisk(t *testing.T) {
+func TestStalledWriteExitsTheProcess(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := openWithin(t, 300*time.Millisecond, t.TempDir(), faults, 0)
 	d.stall = make(chan struct{})
@@ -187,7 +187,7 @@ func TestStallingDisk(t *testing.T) {
 }
 
 // Entries are removed from the front only up to the allowed index; the end is truncated as requested.
-func TestDeleteRange(t *testing.T) {
+func TestDeleteRangeRespectsTheTrimLimit(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	store(t, s, entries(1, 20, 1))
 	remove := func(first, last uint64, wanted string) {
@@ -225,7 +225,7 @@ func TestDeleteRange(t *testing.T) {
 
 // Entries that were never committed are removed completely, however many there are, and the log begins anew at the
 // base.
-func TestDeleteAllAboveTheBase(t *testing.T) {
+func TestUncommittedEntriesAreDeletedCompletely(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	s.Base = func() uint64 { return 10 }
 	store(t, s, append(entries(11, 20, 1), &raft.Log{Index: 21, Term: 1, Type: raft.LogNoop}))
@@ -246,7 +246,7 @@ func TestDeleteAllAboveTheBase(t *testing.T) {
 }
 
 // AllowTrimAll on an empty log permits no removal of later entries.
-func TestAllowAllOfNothing(t *testing.T) {
+func TestAllowTrimAllOnAnEmptyLogSparesLaterEntries(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	s.AllowTrimAll()
 	store(t, s, entries(11, 20, 1))
@@ -296,7 +296,7 @@ func TestCacheAgreesWithTheDisk(t *testing.T) {
 }
 
 // TrimIndex is accurate to within some entries, even after reopening.
-func TestBehind(t *testing.T) {
+func TestTrimIndexIsAccurateAfterReopening(t *testing.T) {
 	folder := t.TempDir()
 	s, _ := open(t, folder, testnode.NewFaults(), 0)
 	size := uint64(len(testnode.Entry("000")))
@@ -335,7 +335,7 @@ func TestBehind(t *testing.T) {
 }
 
 // With large entries, TrimIndex keeps the requested number of bytes.
-func TestBehindLargeEntries(t *testing.T) {
+func TestTrimIndexKeepsTheRequestedBytesOfLargeEntries(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	entry := testnode.Entry(strings.Repeat("x", 1<<20))
 	for index := uint64(1); index <= 10; index++ {
@@ -347,7 +347,7 @@ func TestBehindLargeEntries(t *testing.T) {
 }
 
 // The store keeps Raft's term and vote.
-func TestStableStore(t *testing.T) {
+func TestStoreKeepsTermAndVote(t *testing.T) {
 	folder := t.TempDir()
 	s, _ := open(t, folder, testnode.NewFaults(), 0)
 	if value, err := s.GetUint64([]byte("CurrentTerm")); err != nil || value != 0 {
@@ -371,7 +371,7 @@ func TestStableStore(t *testing.T) {
 }
 
 // Removed entries cannot be read, even if the file still has them.
-func TestWhatWasLetGoIsNotFound(t *testing.T) {
+func TestTrimmedEntriesAreNotFound(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	store(t, s, entries(1, 20, 1))
 	s.AllowTrim(7)

@@ -20,7 +20,7 @@ func (suspendingDisk) StoreLogs([]*raft.Log) error {
 }
 
 // The time limit passes while the process is suspended, which is no fault of the disk.
-func TestSuspendedProcessDoesNotBlameItsDisk(t *testing.T) {
+func TestProcessPauseIsNotReportedAsADiskStall(t *testing.T) {
 	testnode.Long(t)
 	faults := testnode.NewFaults()
 	opened, err := logstore.OpenDisk(t.TempDir(), 1<<20, hclog.NewNullLogger())

@@ -29,7 +29,7 @@ func TestAVoterWithTheAddressOfAnObserverStillVotes(t *testing.T) {
 }
 
 // A member keeps its connections when it moves, but takes over none from an earlier node with its id.
-func TestWhichMemberAnAddressBelongsTo(t *testing.T) {
+func TestAddressBelongsToAMemberByNodeAndDirectoryID(t *testing.T) {
 	called := peers.Address{HostPort: "here:1", DirectoryID: "d1", NodeID: "n1"}
 	for member, expected := range map[peers.Address]bool{
 		{HostPort: "here:1", DirectoryID: "d1", NodeID: "n1"}:  true,

@@ -24,13 +24,13 @@ func (at membersAt) AddressOf(nodeID string) (peers.Address, bool) {
 }
 
 // TrimIndex a firewall that drops packets, calling back takes all of the handshake's time. The reason is still reported.
-func TestACallerWhoseAddressIsSilent(t *testing.T) {
+func TestPeerWithASilentAddressIsRefusedWithTheReason(t *testing.T) {
 	t.Parallel()
 	checkSilentCaller(t, false, "connected, but is unreachable")
 }
 
 // A stored address that cluster.members overrides is not dialled, so the reason names that setting.
-func TestACallerWhoseAddressIsOverridden(t *testing.T) {
+func TestRefusalOfAnOverriddenAddressNamesTheSetting(t *testing.T) {
 	t.Parallel()
 	checkSilentCaller(t, true, "If the member runs at 127.0.0.1:0, set that in cluster.members")
 }

@@ -9,7 +9,7 @@ import (
 
 // A repeated empty AppendEntries request is skipped only while heartbeats are accepted and recent, and no commit
 // notification is in flight.
-func TestHeartbeatsReplaceRepetitions(t *testing.T) {
+func TestEmptyAppendsAreSkippedWhileHeartbeatsSucceed(t *testing.T) {
 	for _, each := range []struct {
 		told, beat                 time.Duration // hours ago
 		accepted, telling, dropped bool

@@ -6,7 +6,7 @@ import (
 )
 
 // Only the first seconds of a connection that replaces a short-lived one of the same process count as flapping.
-func TestFlapping(t *testing.T) {
+func TestOnlyQuickReconnectsCountAsFlapping(t *testing.T) {
 	for name, each := range map[string]struct {
 		process     string
 		lasted, age time.Duration

@@ -11,7 +11,7 @@ import (
 )
 
 // gRPC would dial a member's former address for ever. If this cluster is a clone, the original cluster runs there.
-func TestAFormerAddressWithoutAConnectionIsGivenUp(t *testing.T) {
+func TestDisconnectedFormerAddressIsNoLongerDialled(t *testing.T) {
 	t.Parallel()
 	calls := peers.NewClients(open(t, "n1", nil, 1_000))
 	defer calls.Close()

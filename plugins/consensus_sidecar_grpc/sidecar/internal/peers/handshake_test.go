@@ -72,7 +72,7 @@ func meet(t *testing.T, caller, called end, to string, kind peerpb.Kind) (here, 
 }
 
 // A node that belongs to the cluster is accepted; any other gets the reason before anything else is sent.
-func TestGreeting(t *testing.T) {
+func TestHandshakeAcceptsOnlyNodesOfTheCluster(t *testing.T) {
 	other := base64.StdEncoding.EncodeToString([]byte("another of that length!"))
 	for name, c := range map[string]struct {
 		change func(caller, called *end)
@@ -110,7 +110,7 @@ func TestGreeting(t *testing.T) {
 }
 
 // A node that is still starting accepts KIND_ASK connections, unless they are addressed to another node id.
-func TestAsking(t *testing.T) {
+func TestStartingNodeAcceptsBootstrapQueries(t *testing.T) {
 	caller, called := ends()
 	called.known.closed = "n2 is starting"
 	if here, there := meet(t, caller, called, "n2", peerpb.Kind_KIND_ASK); here != nil || there != nil {
@@ -123,7 +123,7 @@ func TestAsking(t *testing.T) {
 }
 
 // A node that lost its disk receives the reason itself, from a member that connects to it.
-func TestLostDiskIsToldAtHome(t *testing.T) {
+func TestNodeThatLostItsDiskLearnsTheReason(t *testing.T) {
 	caller, called := ends()
 	caller.known.directories = map[string]string{"n2": "old"}
 	if _, there := meet(t, caller, called, "n2", peerpb.Kind_KIND_RAFT); there == nil ||
@@ -133,7 +133,7 @@ func TestLostDiskIsToldAtHome(t *testing.T) {
 }
 
 // A peer that accepts the handshake without knowing the secret is not trusted.
-func TestCalledWithoutTheSecret(t *testing.T) {
+func TestListenerWithoutTheSecretIsNotTrusted(t *testing.T) {
 	caller, called := ends()
 	a, b := net.Pipe()
 	defer b.Close()
@@ -155,7 +155,7 @@ func TestCalledWithoutTheSecret(t *testing.T) {
 }
 
 // A long message is not read before the peer has proved that it knows the secret.
-func TestLongGreeting(t *testing.T) {
+func TestOversizedHandshakeIsRefused(t *testing.T) {
 	_, called := ends()
 	a, b := net.Pipe()
 	defer a.Close()

@@ -45,7 +45,7 @@ func (z *zeros) Read(into []byte) (int, error) {
 }
 
 // The leader stops sending a snapshot that the member has refused.
-func TestRefusedStreamEnds(t *testing.T) {
+func TestRefusedSnapshotStopsTheTransfer(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() { // like Raft
 		for message := range called.Consumer() {

@@ -35,7 +35,7 @@ func transport(t *testing.T, port *peers.Mux) *peers.Transport {
 }
 
 // A member commits only entries that a message covers, and every message is short enough to arrive in time.
-func TestWhatAnAppendSays(t *testing.T) {
+func TestAppendLimitsItsSizeAndCommitIndex(t *testing.T) {
 	port := open(t, "n2", nil, 20_000)
 	called, caller := transport(t, port), transport(t, open(t, "n1", nil, 20_000))
 	mode := ""
@@ -114,7 +114,7 @@ func TestDeposedLeaderAppendsNothing(t *testing.T) {
 }
 
 // A member keeps its log if the leader sends a snapshot with entries that the member has.
-func TestStreamThatBringsNothing(t *testing.T) {
+func TestRedundantSnapshotKeepsTheLog(t *testing.T) {
 	port := open(t, "n2", nil, 20_000)
 	called, caller := transport(t, port), transport(t, open(t, "n1", nil, 20_000))
 	called.HasEntry = func(index, term uint64) bool { return index == 7 && term == 2 }
@@ -151,7 +151,7 @@ func pair(t *testing.T) (caller, called *peers.Transport, address raft.ServerAdd
 }
 
 // Raft learns that a member has an entry only once the leader has synced it too.
-func TestLeaderIsAsGoodAsItsDisk(t *testing.T) {
+func TestAcknowledgementWaitsForTheLeadersSync(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() {
 		for message := range called.Consumer() {
@@ -182,7 +182,7 @@ func TestLeaderIsAsGoodAsItsDisk(t *testing.T) {
 }
 
 // An empty AppendEntries request with an unchanged commit index is resent only after HandlerTimeout has passed.
-func TestNoNewsAreNotSent(t *testing.T) {
+func TestRedundantAppendIsNotResentAtOnce(t *testing.T) {
 	caller, called, address := pair(t)
 	got := make(chan uint64, 10)
 	go func() {
@@ -213,7 +213,7 @@ func TestNoNewsAreNotSent(t *testing.T) {
 
 // A member that has all entries learns of a commit at once; one that lacks some learns of it with the missing
 // entries.
-func TestCommitsAreTold(t *testing.T) {
+func TestFollowersAreNotifiedOfCommits(t *testing.T) {
 	caller, called, address := pair(t)
 	leads, last := true, uint64(8)
 	caller.SetRaftState(peers.RaftState{Leads: func(uint64) bool { return leads }, LastIndex: func() uint64 { return last }})
@@ -259,7 +259,7 @@ func TestCommitsAreTold(t *testing.T) {
 }
 
 // A member confirms a term while its Raft thread is blocked; in a member of the first release, Raft itself responds.
-func TestConfirm(t *testing.T) {
+func TestTermIsConfirmedWhileRaftIsBlocked(t *testing.T) {
 	caller, called, address := pair(t)
 	go func() {
 		message := <-called.Consumer()

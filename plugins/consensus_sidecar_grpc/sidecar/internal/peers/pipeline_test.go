@@ -104,7 +104,7 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 }
 
 // An entry is sent while an earlier empty AppendEntries request still awaits its response.
-func TestRepetitionsDelayNoEntry(t *testing.T) {
+func TestEmptyAppendInFlightDelaysNoEntry(t *testing.T) {
 	l := distant(t)
 	l.send(&raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 3, LeaderCommitIndex: 7})
 	l.send(entry(8, 1))
@@ -132,7 +132,7 @@ func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 }
 
 // Raft stops consuming responses after a rejection. Sending on the full pipeline must not block then.
-func TestFullPipelineEndsAtARefusal(t *testing.T) {
+func TestFullPipelineDoesNotBlockAfterARejection(t *testing.T) {
 	l := distant(t)
 	for i := range uint64(32) {
 		l.send(entry(8+i, 1))
@@ -146,7 +146,7 @@ func TestFullPipelineEndsAtARefusal(t *testing.T) {
 	}
 }
 
-func TestDeposedLeaderPipesNothing(t *testing.T) {
+func TestDeposedLeaderPipelinesNothing(t *testing.T) {
 	l := distant(t)
 	l.deposed.Store(true)
 	l.send(entry(8, 1))
@@ -162,7 +162,7 @@ func TestDeposedLeaderPipesNothing(t *testing.T) {
 
 // A large entry, a full batch or a membership change is sent after the earlier messages. Only a full batch, which
 // indicates a backlog, closes the pipeline.
-func TestUnusualMessagesGoAlone(t *testing.T) {
+func TestLargeBatchesAndMembershipChangesBypassThePipeline(t *testing.T) {
 	full, change := entry(9, 1), entry(9, 1)
 	full.Entries, change.Entries[0].Type = full.Entries[:1:1], raft.LogConfiguration
 	change.Entries[0].Term-- // a change of this term may wait for its commit
@@ -185,7 +185,7 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 }
 
 // The leader coalesces commit notifications while the follower's node applies nothing, but still sends entries.
-func TestNoticesWaitForTheNode(t *testing.T) {
+func TestCommitNotificationsCoalesceWhileTheNodeIsBusy(t *testing.T) {
 	l := near(t)
 	asked, taken := make(chan uint64, 2), make(chan struct{})
 	l.called.WaitForNode = func(index uint64, _ time.Duration) {

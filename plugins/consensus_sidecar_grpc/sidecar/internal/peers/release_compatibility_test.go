@@ -10,7 +10,7 @@ import (
 
 // The format around the messages of peer.proto, and of Raft's membership, is the same as in the first release with
 // this engine. Members of both releases run side by side during an upgrade.
-func TestReleasedGreeting(t *testing.T) {
+func TestHandshakeFormatMatchesTheFirstRelease(t *testing.T) {
 	here, there := net.Pipe()
 	defer here.Close()
 	defer there.Close()

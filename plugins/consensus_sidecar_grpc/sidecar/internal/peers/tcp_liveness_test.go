@@ -46,7 +46,7 @@ func dropPackets(t *testing.T, connection *net.TCPConn) {
 }
 
 // A connection whose packets are lost is closed. An idle one stays, and so does one whose peer reads nothing.
-func TestDropSilentKeepsLivingConnections(t *testing.T) {
+func TestDropSilentKeepsLiveConnections(t *testing.T) {
 	t.Parallel()
 	port := &Mux{open: map[*trackedConnection]peerInfo{}}
 	idle, _ := connectedPair(t, port)

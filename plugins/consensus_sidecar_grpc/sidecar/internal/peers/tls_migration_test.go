@@ -8,7 +8,7 @@ import (
 
 // Members at adjacent steps of the migration to TLS connect, with TLS if both have it. A cleartext-only member and a
 // TLS-only member do not.
-func TestChangeToTLS(t *testing.T) {
+func TestAdjacentStepsOfTheTLSMigrationConnect(t *testing.T) {
 	files, steps := issue(t, t.TempDir(), day, day), []string{"clear", "both", "tls"}
 	at := func(one end, step string, timeoutMS int) end {
 		one.config.AcceptClearText, one.config.PeerTimeoutMS = step == "both", timeoutMS
@@ -40,7 +40,7 @@ func TestChangeToTLS(t *testing.T) {
 }
 
 // Members connect if they share a secret, whether it is their current or their previous one.
-func TestChangeOfSecret(t *testing.T) {
+func TestMembersThatShareOneSecretConnect(t *testing.T) {
 	steps := [][2]string{{"the old secret, long", ""}, {"the new secret, long", "the old secret, long"}, {"the new secret, long", ""}}
 	at := func(one end, step [2]string) end {
 		one.config.Secret = base64.StdEncoding.EncodeToString([]byte(step[0]))

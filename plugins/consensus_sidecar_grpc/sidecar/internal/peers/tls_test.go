@@ -124,7 +124,7 @@ func connect(t *testing.T, caller, called *peers.Mux) error {
 }
 
 // A certificate that is only for clients does not admit a member, although the members' CA has signed it.
-func TestCertificateOfAClient(t *testing.T) {
+func TestClientCertificateIsRefusedOnThePeerPort(t *testing.T) {
 	for _, uses := range [][]x509.ExtKeyUsage{{x509.ExtKeyUsageClientAuth}, {x509.ExtKeyUsageClientAuth, x509.ExtKeyUsageServerAuth}} {
 		caller, called := issue(t, t.TempDir(), day, day, uses...), issue(t, t.TempDir(), day, day)
 		caller.Authority, called.Authority = called.Authority, caller.Authority
@@ -136,7 +136,7 @@ func TestCertificateOfAClient(t *testing.T) {
 }
 
 // With TLS, only a peer with a certificate from the CA gets as far as the peer handshake.
-func TestTLS(t *testing.T) {
+func TestTLSRequiresACertificateFromTheCA(t *testing.T) {
 	ours, theirs := issue(t, t.TempDir(), day, day), issue(t, t.TempDir(), day, day)
 	called := open(t, "n2", ours, 20_000)
 	for name, c := range map[string]struct {
@@ -154,7 +154,7 @@ func TestTLS(t *testing.T) {
 }
 
 // The time until a certificate or its CA expires is reported, and an upcoming or past expiry is logged once.
-func TestExpiryIsSeenComing(t *testing.T) {
+func TestCertificateExpiryIsReportedInAdvance(t *testing.T) {
 	for name, c := range map[string]struct {
 		own, authority time.Duration
 		soon, ended    int
@@ -184,7 +184,7 @@ func TestExpiryIsSeenComing(t *testing.T) {
 }
 
 // New files take effect without a restart, and half-replaced ones break nothing.
-func TestRenewal(t *testing.T) {
+func TestRenewedCertificatesNeedNoRestart(t *testing.T) {
 	folder := t.TempDir()
 	files := issue(t, folder, -day, 200*day)
 	caller, log := openLogged(t, "n1", files, 20_000)

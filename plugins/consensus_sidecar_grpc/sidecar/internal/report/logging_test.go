@@ -16,7 +16,7 @@ import (
 
 // Log messages of the libraries become one JSON object a line, with plain values and their level, if that level is
 // enabled.
-func TestHclog(t *testing.T) {
+func TestLibraryLogsBecomeJSONLines(t *testing.T) {
 	var output bytes.Buffer
 	logger := report.Hclog(report.New(&output, slog.LevelInfo))
 	logger.Debug("not asked for")

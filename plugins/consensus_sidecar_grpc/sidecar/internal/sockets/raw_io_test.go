@@ -35,7 +35,7 @@ func pair(t *testing.T) (wrapped net.Conn, plain *net.TCPConn) {
 }
 
 // One write of more than the system's buffers arrives whole, and then the end of the stream.
-func TestLongWrite(t *testing.T) {
+func TestLargeWriteArrivesWhole(t *testing.T) {
 	one, other := pair(t)
 	sent := make([]byte, 16<<20)
 	rand.New(rand.NewSource(1)).Read(sent)
@@ -52,7 +52,7 @@ func TestLongWrite(t *testing.T) {
 }
 
 // Callers can tell a timeout, a reset and their own close apart.
-func TestErrors(t *testing.T) {
+func TestTimeoutResetAndCloseAreDistinguishable(t *testing.T) {
 	one, other := pair(t)
 	data := make([]byte, 64<<20)
 	expect := func(operation func([]byte) (int, error), wanted error) {

@@ -25,7 +25,7 @@ func written(t *testing.T) (folder string, file *File, data []byte) {
 }
 
 // A flipped bit or a truncation never changes the loaded state: it is harmless, or refused with the remedy.
-func TestDamageIsRefused(t *testing.T) {
+func TestCorruptStateFileIsRefused(t *testing.T) {
 	folder, file, data := written(t)
 	for at := range data {
 		flipped := bytes.Clone(data)
