@@ -80,9 +80,7 @@ class BootstrapCheck:
         if not waiting:
             await clock.sleep(LISTEN_S)
             if peer := engine.peers.handshaker.contacted_by:
-                raise IdentityMismatch(
-                    f"cannot bootstrap: {peer} already knows this node, and {lost_disk_message(me)}"
-                )
+                raise IdentityMismatch(f"cannot bootstrap: {peer} knows this node, and {lost_disk_message(me)}")
             return True
         log.info("checking before bootstrap that no peer is already in a cluster", peers=list(waiting))
         log_at = clock.monotonic() + LOG_INTERVAL_S
@@ -95,10 +93,7 @@ class BootstrapCheck:
                     continue
                 del waiting[node_id]
                 if not self._allows_bootstrap(node_id, status):
-                    log.info(
-                        "another member has already bootstrapped this cluster; waiting for it to connect",
-                        peer=node_id,
-                    )
+                    log.info("a peer has already bootstrapped this cluster; waiting to join", peer=node_id)
                     return False
                 log.info("bootstrap check: peer is not in a cluster yet", peer=node_id, still_asked=list(waiting))
             if waiting:

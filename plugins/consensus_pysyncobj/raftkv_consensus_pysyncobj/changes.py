@@ -86,7 +86,7 @@ class ConfChanger:
             raise Unavailable(f"{engine.me} was not removed: no other member took over in time") from error
         return True
 
-    async def handle_request(self, peer: str, change: Change) -> None:
+    async def serve(self, peer: str, change: Change) -> None:
         """Handle a membership or transfer request from a peer that believes this node is the leader."""
         refused, code = "", ""
         deadline = self._engine.deadline(change.timeout_ms / 1_000)

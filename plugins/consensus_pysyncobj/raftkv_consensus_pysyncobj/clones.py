@@ -49,9 +49,7 @@ class CloneDetector:
     async def check(self, hello: Hello, challenged_at: float) -> str:
         """Return the reason to reject a connecting peer as a second instance (clone) of a running member, or ""."""
         link = self._peers.links.get(hello.node_id)
-        if (
-            link is not None and (hello.node_id, hello.process) in self._rollback.suspects
-        ):  # `RollbackDetector.check_handshake` refuses it
+        if link is not None and (hello.node_id, hello.process) in self._rollback.suspects:  # refused later
             self._record_refusal(hello, link.addresses[0], challenged_at)
         if link is None or not link.connected:
             return await self._check_address(hello)

@@ -174,8 +174,7 @@ class Handshaker:
             raise OtherDirectory(lost_disk_message(node_id))
         if kind != "ask" and self.rollback:
             refused = (
-                self.rollback.check_handshake(node_id, directory, mark, welcome.introduction, address)
-                or welcome.refused
+                self.rollback.check_logs(node_id, directory, mark, welcome.introduction, address) or welcome.refused
             )
             if refused:
                 raise PeerError(f"{node_id} and this node failed their log consistency check: {refused}")
@@ -230,9 +229,7 @@ class Handshaker:
         if not (previous or hmac.compare_digest(hello.proof, self.proof("hello", challenge, *signed))):
             refused = f"{SECRETS_DIFFER}: use the same secret_file on every node"
         elif hello.protocol != PROTOCOL:
-            refused = (
-                f"peer protocol mismatch: expected {PROTOCOL}, got {hello.protocol}: run one release on every node"
-            )
+            refused = f"expected peer protocol {PROTOCOL}, got {hello.protocol}: run one release on every node"
         elif hello.cluster != me.cluster_name:
             refused = f"cluster mismatch: this is cluster {me.cluster_name!r}"
         elif hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
@@ -248,7 +245,7 @@ class Handshaker:
         mark = marks.get(hello.node_id)
         introduction = None if refused else self._introduce(challenge, mark)
         if not refused and hello.kind != "ask" and self.rollback:
-            refused = self.rollback.check_handshake(hello.node_id, hello.directory_id, mark, hello.introduction, None)
+            refused = self.rollback.check_logs(hello.node_id, hello.directory_id, mark, hello.introduction, None)
         self.refusal = "" if refused == self.closed_reason else refused
         connection.send_bytes(_encode(Welcome(refused, me.directory_id, proof, introduction)))
         if refused:

@@ -113,10 +113,7 @@ class RollbackDetector:
         try:
             self._saved = self._context.notes.load()
         except OSError as error:
-            self._context.logger.warning(
-                "cannot read the members' saved log positions for rollback detection; rebuilding them",
-                reason=str(error),
-            )
+            self._context.logger.warning("cannot read the rollback detection state; rebuilding it", reason=str(error))
         saved = msgspec.msgpack.decode(self._saved, type=_Saved) if self._saved else _Saved()
         self._marks, self._forgotten = saved.marks, saved.forgotten
         self._engine.dial_addresses.meetings = saved.meetings
@@ -139,7 +136,7 @@ class RollbackDetector:
             await self._context.notes.save(msgspec.msgpack.encode(saved))
         except OSError as error:
             raise DataDirectoryError(
-                f"cannot save the result of `raftkv forget-witness`: {error}; correct that, and retry"
+                f"cannot write to the data directory: {error}; correct that, and retry"
             ) from error
         return self._refusal
 
@@ -216,9 +213,7 @@ class RollbackDetector:
             await self._context.notes.save(data)
         except OSError as error:
             if not self._save_failed:
-                self._context.logger.warning(
-                    "cannot save the members' log positions for rollback detection", reason=str(error)
-                )
+                self._context.logger.warning("cannot save the rollback detection state", reason=str(error))
             self._save_failed = True
         else:
             self._saved, self._save_failed = data, False
@@ -228,7 +223,7 @@ class RollbackDetector:
     def introduce(self, process: bytes, mark: Mark | None) -> Introduction:
         return Introduction(process, self._context.syncs, self._log.last, mark)
 
-    def check_handshake(
+    def check_logs(
         self, node_id: str, directory_id: str, mark: Mark | None, peer: Introduction | None, address: str | None
     ) -> str:
         """Check both sides of a handshake for a log rollback. Return the reason to reject the connection, or "".
@@ -308,10 +303,7 @@ class RollbackDetector:
         """
         if (node_id, process) not in self.suspects:
             self.suspects.add((node_id, process))
-            self._context.logger.warning(
-                "peer conflicts with the local Raft log and may be a clone; redialling its member address",
-                peer=node_id,
-            )
+            self._context.logger.warning("peer conflicts with the local Raft log and may be a clone", peer=node_id)
             self._engine.reconnect_peer(node_id)
 
     def refuse_divergence(self, leader: str, index: int) -> None:
@@ -337,9 +329,7 @@ class RollbackDetector:
         self._stop_node(f"{reason}. {_FORGET_ADVICE}" if self._context.syncs else reason)
 
     def findings(self) -> Iterator[Finding]:
-        yield from (
-            finding for node_id, finding in self._refused.items() if node_id in self._engine.membership.latest
-        )
+        yield from (each for node_id, each in self._refused.items() if node_id in self._engine.membership.latest)
         if awaited := self.awaited_witnesses():
             yield Finding(
                 "awaits_witness",

@@ -140,9 +140,7 @@ class RaftNode(ABC):
         """Wait for a leader that this node can reach. Raises Unavailable."""
         if self._role in ("starting", "stopped"):
             raise Unavailable(f"the node is {self._role}; retry")
-        while (
-            leader := self._reachable_leader()
-        ) is None:  # a message may have unset the leader before this task ran
+        while (leader := self._reachable_leader()) is None:  # a message may unset the leader before this task runs
             # A refusal at the next heartbeat could be too late: the node would have reported the write as unknown.
             timer = self._loop.call_later(deadline - self.context.clock.monotonic() + TIMER_SLACK_S, self.wake)
             try:

@@ -22,7 +22,7 @@ from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import PeerError
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
 from raftkv_consensus_pysyncobj.raft import Raft
-from raftkv_consensus_pysyncobj.reads import handle_read_index, read_index
+from raftkv_consensus_pysyncobj.reads import handle_read, read_index
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
@@ -167,16 +167,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
             **self.replicator.handlers,
             Answer: self._on_response,
             Forward: partial(handle_forward, self),
-            ReadIndex: lambda peer, asked: self.context.spawn(
-                handle_read_index(self, peer, asked), "read for a peer"
-            ),
-            Change: lambda peer, asked: self.context.spawn(
-                self.confchange.handle_request(peer, asked), "change for a peer"
-            ),
+            ReadIndex: lambda peer, asked: self.context.spawn(handle_read(self, peer, asked), "read for a peer"),
+            Change: lambda peer, asked: self.context.spawn(self.confchange.serve(peer, asked), "change for a peer"),
             MembersAsked: self.statuses.handle_request,
-            Question: lambda peer, asked: self.context.spawn(
-                self._handle_member_request(peer, asked), "answer for a peer"
-            ),
+            Question: lambda peer, asked: self.context.spawn(self._serve_member(peer, asked), "answer for a peer"),
         }
         self.log.on_synced = self._on_synced
         self.peers.on_connected = self._connected
@@ -218,9 +212,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         try:
             await self.peers.with_timeout(self.rollback.save(), deadline_s / 4)
         except PeerError:
-            self.context.logger.warning(
-                "cannot save the members' log positions for rollback detection", reason="disk I/O timed out"
-            )
+            self.context.logger.warning("cannot save the rollback detection state", reason="disk I/O timed out")
 
     def _stop_participating(self, reason: str) -> None:
         """Stop the node, and neither vote nor change the log until it has exited."""
@@ -306,9 +298,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
     def _tick(self) -> None:
         raft = self.raft
         if raft.leads and self.log.waiting_s > DISK_STALL_TIMEOUTS * self.settings.election_max_ms / 1_000:
-            self.context.logger.warning(
-                "Raft log write is blocked on disk I/O; stepping down as leader", check="stalls"
-            )
+            self.context.logger.warning("leader is stepping down: Raft log blocked on disk I/O", check="stalls")
             raft.election.step_down(raft.term)
         self.replicator.tick()
 
@@ -506,7 +496,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
             raise Unavailable(f"{node_id} did not answer; retry")
         return answer.data
 
-    async def _handle_member_request(self, peer: str, question: Question) -> None:
+    async def _serve_member(self, peer: str, question: Question) -> None:
         if self.context.answer_member is not None:
             self.send(peer, Answer(question.id, 0, 0, "", "", await self.context.answer_member(question.data)))
 

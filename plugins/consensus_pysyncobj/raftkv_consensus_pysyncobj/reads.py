@@ -13,7 +13,7 @@ from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 
-__all__ = ["handle_read_index", "read_index"]
+__all__ = ["handle_read", "read_index"]
 
 RETRY_INTERVAL_S: Final = 0.05
 """Backoff before retrying a refused request at the same leader. The election of a new leader cuts it short."""
@@ -80,7 +80,7 @@ async def _confirm_index(engine: RaftNode, level: Level, deadline: float, confir
     return index
 
 
-async def handle_read_index(engine: RaftNode, peer: str, message: ReadIndex) -> None:
+async def handle_read(engine: RaftNode, peer: str, message: ReadIndex) -> None:
     """Handle a read from a peer that believes this node is the leader."""
     index, refused = 0, ""
     try:

@@ -91,9 +91,7 @@ class SnapshotTransfer:
             if not sending.cancelled() and (error := sending.exception()) is not None:
                 raise error
         except (*CONNECTION_ERRORS, PeerError, RaftkvError) as error:
-            engine.context.logger.warning(
-                "failed to send snapshot to peer", peer=peer, reason=str(error) or repr(error)
-            )
+            engine.context.logger.warning("failed to send snapshot", peer=peer, reason=str(error) or repr(error))
 
     async def _back_off(self, peer: str) -> None:
         """Wait before sending `peer` another snapshot.

@@ -45,8 +45,7 @@ class TlsSession:
             raise TlsError(_explain(error)) from error
         if self._tls.server_side and not MemberContexts.is_for_members(self._tls.getpeercert(True) or b""):
             raise TlsError(
-                "TLS: the peer's certificate is not a member certificate: it must allow both serverAuth and "
-                "clientAuth"
+                "TLS: the peer's certificate is not a member's: it must allow both serverAuth and clientAuth"
             )
         return True
 

@@ -82,16 +82,13 @@ class Votes(ABC):
         self._once_synced(partial(self._send, peer, message))
 
     @property
-    def has_live_leader(self) -> bool:
+    def has_leader(self) -> bool:
         """Return whether a leader's last message is so recent that its read lease may still be valid."""
         return self._context.clock.boottime() < self._heard_at + self._election_min_s
 
     def _may_campaign(self) -> bool:
-        return (
-            self.may_lead
-            and not self._rollback.awaited_witnesses()
-            and self._context.clock.monotonic() >= self.abstains_until
-        )
+        now = self._context.clock.monotonic()
+        return self.may_lead and not self._rollback.awaited_witnesses() and now >= self.abstains_until
 
     def request_prevotes(self) -> None:
         """No leader for an election timeout: send pre-vote requests."""
@@ -109,15 +106,11 @@ class Votes(ABC):
             self._send(peer, Newer(raft.term))
         elif self._rollback.awaited_witnesses():
             return
-        elif not raft.leads and not self.has_live_leader and self._is_current(request.last_term, request.last_index):
+        elif not raft.leads and not self.has_leader and self._is_current(request.last_term, request.last_index):
             self._send(peer, PreVoted(request.term))
 
     def _on_prevoted(self, peer: str, vote: PreVoted) -> None:
-        if (
-            vote.term == self._prevote_term == self.raft.term + 1
-            and peer in self._voters()
-            and not self.has_live_leader
-        ):
+        if vote.term == self._prevote_term == self.raft.term + 1 and peer in self._voters() and not self.has_leader:
             self._count_prevote(peer)
 
     def _count_prevote(self, peer: str) -> None:
@@ -142,7 +135,7 @@ class Votes(ABC):
             self._send(peer, Newer(raft.term))
             return
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
-        if ((raft.leads or self.has_live_leader) and not is_takeover) or self._rollback.awaited_witnesses():
+        if ((raft.leads or self.has_leader) and not is_takeover) or self._rollback.awaited_witnesses():
             return
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:

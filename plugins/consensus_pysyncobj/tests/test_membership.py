@@ -449,9 +449,7 @@ class TestBeginning(Nodes):
         await (await cluster.leader(cluster.others(first))).write()
         lost = _without_disk(self, cluster, first)
         lost.make()
-        with pytest.raises(
-            IdentityMismatch, match=r"node\d already knows this node, and node1 is a member with another"
-        ):
+        with pytest.raises(IdentityMismatch, match=r"node\d knows this node, and node1 is a member with another"):
             await soon(lost.engine.ask_before_bootstrap([first.node.member]))
         await lost.engine.stop(transfer=False, deadline_s=1.0)
         lost.node.end()

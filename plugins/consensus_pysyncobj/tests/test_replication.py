@@ -299,7 +299,7 @@ async def test_leader_with_a_stalled_disk_steps_down(rig: Rig) -> None:
     assert rig.engine.raft.leads
     await node3_answers(rig, term, 1.0)
     assert not rig.engine.raft.leads
-    assert rig.lines[-1]["event"] == "Raft log write is blocked on disk I/O; stepping down as leader"
+    assert rig.lines[-1]["event"] == "leader is stepping down: Raft log blocked on disk I/O"
     rig.node.executor.stalled = False
 
 

@@ -106,9 +106,7 @@ class FsmService(StateMachineServicer):
     async def Handshake(self, request: pb.HandshakeRequest, context: Context) -> pb.NodeState:
         async def handshake(machine: Machine) -> pb.NodeState:
             if request.protocol != PROTOCOL:
-                raise _Refused(
-                    f"this node uses protocol {PROTOCOL}, the sidecar {request.protocol}; run: make sidecar"
-                )
+                raise _Refused(f"sidecar protocol {request.protocol} is not {PROTOCOL}; run `make sidecar`")
             return node_state(machine)
 
         return await self._serve(context, handshake)
@@ -211,9 +209,7 @@ class FsmService(StateMachineServicer):
         """Return the state machine for a call from the current sidecar; abort the call otherwise."""
         sent = dict(context.invocation_metadata() or ()).get(SESSION)
         if not self.session_id or sent != self.session_id:
-            await context.abort(
-                grpc.StatusCode.UNAUTHENTICATED, "wrong session id: the caller is not this node's current sidecar"
-            )
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "wrong session id: not the current sidecar")
         return await self._require_machine(context)
 
     async def _require_machine(self, context: Context) -> Machine:

@@ -163,10 +163,7 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
         if self.commit_timeout_ms >= self.heartbeat_timeout_ms:
             raise ValueError("commit_timeout_ms must be below heartbeat_timeout_ms")
         if self.node_timeout_ms <= self.node_patience_ms:
-            raise ValueError(
-                "node_timeout_ms must be above node_patience_ms, or a stalled leader exits before it transfers "
-                "leadership"
-            )
+            raise ValueError("node_timeout_ms must be above node_patience_ms, to allow a leadership transfer")
         if self.peer_timeout_ms < self.election_timeout_ms:
             raise ValueError(
                 f"peer_timeout_ms must be at least election_timeout_ms: set it to {self.election_timeout_ms} or more"

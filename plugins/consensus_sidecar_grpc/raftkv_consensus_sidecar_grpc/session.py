@@ -70,9 +70,9 @@ class NotStarted(CallFailed):
 class SidecarExited(CallFailed):
     """Raised for calls to a sidecar process that has exited."""
 
-    def __init__(self, exit_status: ExitStatus) -> None:
-        super().__init__(str(exit_status))
-        self.exit_status = exit_status
+    def __init__(self, exited: ExitStatus) -> None:
+        super().__init__(str(exited))
+        self.exit = exited
 
 
 class Session:
@@ -153,12 +153,12 @@ class Session:
         call = asyncio.ensure_future(
             self._invoke(method, request, timeout=deadline_s, wait_for_ready=wait_for_ready or None)
         )
-        return await self._wait_unless_exited(call)
+        return await self._unless_exited(call)
 
     async def _invoke(self, method: Callable[..., Awaitable[A]], request: object, **options: Any) -> A:
         return await method(request, metadata=self._metadata, **options)
 
-    async def _wait_unless_exited(self, call: asyncio.Future[T]) -> T:
+    async def _unless_exited(self, call: asyncio.Future[T]) -> T:
         """Wait for a call's result. Raises CallFailed, also if the process ends first."""
         ended = self.child.ended
         try:
@@ -182,9 +182,7 @@ class Session:
         """Yield the responses of a server-streaming call. Raises CallFailed."""
         call = method(request, metadata=self._metadata)
         try:
-            while (
-                response := await self._wait_unless_exited(asyncio.ensure_future(call.read()))
-            ) is not grpc.aio.EOF:
+            while (response := await self._unless_exited(asyncio.ensure_future(call.read()))) is not grpc.aio.EOF:
                 yield response
         finally:
             call.cancel()

@@ -460,10 +460,7 @@ class SidecarConsensus(Consensus):
         except CallFailed as error:
             if not session.has_exited:
                 self.context.logger.warning(
-                    "failed to compact the sidecar's Raft log",
-                    index=request.index,
-                    reason=str(error),
-                    check="log_growth",
+                    "failed to compact the Raft log", index=request.index, reason=str(error), check="log_growth"
                 )
 
 

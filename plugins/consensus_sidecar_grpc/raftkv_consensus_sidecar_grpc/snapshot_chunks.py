@@ -71,11 +71,7 @@ async def install(
             raise StreamInvalid(f"the snapshot transfer was interrupted {left} bytes before its end; send it again")
         await _put(chunks, None, installing)
     except BaseException as error:
-        gone = (
-            StreamInvalid("the snapshot transfer was interrupted")
-            if isinstance(error, asyncio.CancelledError)
-            else error
-        )
+        gone = StreamInvalid("the snapshot was interrupted") if isinstance(error, asyncio.CancelledError) else error
         while not chunks.empty():  # `put` could wait for a full queue, and the call may be cancelled meanwhile
             chunks.get_nowait()
         chunks.put_nowait(gone)

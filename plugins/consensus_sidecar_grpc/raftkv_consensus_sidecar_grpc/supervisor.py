@@ -101,13 +101,9 @@ class Supervisor:
                 self._first = await self._new_session()
             except SidecarExited as error:
                 # With BAD_ADDRESS it has waited already, and the user who starts the node should see the error.
-                if (
-                    error.exit_status.is_permanent
-                    or error.exit_status.status == BAD_ADDRESS
-                    or tries == FIRST_START_ATTEMPTS
-                ):
+                if error.exit.is_permanent or error.exit.status == BAD_ADDRESS or tries == FIRST_START_ATTEMPTS:
                     raise startup_error(error) from error
-                self._check_disk_space(error.exit_status)
+                self._check_disk_space(error.exit)
                 await self._back_off()
             except NotStarted as error:
                 if tries == FIRST_START_ATTEMPTS:
@@ -120,22 +116,20 @@ class Supervisor:
 
         Raises if the failure is permanent.
         """
-        if ended.exit_status.is_permanent:
+        if ended.exit.is_permanent:
             raise startup_error(ended) from ended
-        self._context.logger.error(
-            "the sidecar exited", status=ended.exit_status.status, reason=ended.exit_status.reason
-        )
+        self._context.logger.error("the sidecar exited", status=ended.exit.status, reason=ended.exit.reason)
         self._first = None
         await self._back_off()
 
-    def _check_disk_space(self, exit_status: ExitStatus) -> None:
+    def _check_disk_space(self, exited: ExitStatus) -> None:
         """Raise DirectoryFull if the disk is full.
 
         The core then serves its data, and restarts once there is free space.
         """
         directory = self._context.directory
-        if exit_status.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
-            raise DirectoryFull(f"no disk space left for the sidecar's Raft log in {directory}: {exit_status.reason}")
+        if exited.status == BAD_DISK and free_bytes(directory) < self._settings.log_segment_bytes:
+            raise DirectoryFull(f"no disk space left for the sidecar's Raft log in {directory}: {exited.reason}")
 
     async def start(self, session: Session) -> None:
         """Start Raft in the sidecar, from the state machine's applied position. Raises CallFailed."""
@@ -225,23 +219,23 @@ class Supervisor:
         """Replace each sidecar that exits, until the node stops or a replacement would fail too."""
         while True:
             assert self._session is not None
-            exit_status = await asyncio.shield(self._session.child.ended)
+            exited = await asyncio.shield(self._session.child.ended)
             if self.stopping:
                 return
-            self._on_exit(exit_status)
-            if exit_status.is_permanent or not await self._restart():
+            self._on_exit(exited)
+            if exited.is_permanent or not await self._restart():
                 return
             self.restarts += 1
 
-    def _on_exit(self, exit_status: ExitStatus) -> None:
+    def _on_exit(self, exited: ExitStatus) -> None:
         self.serving = None
-        self.reason = f"{exit_status}; restarting it"
+        self.reason = f"{exited}; restarting it"
         self._on_lost()
-        if exit_status.is_permanent:
-            self._fatal(str(exit_status))
+        if exited.is_permanent:
+            self._fatal(str(exited))
         else:
             self._context.logger.error(
-                "the sidecar exited", status=exit_status.status, reason=exit_status.reason, check="crashes"
+                "the sidecar exited", status=exited.status, reason=exited.reason, check="crashes"
             )
 
     async def _restart(self) -> bool:
@@ -257,9 +251,7 @@ class Supervisor:
                 session, _hello = await self._new_session()
                 await self.start(session)
             except NotStarted as error:
-                self._context.logger.error(
-                    "failed to restart the sidecar; retrying", reason=str(error), check="crashes"
-                )
+                self._context.logger.error("failed to restart the sidecar", reason=str(error), check="crashes")
                 continue
             except SidecarExited:
                 pass  # `_supervise` handles it
@@ -324,11 +316,9 @@ class Supervisor:
         if not session.has_exited:
             self._context.logger.warning("killing the sidecar: it did not exit in time")
             session.child.kill()
-        exit_status = await session.child.ended
-        if exit_status.status > 0:
-            self._context.logger.error(
-                "the sidecar did not shut down cleanly", status=exit_status.status, reason=exit_status.reason
-            )
+        exited = await session.child.ended
+        if exited.status > 0:
+            self._context.logger.error("sidecar shutdown failed", status=exited.status, reason=exited.reason)
 
     async def _close(self) -> None:
         """Kill the current sidecar if it still runs, and close its connections.
@@ -346,24 +336,20 @@ class Supervisor:
 def startup_error(error: CallFailed) -> RaftkvError:
     """Convert a sidecar RPC that failed during startup into the error that stops the node."""
     if isinstance(error, SidecarExited):
-        exit_status = error.exit_status
-        if exit_status.status == BAD_CONFIGURATION:
+        exited = error.exit
+        if exited.status == BAD_CONFIGURATION:
             remedy = (
                 f"; it is from a different release than this node. {REMEDY}"
-                if "unknown field" in exit_status.reason
+                if "unknown field" in exited.reason
                 else ""
             )
-            return ConfigError(f"the sidecar refused its configuration: {exit_status.reason}{remedy}")
-        if exit_status.status == BAD_ADDRESS:
+            return ConfigError(f"the sidecar refused its configuration: {exited.reason}{remedy}")
+        if exited.status == BAD_ADDRESS:
             return ConfigError(
-                f"the sidecar cannot listen: {exit_status.reason}; free the port or choose another: node.raft_bind "
+                f"the sidecar cannot listen: {exited.reason}; free the port or choose another: node.raft_bind "
                 "for bind, [consensus.sidecar] sidecar_bind for sidecar_address"
             )
-        return (
-            IdentityMismatch(exit_status.reason)
-            if exit_status.is_permanent
-            else Unavailable(f"{exit_status}; see the log above")
-        )
+        return IdentityMismatch(exited.reason) if exited.is_permanent else Unavailable(f"{exited}; see the log above")
     if error.refused:
         return IdentityMismatch(str(error))
     if error.code is grpc.StatusCode.OUT_OF_RANGE:

@@ -358,7 +358,7 @@ def test_transient_spawn_errors_are_retried(place: OneNode, monkeypatch: pytest.
         async with place.running():
             os.kill(pid_of(place), signal.SIGKILL)
             await place.says("started the sidecar", count=2)
-            assert [line["reason"] for line in place.said("failed to restart the sidecar; retrying")] == [
+            assert [line["reason"] for line in place.said("failed to restart the sidecar")] == [
                 f"the sidecar could not be started: [Errno {number}] {os.strerror(number)}"
                 for number in (errno.ENOMEM, errno.EMFILE)
             ]

@@ -31,7 +31,7 @@ from raftkv_storage_lmdb.environment import (
 from raftkv_storage_lmdb.heads import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.read_ahead import ReadAhead
-from raftkv_storage_lmdb.space import Pages, WriteBudget, measure
+from raftkv_storage_lmdb.space import Budget, Pages, measure
 from raftkv_storage_lmdb.transactions import LmdbRead, LmdbWrite
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Database:
             self.reads.add(read)
             return read
 
-    def write(self, budget: Callable[[Pages], WriteBudget]) -> LmdbWrite:
+    def write(self, budget: Callable[[Pages], Budget]) -> LmdbWrite:
         """Begin the write transaction. `budget` computes its space budget from the current page counts."""
         with storage_errors("beginning a write transaction"):
             with self.lock:

@@ -37,9 +37,9 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.reader import LmdbReader
 from raftkv_storage_lmdb.space import (
     HEADROOM_BYTES,
+    Budget,
     Pages,
     Reserve,
-    WriteBudget,
 )
 
 __all__ = ["LmdbReader", "LmdbStorage"]
@@ -151,7 +151,7 @@ class LmdbStorage(Storage):
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
-    def _write_budget(self, pages: Pages) -> WriteBudget:
+    def _write_budget(self, pages: Pages) -> Budget:
         free = pages.free_bytes + self._growth_bytes(pages)
         keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
         put_bytes = free - self._reserve.size_bytes if keeps_reserve else None

@@ -77,11 +77,7 @@ def walk(
     first = start[:BRANCH_BYTES]
     stop = _ABOVE_ALL_KEYS if end is None else end
     with txn.cursor(db) as cursor:
-        for row in (
-            btree.rows(stop if reverse else first, reverse)
-            if btree
-            else _iterate_cursor(cursor, first, stop, reverse)
-        ):
+        for row in btree.rows(stop if reverse else first, reverse) if btree else _seek(cursor, first, stop, reverse):
             if not first <= row[0] < stop:
                 return
             if len(row[1]) != POINTER_BYTES:
@@ -98,7 +94,7 @@ def walk(
                     yield branch + key[POINTER_BYTES:], value
 
 
-def _iterate_cursor(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
+def _seek(cursor: Cursor[bytes], start: bytes, end: bytes, reverse: bool) -> Iterator[_Row]:
     """Position the cursor and iterate forward from `start`, or backward from `end`, ignoring the other bound."""
     if not reverse:
         return cursor.iternext() if cursor.set_range(start) else iter(())

@@ -35,9 +35,7 @@ def split_value(value: bytes, commit: int, number: int, chunk_bytes: int) -> tup
     """
     prefix = b"\x00" + commit.to_bytes(8, "big") + number.to_bytes(4, "big")
     starts = range(0, len(value), chunk_bytes)
-    return _MAGIC + prefix, [
-        (prefix + start.to_bytes(4, "big"), value[start : start + chunk_bytes]) for start in starts
-    ]
+    return _MAGIC + prefix, [(prefix + at.to_bytes(4, "big"), value[at : at + chunk_bytes]) for at in starts]
 
 
 def read_chunks(txn: Transaction[bytes], pointer: bytes) -> Iterator[tuple[bytes, bytes]]:

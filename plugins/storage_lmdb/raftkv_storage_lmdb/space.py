@@ -26,7 +26,7 @@ from raftkv_core.system import allocate, allocated_bytes, open_file
 if TYPE_CHECKING:
     from lmdb import _Database
 
-__all__ = ["HEADROOM_BYTES", "Pages", "Reserve", "WriteBudget", "measure"]
+__all__ = ["HEADROOM_BYTES", "Budget", "Pages", "Reserve", "measure"]
 
 HEADROOM_BYTES: Final = 256 << 20
 """If the file system has less free space, long rows use free pages of the file instead of letting it grow: the file
@@ -37,7 +37,7 @@ _PAGE_NUMBER_BYTES: Final = 8
 
 
 @dataclass(slots=True)
-class WriteBudget:
+class Budget:
     """The space budget of a write transaction, reduced by each write."""
 
     put_bytes: int | None
@@ -72,15 +72,13 @@ class Pages(NamedTuple):
     def free_bytes(self) -> int:
         return self.free * self.size_bytes
 
-    def budget(self, put_bytes: int | None, growth_bytes: int) -> WriteBudget:
+    def budget(self, put_bytes: int | None, growth_bytes: int) -> Budget:
         """Calculate the space budget of a write transaction.
 
         `growth_bytes` is how far the data file can grow. Part of that is held back for LMDB's list of the pages that
         a commit frees. This list needs adjacent pages too, and in the worst case names every page.
         """
-        return WriteBudget(
-            put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES
-        )
+        return Budget(put_bytes, growth_bytes - self.end * _PAGE_NUMBER_BYTES, self.size_bytes - _PAGE_HEADER_BYTES)
 
 
 def measure(env: lmdb.Environment, txn: lmdb.Transaction[Any], tables: Iterable[_Database]) -> Pages:

@@ -26,7 +26,7 @@ from raftkv_storage_lmdb.heads import BTreeReader, TruncatedValue
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
 from raftkv_storage_lmdb.pieces import POINTER_BYTES, has_chunks, is_pointer, read_chunks, reassemble, split_value
 from raftkv_storage_lmdb.read_ahead import LARGE_VALUE_BYTES, LONG_SCAN_ROWS, ReadAhead
-from raftkv_storage_lmdb.space import WriteBudget
+from raftkv_storage_lmdb.space import Budget
 
 if TYPE_CHECKING:
     from lmdb import Transaction, _Database
@@ -235,7 +235,7 @@ class LmdbWrite(_BaseTransaction, WriteTransaction):
     all its writes are repeated in a larger map.
     """
 
-    def __init__(self, owner: Owner, txn: Transaction[bytes], tables: Tables, budget: WriteBudget) -> None:
+    def __init__(self, owner: Owner, txn: Transaction[bytes], tables: Tables, budget: Budget) -> None:
         self._owner = owner
         self._txn: Transaction[bytes] | None = txn
         self._tables = tables

@@ -38,7 +38,7 @@ def test_scan_cost_does_not_grow_with_keys_that_share_a_prefix(
     opens: Opens, monkeypatch: pytest.MonkeyPatch, reverse: bool
 ) -> None:
     """It reads its own rows and their branches, not all keys that share a branch."""
-    stem, steps, read = b"k" * 1_200, long_keys._iterate_cursor, []
+    stem, steps, read = b"k" * 1_200, long_keys._seek, []
 
     def counted(*arguments: Any) -> Iterator[Any]:
         for row in steps(*arguments):
@@ -47,7 +47,7 @@ def test_scan_cost_does_not_grow_with_keys_that_share_a_prefix(
 
     storage = opens()
     fill(storage, {"kv": {stem + b"%04d" % number: b"" for number in range(2_000)}})
-    monkeypatch.setattr(long_keys, "_iterate_cursor", counted)
+    monkeypatch.setattr(long_keys, "_seek", counted)
     with storage.read() as txn:
         page = [key[-4:] for key, _row in txn.scan("kv", stem + b"0700", stem + b"1400", reverse=reverse, limit=2)]
     assert (page, len(read)) == ([b"1399", b"1398"] if reverse else [b"0700", b"0701"], 4)

@@ -1,5 +1,5 @@
-// Command raft-bench runs one member of HashiCorp Raft with the sidecar's log and peer transport, but without a node or a
-// client. No put can be quicker. `python -m benchmarks.distance` starts three; it is not shipped.
+// Command raft-bench runs one member of HashiCorp Raft with the sidecar's log and peer transport, but without a node or
+// a client. No put can be quicker. `python -m benchmarks.distance` starts three; it is not shipped.
 //
 // It reads a sidecar's line of configuration, then lines "CALLERS SECONDS". For each, it prints a line of JSON: how
 // many entries that many callers committed in that time, or null if this member does not lead.

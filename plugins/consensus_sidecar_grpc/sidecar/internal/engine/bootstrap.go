@@ -56,8 +56,8 @@ func (e *Engine) Hello() (*pb.HelloResponse, error) {
 	}, nil
 }
 
-// CheckBeforeBootstrap queries all other members whether they belong to a cluster, until each has responded. It returns false if this
-// node's cluster is already bootstrapped.
+// CheckBeforeBootstrap queries all other members whether they belong to a cluster, until each has responded. It returns
+// false if this node's cluster is already bootstrapped.
 func (e *Engine) CheckBeforeBootstrap(ctx context.Context, members []*pb.Member) (bool, error) {
 	if e.isBootstrapped() {
 		return false, nil
@@ -111,9 +111,9 @@ func (e *Engine) CheckBeforeBootstrap(ctx context.Context, members []*pb.Member)
 	return true, nil
 }
 
-// listenForExistingCluster waits for connections from members that know this node, as a cluster of one has no peer to query. Without
-// this, a node that bootstrapped alone and lost its disk would bootstrap a second cluster. A leader dials an
-// unreachable member twice within this time.
+// listenForExistingCluster waits for connections from members that know this node, as a cluster of one has no peer to
+// query. Without this, a node that bootstrapped alone and lost its disk would bootstrap a second cluster. A leader
+// dials an unreachable member twice within this time.
 func (e *Engine) listenForExistingCluster(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
@@ -123,8 +123,7 @@ func (e *Engine) listenForExistingCluster(ctx context.Context) error {
 	case <-time.After(config.Milliseconds(e.config.HeartbeatTimeoutMS)):
 	}
 	if caller := e.mux.ContactedBy(); caller != "" {
-		return refused("cannot bootstrap: %s already knows this node, and %v",
-			caller, peers.LostDiskError(e.config.NodeID))
+		return refused("cannot bootstrap: %s knows this node, and %v", caller, peers.LostDiskError(e.config.NodeID))
 	}
 	return nil
 }
@@ -136,7 +135,8 @@ func (e *Engine) setInitialMembers(members []*pb.Member) {
 	e.bootstrap.directories = map[string]string{e.config.NodeID: e.config.DirectoryID}
 }
 
-// allowsBootstrap reports whether a peer belongs to no cluster; false if it belongs to the one that this node is to join.
+// allowsBootstrap reports whether a peer belongs to no cluster; false if it belongs to the one that this node is to
+// join.
 func (e *Engine) allowsBootstrap(member *pb.Member, peerStatus *peerpb.StandResponse, wanted []*pb.Member) (bool, error) {
 	name, theirs := member.GetNodeId(), addressesByID(peerStatus.GetMembership().GetMembers())
 	if !peerStatus.GetBegun() {
@@ -154,7 +154,7 @@ func (e *Engine) allowsBootstrap(member *pb.Member, peerStatus *peerpb.StandResp
 			continue
 		}
 		if there.GetDirectoryId() == "" || there.GetDirectoryId() == e.config.DirectoryID {
-			e.logger.Info("another member has already bootstrapped this cluster; waiting for it to connect", "peer", name)
+			e.logger.Info("a peer has already bootstrapped this cluster; waiting to join", "peer", name)
 			return false, nil
 		}
 		return false, refused("cannot bootstrap: according to %s, %v", name, peers.LostDiskError(e.config.NodeID))

@@ -168,8 +168,8 @@ func (e *Engine) changeAsLeader(ctx context.Context, request *pb.ChangeRequest) 
 	return changeFailed(refused("the request must add a member, remove one, or transfer leadership"), "bad_request"), nil
 }
 
-// waitLogCommitted waits until the whole log is committed; otherwise the next leader might know other members. Its only error
-// is errNotLeader.
+// waitLogCommitted waits until the whole log is committed; otherwise the next leader might know other members. Its only
+// error is errNotLeader.
 func (e *Engine) waitLogCommitted(ctx context.Context, raftNode *raft.Raft) (*pb.ChangeResponse, error) {
 	for last := raftNode.LastIndex(); raftNode.CommitIndex() < last; {
 		if raftNode.State() != raft.Leader {
@@ -401,8 +401,8 @@ func (e *Engine) waitCaughtUp(ctx context.Context, raftNode *raft.Raft, address 
 	}
 }
 
-// transfer transfers leadership to a member, or to any member if nodeID is empty. errNotLeader means that this node is no
-// longer the leader; its successor, if there is one, may not be the requested member.
+// transfer transfers leadership to a member, or to any member if nodeID is empty. errNotLeader means that this node is
+// no longer the leader; its successor, if there is one, may not be the requested member.
 func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID string) (*pb.ChangeResponse, error) {
 	asked := slices.DeleteFunc(voters(raftNode), func(s raft.Server) bool {
 		return s.ID == e.me || nodeID != "" && string(s.ID) != nodeID

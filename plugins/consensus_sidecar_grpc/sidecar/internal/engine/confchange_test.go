@@ -724,7 +724,7 @@ func TestSoleFounderThatLostItsDiskBootstrapsNoSecondCluster(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	alone := []*pb.Member{{NodeId: fresh.config.NodeID, Address: fresh.config.Advertise}}
-	if _, err := fresh.engine.CheckBeforeBootstrap(ctx, alone); err == nil || !strings.Contains(err.Error(), "already knows this node") {
+	if _, err := fresh.engine.CheckBeforeBootstrap(ctx, alone); err == nil || !strings.Contains(err.Error(), "knows this node") {
 		t.Fatal(err)
 	}
 }

@@ -34,7 +34,7 @@ func (e *Engine) ForgetWitness(confirmed bool) (*pb.Refusal, error) {
 			Marks: d.marks, Forgotten: append(d.forgotten, refusal.GetWitness()), Meetings: e.mux.Meetings(),
 		}
 		if err := state.SaveMarks(e.config.Directory, saved); err != nil {
-			return nil, refused("cannot save the result of `raftkv forget-witness`: %v; correct that, and retry", err)
+			return nil, refused("cannot write to the data directory: %v; correct that, and retry", err)
 		}
 		d.refusal, d.forgotten = &pb.Refusal{}, saved.GetForgotten()
 	}

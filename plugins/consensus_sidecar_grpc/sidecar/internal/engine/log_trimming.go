@@ -76,8 +76,8 @@ func moveBase(ctx context.Context, running *running) (err error) {
 	return unavailable("%v", err)
 }
 
-// retainForSnapshots reduces the index up to which the log may be trimmed. A member that was sent a snapshot needs the entries
-// after it. Without them it would need another snapshot, and under steady writes never catch up.
+// retainForSnapshots reduces the index up to which the log may be trimmed. A member that was sent a snapshot needs the
+// entries after it. Without them it would need another snapshot, and under steady writes never catch up.
 func (e *Engine) retainForSnapshots(ctx context.Context, running *running, index uint64) uint64 {
 	sent := running.snapshots.Sent.Load()
 	if sent == e.snapshotsCaughtUp.Load() || running.raft.State() != raft.Leader {
@@ -120,8 +120,8 @@ func (e *Engine) retainForMember(match, first, index uint64) uint64 {
 	return index
 }
 
-// retainForLagging reduces the index up to which the log may be trimmed, within the budget, so that a member that is down or
-// behind needs no snapshot. Followers do that too, as one of them may lead when it returns.
+// retainForLagging reduces the index up to which the log may be trimmed, within the budget, so that a member that is
+// down or behind needs no snapshot. Followers do that too, as one of them may lead when it returns.
 func (e *Engine) retainForLagging(index uint64) uint64 {
 	budget := e.budget.Load()
 	first, err := e.store.FirstIndex()

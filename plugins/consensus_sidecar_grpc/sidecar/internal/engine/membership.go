@@ -46,8 +46,8 @@ func (e *Engine) serversAt(index uint64) []raft.Server {
 	return e.stateFile.Get().Base.Servers
 }
 
-// committedServers returns the members as of the newest committed change. Servers that an uncommitted change adds are listed
-// as learners, and those that it removes are still listed.
+// committedServers returns the members as of the newest committed change. Servers that an uncommitted change adds are
+// listed as learners, and those that it removes are still listed.
 func (e *Engine) committedServers(running *running) []raft.Server {
 	committed := running.machine.Members()
 	found := committed.Servers

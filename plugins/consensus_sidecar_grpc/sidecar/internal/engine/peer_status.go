@@ -225,8 +225,8 @@ func (e *Engine) Members() []*pb.MemberStatus {
 	return append(counting, learning...)
 }
 
-// matchIndex returns the index up to which a member's log equals the leader's: logs with one common entry are equal up to
-// it.
+// matchIndex returns the index up to which a member's log equals the leader's: logs with one common entry are equal up
+// to it.
 func (e *Engine) matchIndex(response *peerpb.ProbeResponse) uint64 {
 	last := response.GetLast()
 	if last.GetTerm() > 0 && e.termAt(last.GetIndex()) == last.GetTerm() {

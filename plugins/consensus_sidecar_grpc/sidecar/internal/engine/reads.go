@@ -219,8 +219,8 @@ func (r *roundRunner) readIndex(ctx context.Context, running *running) (uint64, 
 	return index, nil
 }
 
-// waitCommitInTerm returns the commit index once an entry of this term is committed; before that, a new leader's may be too
-// low.
+// waitCommitInTerm returns the commit index once an entry of this term is committed; before that, a new leader's may be
+// too low.
 func (r *roundRunner) waitCommitInTerm(ctx context.Context, raftNode *raft.Raft, term uint64, leads func() bool) (uint64, error) {
 	for leads() {
 		index := raftNode.CommitIndex()

@@ -49,8 +49,7 @@ type rollbackDetector struct {
 func newRollbackDetector(e *Engine) *rollbackDetector {
 	saved, err := state.LoadMarks(e.config.Directory)
 	if err != nil {
-		e.logger.Warn("cannot read the members' saved log positions for rollback detection; rebuilding them",
-			"reason", err.Error())
+		e.logger.Warn("cannot read the rollback detection state; rebuilding it", "reason", err.Error())
 	}
 	d := &rollbackDetector{
 		engine: e, marks: map[string]*peerpb.Mark{}, refused: map[string]*peerpb.Mark{},
@@ -172,7 +171,7 @@ func (d *rollbackDetector) save() {
 	if err == nil {
 		d.saved = now
 	} else if !d.saveFailed {
-		d.engine.logger.Warn("cannot save the members' log positions for rollback detection", "reason", err.Error())
+		d.engine.logger.Warn("cannot save the rollback detection state", "reason", err.Error())
 	}
 	d.saveFailed = err != nil
 }
@@ -240,8 +239,8 @@ func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term ui
 		index, e.config.NodeID, recoverAdvice))
 }
 
-// stopOnReport stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its member's
-// address, the witness is refused instead.
+// stopOnReport stops this sidecar, and keeps all later ones from starting. If the witness has not responded at its
+// member's address, the witness is refused instead.
 func (d *rollbackDetector) stopOnReport(witness peers.Process, reason string) error {
 	if err := d.engine.mux.RejectIfClone(witness); err != nil {
 		return err

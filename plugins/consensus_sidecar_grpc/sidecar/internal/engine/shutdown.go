@@ -47,8 +47,8 @@ func (e *Engine) Stop(transfer bool, within time.Duration) {
 	_ = e.lockFile.Close()
 }
 
-// transferBeforeStop transfers leadership and waits for the next leader; if that times out, the other members hold an election.
-// Until then this member keeps running, as its vote may be needed.
+// transferBeforeStop transfers leadership and waits for the next leader; if that times out, the other members hold an
+// election. Until then this member keeps running, as its vote may be needed.
 func (e *Engine) transferBeforeStop(within time.Duration) {
 	running, err := e.requireRunning()
 	if err != nil || running.raft.State() != raft.Leader || len(voters(running.raft)) == 1 {

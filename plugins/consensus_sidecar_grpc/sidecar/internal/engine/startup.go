@@ -56,8 +56,8 @@ func Open(c *config.Config, socket *frames.Socket, logger *slog.Logger, faults r
 	return e, nil
 }
 
-// lockDirectory takes the directory for the rest of the process's life, and waits a moment for an earlier sidecar to exit. The
-// log has its own lock, but would wait for it silently and forever.
+// lockDirectory takes the directory for the rest of the process's life, and waits a moment for an earlier sidecar to
+// exit. The log has its own lock, but would wait for it silently and forever.
 func lockDirectory(directory string) (*os.File, error) {
 	file, err := os.OpenFile(filepath.Join(directory, "lock"), os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {

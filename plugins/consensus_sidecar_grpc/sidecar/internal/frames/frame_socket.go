@@ -63,8 +63,8 @@ func New(connection net.Conn, input *bufio.Reader) *Socket {
 	}
 }
 
-// Serve handles requests until the other end closes the socket or sends an invalid frame (ErrInvalidFrame). Then it closes
-// this end.
+// Serve handles requests until the other end closes the socket or sends an invalid frame (ErrInvalidFrame). Then it
+// closes this end.
 func (s *Socket) Serve(handle Handler) error {
 	defer close(s.closed)
 	defer s.connection.Close()

@@ -76,8 +76,8 @@ func NewApplier(machine *Client, log raft.LogStore, stateFile *state.File, at *p
 // AppliedIndex returns the index that the node has applied.
 func (a *Applier) AppliedIndex() uint64 { return a.applied.Load() }
 
-// WaitForProgress waits up to limit for the node's next response, unless the node has applied index. If there are several
-// callers, a response wakes one of them.
+// WaitForProgress waits up to limit for the node's next response, unless the node has applied index. If there are
+// several callers, a response wakes one of them.
 func (a *Applier) WaitForProgress(index uint64, limit time.Duration) {
 	select {
 	case <-a.responded: // an earlier response
@@ -133,7 +133,8 @@ func (a *Applier) Run(ctx context.Context) {
 	}
 }
 
-// ApplyUpTo delivers entries until the node has applied `index`, which is committed. It fails only when the context is done.
+// ApplyUpTo delivers entries until the node has applied `index`, which is committed. It fails only when the context is
+// done.
 func (a *Applier) ApplyUpTo(ctx context.Context, index uint64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()

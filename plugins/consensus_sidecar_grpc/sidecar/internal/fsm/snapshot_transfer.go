@@ -50,8 +50,8 @@ type Snapshots struct {
 	Sent, Installed atomic.Uint64
 }
 
-// NewSnapshots: `allowTrimAll` permits removing the whole log; `hasEntry` reports whether the log has an entry, or had it
-// before trimming.
+// NewSnapshots: `allowTrimAll` permits removing the whole log; `hasEntry` reports whether the log has an entry, or had
+// it before trimming.
 func NewSnapshots(ctx context.Context, machine pb.StateMachineClient, applier *Applier, stateFile *state.File,
 	faults report.Faults, allowTrimAll func(), hasEntry func(index, term uint64) bool,
 ) *Snapshots {

@@ -17,11 +17,12 @@ type pendingBatch struct {
 	proposals []*Proposal
 }
 
-// SetLeaderCheck sets the function that reports whether this member leads others, so that it cannot commit anything alone.
+// SetLeaderCheck sets the function that reports whether this member leads others, so that it cannot commit anything
+// alone.
 func (s *Store) SetLeaderCheck(leads func() bool) { s.leadsOthers.Store(&leads) }
 
-// mayDeferSync reports whether StoreLogs may return before the sync. Membership changes are synced at once, as they decide
-// whether other members are needed to commit.
+// mayDeferSync reports whether StoreLogs may return before the sync. Membership changes are synced at once, as they
+// decide whether other members are needed to commit.
 func (s *Store) mayDeferSync(logs []*raft.Log) bool {
 	leads := s.leadsOthers.Load()
 	if leads == nil || !(*leads)() {

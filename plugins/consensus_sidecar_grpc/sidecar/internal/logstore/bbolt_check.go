@@ -24,8 +24,8 @@ func hasBothHeaders(data []byte) bool {
 	return true
 }
 
-// pageChecker checks that all offsets and lengths in a bbolt file stay in bounds. bbolt turns them into pointers unchecked, and
-// Go's garbage collector crashes the process if it finds an invalid pointer.
+// pageChecker checks that all offsets and lengths in a bbolt file stay in bounds. bbolt turns them into pointers
+// unchecked, and Go's garbage collector crashes the process if it finds an invalid pointer.
 type pageChecker struct {
 	file    []byte
 	size    uint64

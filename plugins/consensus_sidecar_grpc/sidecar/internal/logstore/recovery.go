@@ -94,7 +94,8 @@ func (s *segments) checkUnlisted(nextID uint64) error {
 	return err
 }
 
-// scannedSegment is a segment without corruption. The bytes from end to used are left from a write that was never synced.
+// scannedSegment is a segment without corruption. The bytes from end to used are left from a write that was never
+// synced.
 type scannedSegment struct {
 	batches
 	used, size int64
@@ -164,8 +165,8 @@ func (s *segments) path(info types.SegmentInfo) string {
 	return filepath.Join(s.directory, segment.FileName(info))
 }
 
-// allocationRecorder records that a new segment durably has its full size. Until then, a crash or a full disk may leave the
-// file short or missing; afterwards that is corruption.
+// allocationRecorder records that a new segment durably has its full size. Until then, a crash or a full disk may leave
+// the file short or missing; afterwards that is corruption.
 type allocationRecorder struct {
 	types.VFS
 	meta *metadata

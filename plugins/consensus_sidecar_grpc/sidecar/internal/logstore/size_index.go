@@ -2,7 +2,8 @@ package logstore
 
 import "sort"
 
-// sizeIndex counts the bytes after an index, with a precision of sampleEntries entries or sampleBytes, whichever is less.
+// sizeIndex counts the bytes after an index, with a precision of sampleEntries entries or sampleBytes, whichever is
+// less.
 type sizeIndex struct {
 	first, last uint64 // both 0: empty
 	total       uint64 // bytes of all entries up to last, including removed ones

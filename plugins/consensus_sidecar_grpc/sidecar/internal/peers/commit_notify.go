@@ -124,8 +124,8 @@ func (t *Transport) Synced() map[Address]uint64 {
 	return found
 }
 
-// SetCommitIndex tells members that have all entries about a new commit index at once, as their clients wait for it. Raft
-// would send it with the next entries, or after commit_timeout_ms.
+// SetCommitIndex tells members that have all entries about a new commit index at once, as their clients wait for it.
+// Raft would send it with the next entries, or after commit_timeout_ms.
 func (t *Transport) SetCommitIndex(index uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -135,9 +135,9 @@ func (t *Transport) SetCommitIndex(index uint64) {
 	}
 }
 
-// notifyCommit sends a member the commit index, unless it knows it or a message is on its way; in that case it checks again
-// afterwards. The check for leadership comes last: otherwise the commit index could be the next leader's, for other
-// entries than those sent before.
+// notifyCommit sends a member the commit index, unless it knows it or a message is on its way; in that case it checks
+// again afterwards. The check for leadership comes last: otherwise the commit index could be the next leader's, for
+// other entries than those sent before.
 func (t *Transport) notifyCommit(id raft.ServerID, member *progress) {
 	if member.pipeline != nil {
 		notify(member.pipeline.committed)

@@ -28,8 +28,8 @@ func (m *Mux) listedAddress(stored Address) string {
 	return cmp.Or(m.config.Members[stored.NodeID], stored.HostPort)
 }
 
-// dialAddresses returns the addresses at which to dial a node: its listed address, then the one where it was last reached.
-// An overridden address is never among them: if this node is a clone, the original runs there.
+// dialAddresses returns the addresses at which to dial a node: its listed address, then the one where it was last
+// reached. An overridden address is never among them: if this node is a clone, the original runs there.
 func (m *Mux) dialAddresses(named Address) []string {
 	stored := named
 	if m.handshaker.rollback != nil {

@@ -71,8 +71,8 @@ func (c *Clients) connection(address Address) (*grpc.ClientConn, error) {
 	return made, err
 }
 
-// CloseExcept closes all connections except these, and established ones to the same nodes at other addresses. A leader is
-// dialled at the address that it names, which need not be the stored one, and still responds after it was replaced.
+// CloseExcept closes all connections except these, and established ones to the same nodes at other addresses. A leader
+// is dialled at the address that it names, which need not be the stored one, and still responds after it was replaced.
 func (c *Clients) CloseExcept(wanted map[Address]bool) {
 	nodes := slices.Collect(maps.Keys(wanted))
 	c.mu.Lock()

@@ -271,7 +271,7 @@ func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, proved bool) strin
 	case !proved:
 		return secretsDiffer + ": use the same secret_file on every node"
 	case greeting.GetProtocol() != config.Protocol:
-		return fmt.Sprintf("peer protocol mismatch: expected %d, got %d: run one release on every node",
+		return fmt.Sprintf("expected peer protocol %d, got %d: run one release on every node",
 			config.Protocol, greeting.GetProtocol())
 	case greeting.GetClusterName() != h.config.ClusterName:
 		return fmt.Sprintf("cluster mismatch: this is cluster %q", h.config.ClusterName)

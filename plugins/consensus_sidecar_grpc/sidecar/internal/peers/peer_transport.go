@@ -180,9 +180,9 @@ func (t *Transport) Confirm(id raft.ServerID, target raft.ServerAddress, term ui
 	return t.NetworkTransport.AppendEntries(id, target, request, &response) == nil && response.Success && response.Term <= term
 }
 
-// handleHeartbeat passes a heartbeat to Raft's thread, like all other messages. That thread blocks while a snapshot arrives
-// or the disk is busy. Then the transport itself tells the leader that this member is alive, and Raft does not see
-// the heartbeat.
+// handleHeartbeat passes a heartbeat to Raft's thread, like all other messages. That thread blocks while a snapshot
+// arrives or the disk is busy. Then the transport itself tells the leader that this member is alive, and Raft does not
+// see the heartbeat.
 func (t *Transport) handleHeartbeat(message raft.RPC) {
 	request := message.Command.(*raft.AppendEntriesRequest)
 	if raftState := t.raftState.Load(); raftState != nil && string(request.Leader) == confirmTag {
@@ -387,8 +387,8 @@ func (t *Transport) Abstain(duration time.Duration) {
 // Abstains reports whether Abstain is in force.
 func (t *Transport) Abstains() bool { return t.abstentions.Load() > 0 }
 
-// shouldReplicate reports whether to wait for a member or send it further messages. A member that was removed gets its last
-// entries only once.
+// shouldReplicate reports whether to wait for a member or send it further messages. A member that was removed gets its
+// last entries only once.
 func (t *Transport) shouldReplicate(id raft.ServerID, term uint64) bool {
 	return t.leads(term) && t.raftState.Load().IsMember(id)
 }

@@ -19,8 +19,8 @@ const (
 	pipedBytesMax = 2 * slowestBytesPerSecond
 	// pipelineCooldown is the time between two pipelines to a member, as each closes its connection when it ends.
 	pipelineCooldown = time.Second
-	// observerBatchDelay is the longest that entries gather for a member without a vote. No commit waits for it, and fewer
-	// messages cost the leader less.
+	// observerBatchDelay is the longest that entries gather for a member without a vote. No commit waits for it, and
+	// fewer messages cost the leader less.
 	observerBatchDelay = 20 * time.Millisecond
 )
 

@@ -129,7 +129,7 @@ func refuseClients(state tls.ConnectionState) error {
 	if len(uses) == 0 || slices.Contains(uses, x509.ExtKeyUsageServerAuth) || slices.Contains(uses, x509.ExtKeyUsageAny) {
 		return nil
 	}
-	return errors.New("the peer's certificate is not a member certificate: it must allow both serverAuth and clientAuth")
+	return errors.New("the peer's certificate is not a member's: it must allow both serverAuth and clientAuth")
 }
 
 // firstToExpire returns the certificate whose expiry breaks the chain from this member to its CA. Of several chains,

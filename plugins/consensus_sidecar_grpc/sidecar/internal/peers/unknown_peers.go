@@ -37,8 +37,8 @@ func (m *Mux) checkUnknownPeer(peer Address, process string) error {
 	return nil
 }
 
-// checkCandidate reports whether all of an unknown peer's requests come from the process that was called back. If not, it
-// closes the connections, so that the next request is checked again.
+// checkCandidate reports whether all of an unknown peer's requests come from the process that was called back. If not,
+// it closes the connections, so that the next request is checked again.
 func (m *Mux) checkCandidate(nodeID string) bool {
 	known := m.unknownPeer(nodeID)
 	known.NodeID = nodeID
