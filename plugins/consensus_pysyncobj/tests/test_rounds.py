@@ -23,30 +23,30 @@ def leader_of(others: int) -> Any:
     return SimpleNamespace(voters=voters, round=100 * ROUNDS_PER_SECOND, term=1)
 
 
-def test_a_majority_agrees_with_this_node() -> None:
+def test_round_is_confirmed_by_a_majority_including_the_leader() -> None:
     """One other member of two is enough, and two of four. A single member agrees to each round at once."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, agreed in ((0, True), (2, True), (4, False)):
         raft = leader_of(others)
         for voter in raft.voters[:1]:
-            voter.answered = raft.round
+            voter.acked_round = raft.round
         rounds = Rounds(raft, clock, PySyncObjSettings())
-        assert (rounds.agreed() == raft.round) == agreed
+        assert (rounds.quorum_round() == raft.round) == agreed
 
 
 @on_rig
-async def test_answers_to_what_was_never_sent_count_nothing(rig: Rig) -> None:
+async def test_acknowledgements_of_unsent_or_older_rounds_are_ignored(rig: Rig) -> None:
     """An older answer does not replace a newer one either."""
     term = await rig.lead()
     newest = rig.engine.raft.round
     await rig.hear("node2", Ack(term, newest + ROUNDS_PER_SECOND, False, 0), wait_s=0)
-    assert rig.engine.rounds.agreed() == 0
+    assert rig.engine.rounds.quorum_round() == 0
     await rig.hear("node2", Ack(term, newest, False, 0), Ack(term, newest - 1, False, 0), wait_s=0)
-    assert rig.engine.rounds.agreed() == newest
+    assert rig.engine.rounds.quorum_round() == newest
 
 
 @on_rig
-async def test_rounds_of_one_moment_differ(rig: Rig) -> None:
+async def test_simultaneous_rounds_get_distinct_numbers(rig: Rig) -> None:
     """Each read waits for an answer to its own round, however quickly they follow each other."""
     await rig.lead()
     before = rig.engine.raft.round
@@ -55,7 +55,7 @@ async def test_rounds_of_one_moment_differ(rig: Rig) -> None:
     assert rig.engine.raft.round >= before + 2
 
 
-def test_a_lease_counts_from_the_sending() -> None:
+def test_lease_starts_when_its_round_is_sent() -> None:
     """It counts from the start of an answered round, however late the answer came. Giving it up holds for that
     term."""
     now = [100.0 + LEASE_S - 0.01]
@@ -63,11 +63,11 @@ def test_a_lease_counts_from_the_sending() -> None:
     raft = leader_of(2)
     rounds = Rounds(raft, clock, PySyncObjSettings())
     assert not rounds.has_lease()
-    raft.voters[1].answered = raft.round
+    raft.voters[1].acked_round = raft.round
     assert rounds.has_lease()
     now[0] += 0.02
     assert not rounds.has_lease()
-    raft.round = raft.voters[1].answered = int(now[0] * ROUNDS_PER_SECOND)
+    raft.round = raft.voters[1].acked_round = int(now[0] * ROUNDS_PER_SECOND)
     assert rounds.has_lease()
     rounds.give_up_lease()
     assert not rounds.has_lease()
@@ -79,13 +79,13 @@ def test_more_clock_drift_shortens_the_lease() -> None:
     """Of the 300 ms before an election, `clock_drift_percent` is given up."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.2)
     raft = leader_of(2)
-    raft.voters[0].answered = raft.round
+    raft.voters[0].acked_round = raft.round
     assert Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=33)).has_lease()
     assert not Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=34)).has_lease()
 
 
 @on_rig
-async def test_question_of_a_voter_confirms_the_leader(rig: Rig) -> None:
+async def test_read_request_of_a_voter_confirms_the_leader(rig: Rig) -> None:
     """It needs no round if it names the leader's term. Release 0.1.6 names none."""
     term = await rig.lead()
     last = rig.engine.log.last_index
@@ -97,7 +97,7 @@ async def test_question_of_a_voter_confirms_the_leader(rig: Rig) -> None:
     assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
 
 
-def test_one_voter_makes_a_majority_of_three_at_most() -> None:
+def test_leader_and_one_voter_are_a_majority_of_at_most_three() -> None:
     """An observer never does."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):

@@ -21,7 +21,7 @@ def place(tmp_path: Path) -> OneNode:
     return OneNode(tmp_path)
 
 
-def test_what_comes_again_is_skipped(place: OneNode) -> None:
+def test_repeated_entries_are_skipped(place: OneNode) -> None:
     """The sidecar sends each run again, from entry 1 on."""
     place.plan(apply="replay")
 
@@ -37,7 +37,7 @@ def test_what_comes_again_is_skipped(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_gap_is_refused(place: OneNode) -> None:
+def test_entries_after_a_gap_are_refused(place: OneNode) -> None:
     """The node applies none of these entries, and reports its position. It also refuses entries from an earlier
     session."""
     place.plan(apply="gap")
@@ -48,13 +48,13 @@ def test_a_gap_is_refused(place: OneNode) -> None:
             await place.says("refused", 2)  # the sidecar's log lines arrive asynchronously
             codes = {(line["code"], line["details"].partition(":")[0]) for line in place.said("refused")}
             assert ("FAILED_PRECONDITION", "entries from 2 on leave a gap") in codes
-            assert ("UNAUTHENTICATED", "this node belongs to another session") in codes
+            assert ("UNAUTHENTICATED", "wrong session id") in codes
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
 
 
-def test_another_history_is_refused(place: OneNode) -> None:
+def test_entry_with_a_conflicting_term_is_refused(place: OneNode) -> None:
     """The entry at the node's position has another term than the one applied there."""
     place.plan(apply="history")
 
@@ -62,13 +62,13 @@ def test_another_history_is_refused(place: OneNode) -> None:
         async with place.running():
             for _ in range(2):  # the first attempt may be in the first run, when there is no position yet
                 await place.write()
-            assert (await place.says("refused"))["details"].endswith("the histories differ")
+            assert (await place.says("refused"))["details"].endswith("they have diverged")
             assert not place.said("got away with it")
 
     asyncio.run(scenario())
 
 
-def test_a_membership_is_the_engines_state(place: OneNode) -> None:
+def test_membership_is_stored_as_engine_state(place: OneNode) -> None:
     """Storage keeps it with the entry that brought it."""
 
     async def scenario() -> None:
@@ -81,7 +81,7 @@ def test_a_membership_is_the_engines_state(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_node_that_cannot_go_on_acknowledges_nothing(place: OneNode) -> None:
+def test_failed_node_acknowledges_no_entries(place: OneNode) -> None:
     """The sidecar gets an error and keeps trying."""
 
     async def scenario() -> None:
@@ -99,7 +99,7 @@ def test_a_node_that_cannot_go_on_acknowledges_nothing(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_bug_stops_the_node(place: OneNode) -> None:
+def test_exception_in_a_handler_stops_the_node(place: OneNode) -> None:
     """gRPC would swallow an exception raised in a call."""
 
     async def scenario() -> None:
@@ -149,7 +149,7 @@ class TestStreams:
             assert line["label"] == place.machine.applied.index
         return path
 
-    def test_one_goes_out_and_comes_in(self, tmp_path: Path) -> None:
+    def test_snapshot_round_trip_preserves_the_data(self, tmp_path: Path) -> None:
         """The stream has the announced length, and the other node then has the same data, durably."""
         source, target = OneNode(tmp_path / "source"), OneNode(tmp_path / "target")
 
@@ -166,7 +166,7 @@ class TestStreams:
 
     @pytest.mark.parametrize(("how", "said"), [("cut", "cut"), ("short", "not restored")])
     @pytest.mark.long
-    def test_one_that_breaks_off_changes_nothing(self, tmp_path: Path, how: str, said: str) -> None:
+    def test_interrupted_snapshot_leaves_the_store_unchanged(self, tmp_path: Path, how: str, said: str) -> None:
         """The sidecar may disconnect, or end the stream too early."""
         source, target = OneNode(tmp_path / "source"), OneNode(tmp_path / "target")
 
@@ -177,7 +177,7 @@ class TestStreams:
                 line = await target.says(said)
                 if how == "short":
                     assert line["code"] == "FAILED_PRECONDITION"
-                    assert "broke off" in line["details"]
+                    assert "was interrupted" in line["details"]
                 assert (target.machine.applied.index, target.applied()) == (0, [])
                 assert target.engine.status().figures["streams_installed"] == 0
 
@@ -195,7 +195,7 @@ class TestChanges:
             ({"outcome": 3, "reason": "the leader did not answer"}, OutcomeUnknown, "outcome_unknown"),
         ],
     )
-    def test_each_outcome_is_named(
+    def test_each_change_outcome_maps_to_its_error(
         self, place: OneNode, answer: dict[str, Any], error: type[Exception], code: str
     ) -> None:
         async def scenario() -> None:
@@ -210,18 +210,18 @@ class TestChanges:
         asyncio.run(scenario())
 
     @pytest.mark.long
-    def test_a_sidecar_that_dies_leaves_it_open(self, place: OneNode) -> None:
+    def test_sidecar_exit_makes_the_change_outcome_unknown(self, place: OneNode) -> None:
         """The outcome is unknown; the list of members shows it."""
 
         async def scenario() -> None:
             async with place.running():
-                pid = place.said("the sidecar runs")[-1]["pid"]
+                pid = place.said("started the sidecar")[-1]["pid"]
                 os.kill(pid, signal.SIGSTOP)
                 changing = asyncio.ensure_future(place.engine.remove_member("node2", 60.0))
                 await asyncio.wait((changing,), timeout=0.05)
                 os.kill(pid, signal.SIGKILL)
                 with pytest.raises(OutcomeUnknown, match="list the members"):
                     await changing
-                await place.says("the sidecar runs", count=2)
+                await place.says("started the sidecar", count=2)
 
         asyncio.run(scenario())

@@ -33,10 +33,10 @@ async def wire_to(other: asyncio.Protocol, answer: Answer | None = None) -> Asyn
 
 async def ask(wire: FrameSocket, number: int, timeout_s: float = 60.0) -> pb.ReadIndexResponse:
     request = pb.ReadIndexRequest(timeout_ms=number)
-    return pb.ReadIndexResponse.FromString(await wire.ask(pb.FRAME_READ_INDEX, request, timeout_s))
+    return pb.ReadIndexResponse.FromString(await wire.call(pb.FRAME_READ_INDEX, request, timeout_s))
 
 
-def test_each_gets_its_answer() -> None:
+def test_concurrent_requests_get_their_own_responses() -> None:
     """The number, order and size of the requests do not matter."""
     asked: list[int] = []
     all_asked = asyncio.Event()
@@ -57,7 +57,7 @@ def test_each_gets_its_answer() -> None:
     asyncio.run(scenario())
 
 
-def test_a_refusal_says_why() -> None:
+def test_refusal_carries_its_code_and_reason() -> None:
     """Its code shows that nothing was done."""
 
     async def answer(_kind: int, _message: bytes) -> Message:
@@ -72,7 +72,7 @@ def test_a_refusal_says_why() -> None:
     asyncio.run(scenario())
 
 
-def test_an_answer_that_comes_late_is_nobodys() -> None:
+def test_late_response_is_discarded() -> None:
     """The request fails at its deadline, and the next one gets its own answer."""
     late = asyncio.Event()
 
@@ -84,7 +84,7 @@ def test_an_answer_that_comes_late_is_nobodys() -> None:
 
     async def scenario() -> None:
         async with wire_to(FrameSocket(answer)) as wire:
-            with pytest.raises(CallFailed, match="does not answer") as failed:
+            with pytest.raises(CallFailed, match="timed out") as failed:
                 await ask(wire, 1, 0.01)
             assert not failed.value.refused
             late.set()
@@ -100,7 +100,7 @@ def test_each_request_has_its_own_deadline() -> None:
         async with wire_to(asyncio.Protocol()) as wire:
             patient, *hasty = (asyncio.ensure_future(ask(wire, 1, timeout_s)) for timeout_s in (3_600, 0.02, 0.01))
             for request in hasty:
-                with pytest.raises(CallFailed, match="does not answer"):
+                with pytest.raises(CallFailed, match="timed out"):
                     await asyncio.wait_for(request, 60.0)
             assert not patient.done()
             patient.cancel()
@@ -134,14 +134,14 @@ class Stranger(asyncio.Protocol):
     [b"", (4).to_bytes(4, "big") + bytes(5), (MESSAGE_BYTES_MAX + 6).to_bytes(4, "big") + bytes(5)],
     ids=["hangs up", "too short", "too long"],
 )
-def test_a_broken_wire_ends_every_wait(data: bytes) -> None:
+def test_broken_socket_fails_pending_requests(data: bytes) -> None:
     """The other end may be gone or send an invalid frame; the outcome of the request is unknown."""
 
     async def scenario() -> None:
         stranger = Stranger(data)
         async with wire_to(stranger) as wire:
             for _ in range(2):  # once during a request, and once later
-                with pytest.raises(CallFailed, match="hung up") as failed:
+                with pytest.raises(CallFailed, match="closed the connection") as failed:
                     await ask(wire, 1)
                 assert failed.value.code is None
             await asyncio.wait_for(stranger.hung_up.wait(), 60.0)

@@ -41,7 +41,7 @@ def place(tmp_path: Path) -> OneNode:
 
 
 def pid_of(place: OneNode) -> int:
-    return int(place.said("the sidecar runs")[-1]["pid"])
+    return int(place.said("started the sidecar")[-1]["pid"])
 
 
 def is_there(pid: int) -> bool:
@@ -51,16 +51,16 @@ def is_there(pid: int) -> bool:
         return False
 
 
-def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
+def test_killed_sidecar_is_restarted(place: OneNode) -> None:
     """Until then requests fail with the reason; afterwards everything continues, and nothing is lost."""
 
     async def scenario() -> None:
         async with place.running():
             before = await place.write()
             os.kill(pid_of(place), signal.SIGKILL)
-            line = await place.says("the sidecar ended")
+            line = await place.says("the sidecar exited")
             assert line["status"] == -signal.SIGKILL
-            with pytest.raises(NotApplied, match="killed by signal 9; another one is started"):
+            with pytest.raises(NotApplied, match="killed by signal 9; restarting it"):
                 await place.engine.submit(place.entry(), 5.0)
             with pytest.raises(Unavailable, match="killed by signal 9"):
                 await place.engine.read_index("linearizable", 5.0)
@@ -75,26 +75,26 @@ def test_one_that_was_killed_is_replaced(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_suspended_sidecar_is_detected(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node lets it run; it leads again once it reports that."""
     monkeypatch.setattr(sidecar_consensus, "STATUS_INTERVAL_S", 0.5)
 
     async def scenario() -> None:
         async with place.running():
             os.kill(pid_of(place), signal.SIGSTOP)
-            silent = f"the sidecar, process {pid_of(place)}, is silent"
+            silent = f"the sidecar, process {pid_of(place)}, is not responding"
             await place.until(lambda: place.engine.status().reason == silent, "it is noticed")
             status = place.engine.status()
             assert (status.role, status.leader) == ("starting", None)
             assert place.machine.roles[-1][0] == "starting"
-            assert place.said("the sidecar is silent")
+            assert place.said("the sidecar is not responding")
             sent = place.engine.proposals.sent
             with pytest.raises(NotApplied, match="is silent; retry"):  # it would append the entry when it resumes
                 await place.engine.submit(place.entry(), 60.0)
             assert place.engine.proposals.sent == sent
-            before = len(place.said("the sidecar is heard again"))  # a slow machine can cause silence as well
+            before = len(place.said("the sidecar is responding again"))  # a slow machine can cause silence as well
             os.kill(pid_of(place), signal.SIGCONT)
-            await place.says("the sidecar is heard again", before + 1)
+            await place.says("the sidecar is responding again", before + 1)
             await place.until(lambda: place.engine.status().role == "leader", "it leads again")
             assert place.engine.status().reason == ""
             await place.write()
@@ -104,7 +104,7 @@ def test_one_that_stands_still_is_noticed(place: OneNode, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> None:
+def test_node_is_not_ready_while_its_sidecar_is_suspended(tmp_path: Path) -> None:
     """This uses the real sidecar with its default timeouts; the reason names the sidecar."""
     config = Config(
         node=NodeSettings(data_dir=str(tmp_path), bootstrap=True, raft_bind=f"127.0.0.1:{free_ports(1)[0]}"),
@@ -120,11 +120,11 @@ def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> N
             await runtime.start()
             try:
                 await until(lambda: runtime.ready, lambda: "it is ready")
-                pid = next(line["pid"] for line in lines if line["event"] == "the sidecar runs")
+                pid = next(line["pid"] for line in lines if line["event"] == "started the sidecar")
                 os.kill(pid, signal.SIGSTOP)
                 await until(lambda: not runtime.ready, lambda: "it is not ready")
                 assert runtime.parts.status.reasons() == [
-                    f"no leader is known (this node is starting): the sidecar, process {pid}, is silent"
+                    f"no leader is known (this node is starting): the sidecar, process {pid}, is not responding"
                 ]
                 os.kill(pid, signal.SIGCONT)
                 await until(lambda: runtime.ready, lambda: "it is ready again")
@@ -135,7 +135,7 @@ def test_a_node_is_not_ready_while_its_sidecar_stands_still(tmp_path: Path) -> N
 
 
 @pytest.mark.long
-def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
+def test_refusal_to_lead_survives_sidecar_restarts(place: OneNode) -> None:
     """The running sidecar learns it at once, and later ones before they take part."""
 
     async def scenario() -> None:
@@ -155,7 +155,7 @@ def test_none_of_them_leads_once_that_was_refused(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sidecar_that_ignores_refuse_to_lead_is_killed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise it would continue to lead with faulty data."""
     monkeypatch.setattr(supervisor, "REFUSE_TIMEOUT_S", 0.1)
     place.plan(refuse="stall")
@@ -163,7 +163,7 @@ def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatc
     async def scenario() -> None:
         async with place.running():
             place.engine.refuse_to_lead("its data differs")
-            await place.says("the sidecar does not answer, so it is ended")
+            await place.says("killing the sidecar: it does not respond")
             place.plan()
             line = await place.says("told not to lead")
             assert line["started"] is False
@@ -172,7 +172,7 @@ def test_one_that_cannot_be_told_not_to_lead_is_ended(place: OneNode, monkeypatc
 
 
 @pytest.mark.long
-def test_it_waits_longer_each_time(place: OneNode) -> None:
+def test_restart_backoff_grows(place: OneNode) -> None:
     """The node keeps restarting a sidecar that cannot run, but with growing pauses."""
     slept: list[float] = []
 
@@ -187,11 +187,11 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
         async with place.running():
             place.plan(exits=[None, *[[74, "the disk is full"]] * 4])
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
+            await place.says("started the sidecar", count=2)
 
     asyncio.run(scenario())
     assert [seconds for seconds in slept if seconds > BACKOFF_MIN_S] == [0.2, 0.4, 0.8, 1.6]
-    assert [line["reason"] for line in place.said("the sidecar ended")][1:] == ["the disk is full"] * 4
+    assert [line["reason"] for line in place.said("the sidecar exited")][1:] == ["the disk is full"] * 4
 
 
 @pytest.mark.parametrize(
@@ -200,11 +200,13 @@ def test_it_waits_longer_each_time(place: OneNode) -> None:
         (64, ConfigError, "refused its configuration: bind is no address"),
         (65, IdentityMismatch, "^bind is no address"),
         (69, ConfigError, "cannot listen: bind is no address; .* node.raft_bind for bind"),
-        (74, Unavailable, "ended with status 74: bind is no address"),
+        (74, Unavailable, "exited with status 74: bind is no address"),
     ],
 )
 @pytest.mark.long
-def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type[Exception], said: str) -> None:
+def test_failed_start_reports_the_sidecars_reason(
+    place: OneNode, status: int, error: type[Exception], said: str
+) -> None:
     """The error has the sidecar's own words, and no process is left."""
     place.plan(exits=[[status, "bind is no address"]] * 4)
 
@@ -218,7 +220,7 @@ def test_one_that_cannot_start_says_why(place: OneNode, status: int, error: type
 
 
 @pytest.mark.long
-def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> None:
+def test_transient_failure_of_the_first_start_is_retried(place: OneNode) -> None:
     """The sidecar of a killed node may still hold the directory."""
     place.plan(exits=[[74, "the log is locked"]] * 3)
 
@@ -230,7 +232,7 @@ def test_a_first_one_that_fails_for_a_moment_is_tried_again(place: OneNode) -> N
 
 
 @pytest.mark.long
-def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNode) -> None:
+def test_sidecar_that_dies_during_the_bootstrap_check_is_restarted(place: OneNode) -> None:
     """The wait can take hours at the first start of a cluster; the next sidecar asks again."""
     place.plan(ask="stall")
 
@@ -241,35 +243,37 @@ def test_one_that_dies_while_the_others_are_waited_for_is_replaced(place: OneNod
         place.plan()
         os.kill(pid_of(place), signal.SIGKILL)
         assert await asyncio.wait_for(asking, SOON_S)
-        assert (await place.says("the sidecar ended"))["status"] == -signal.SIGKILL
+        assert (await place.says("the sidecar exited"))["status"] == -signal.SIGKILL
         await place.stop()
 
     asyncio.run(scenario())
 
 
 @pytest.mark.long
-def test_a_later_one_waits_for_its_port(place: OneNode) -> None:
+def test_restart_is_retried_while_the_port_is_in_use(place: OneNode) -> None:
     """The sidecar before it may still be exiting."""
 
     async def scenario() -> None:
         async with place.running():
             place.plan(exits=[None, *[[69, "bind: address already in use"]] * 2])
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
+            await place.says("started the sidecar", count=2)
             await place.until(lambda: place.engine.status().role == "leader", "it leads again")
             assert place.machine.faults == []
 
     asyncio.run(scenario())
 
 
-def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_raises_directory_full(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """The core then serves what it has, and restarts once there is room."""
     place.plan(exits=[[74, "no space left on device"]])
     monkeypatch.setattr(supervisor, "free_bytes", lambda _directory: (16 << 20) - 1)
 
     async def scenario() -> None:
         place.make()
-        with pytest.raises(DirectoryFull, match=r"no room left for the sidecar's log in .*: no space left on device"):
+        with pytest.raises(
+            DirectoryFull, match=r"no disk space left for the sidecar's Raft log in .*: no space left on device"
+        ):
             await place.engine.bootstrap(place.nodes.members, Position(0, 0))
         await place.stop()
 
@@ -277,7 +281,7 @@ def test_a_full_disk_is_called_that(place: OneNode, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.long
-def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
+def test_state_mismatch_after_startup_stops_the_node(place: OneNode) -> None:
     """Another sidecar would fail in the same way."""
 
     async def scenario() -> None:
@@ -287,13 +291,13 @@ def test_a_misfit_later_on_stops_the_node(place: OneNode) -> None:
             os.kill(pid_of(place), signal.SIGKILL)
             await place.until(lambda: place.machine.faults, "the node stops")
             assert place.machine.faults == [
-                "the sidecar ended with status 65: the end of the log is lost; replace the node"
+                "the sidecar exited with status 65: the end of the log is lost; replace the node"
             ]
 
     asyncio.run(scenario())
 
 
-def test_another_protocol_is_refused(place: OneNode) -> None:
+def test_protocol_mismatch_is_refused(place: OneNode) -> None:
     """The error names both versions and the remedy."""
     place.plan(protocol=2)
 
@@ -307,7 +311,7 @@ def test_another_protocol_is_refused(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_one_that_does_not_stop_is_killed(place: OneNode) -> None:
+def test_sidecar_that_does_not_stop_is_killed(place: OneNode) -> None:
     """This happens within the deadline of the stop."""
 
     async def scenario() -> None:
@@ -316,12 +320,12 @@ def test_one_that_does_not_stop_is_killed(place: OneNode) -> None:
             place.plan(stop="hang")
             os.kill(pid_of(place), signal.SIGSTOP)
         assert not is_there(pid_of(place))
-        assert place.said("did not end in time")
+        assert place.said("did not exit in time")
 
     asyncio.run(scenario())
 
 
-def test_its_log_is_the_nodes(place: OneNode) -> None:
+def test_sidecar_log_is_forwarded_to_the_node_log(place: OneNode) -> None:
     """The node's log has each line with its level, message and fields, marked as the sidecar's."""
 
     async def scenario() -> None:
@@ -346,15 +350,15 @@ def failing_starts(monkeypatch: pytest.MonkeyPatch, *errors: int | None) -> None
 
 
 @pytest.mark.long
-def test_what_a_process_lacks_may_come_back(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transient_spawn_errors_are_retried(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """This applies to the first start and to later ones."""
     failing_starts(monkeypatch, errno.EAGAIN, None, errno.ENOMEM, errno.EMFILE)
 
     async def scenario() -> None:
         async with place.running():
             os.kill(pid_of(place), signal.SIGKILL)
-            await place.says("the sidecar runs", count=2)
-            assert [line["reason"] for line in place.said("there is no sidecar")] == [
+            await place.says("started the sidecar", count=2)
+            assert [line["reason"] for line in place.said("failed to restart the sidecar")] == [
                 f"the sidecar could not be started: [Errno {number}] {os.strerror(number)}"
                 for number in (errno.ENOMEM, errno.EMFILE)
             ]
@@ -365,7 +369,7 @@ def test_what_a_process_lacks_may_come_back(place: OneNode, monkeypatch: pytest.
     asyncio.run(scenario())
 
 
-def test_a_node_that_gets_no_process_says_so(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_persistent_spawn_error_is_reported(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """It reports that after some attempts."""
     failing_starts(monkeypatch, *[errno.EAGAIN] * 4)
 
@@ -380,9 +384,7 @@ def test_a_node_that_gets_no_process_says_so(place: OneNode, monkeypatch: pytest
 
 @pytest.mark.parametrize("number", [errno.ENOENT, errno.EACCES, errno.ENOEXEC])
 @pytest.mark.long
-def test_a_program_that_cannot_run_here_stops_the_node(
-    place: OneNode, monkeypatch: pytest.MonkeyPatch, number: int
-) -> None:
+def test_unrunnable_binary_stops_the_node(place: OneNode, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     """The error names the command that builds the program."""
     failing_starts(monkeypatch, None, number)
 
@@ -397,7 +399,7 @@ def test_a_program_that_cannot_run_here_stops_the_node(
 
 
 @pytest.mark.long
-def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -> None:
+def test_binary_replaced_by_an_upgrade_is_not_started(place: OneNode) -> None:
     """It would run beside a node of the old release, so the node stops."""
 
     def upgrade() -> None:
@@ -409,12 +411,12 @@ def test_a_program_that_an_upgrade_has_replaced_is_not_started(place: OneNode) -
             os.kill(pid_of(place), signal.SIGKILL)
             await place.until(lambda: place.machine.faults, "the node stops")
             assert "was replaced while the node ran" in place.machine.faults[0]
-            assert len(place.said("the sidecar runs")) == 1
+            assert len(place.said("started the sidecar")) == 1
 
     asyncio.run(scenario())
 
 
-def test_a_program_of_another_release_names_what_builds_it(place: OneNode) -> None:
+def test_binary_of_another_release_reports_the_build_command(place: OneNode) -> None:
     """The program does not know one of this node's settings."""
     place.plan(exits=[[64, 'the configuration: json: unknown field "new"']])
 
@@ -429,7 +431,7 @@ def test_a_program_of_another_release_names_what_builds_it(place: OneNode) -> No
     asyncio.run(scenario())
 
 
-def test_a_program_that_is_not_there(tmp_path: Path) -> None:
+def test_missing_binary_reports_the_build_command(tmp_path: Path) -> None:
     """The error names the command that builds it."""
     place = OneNode(tmp_path)
     place.program.unlink()
@@ -441,7 +443,7 @@ async def _make(place: OneNode) -> Any:
     return place.make()
 
 
-def test_sockets_are_the_owners_alone(place: OneNode) -> None:
+def test_sockets_are_accessible_only_to_their_owner(place: OneNode) -> None:
     """They are removed when the node stops."""
 
     def folder_of_sockets() -> Path:
@@ -465,7 +467,7 @@ from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 async def main():
     place = OneNode(Path(sys.argv[1]))
     await place.start()
-    print(place.said("the sidecar runs")[-1]["pid"], flush=True)
+    print(place.said("started the sidecar")[-1]["pid"], flush=True)
     await asyncio.sleep(3600)
 
 asyncio.run(main())
@@ -473,7 +475,7 @@ asyncio.run(main())
 
 
 @pytest.mark.long
-def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
+def test_sidecar_does_not_outlive_its_node(tmp_path: Path) -> None:
     """This holds however the node dies; here by kill -9."""
     node = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(NODE), str(tmp_path)], cwd=ROOT, stdout=subprocess.PIPE, text=True
@@ -487,7 +489,7 @@ def test_it_does_not_outlive_its_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_what_a_killed_node_left_is_used_again(tmp_path: Path) -> None:
+def test_socket_directory_of_a_killed_node_is_reused(tmp_path: Path) -> None:
     """The next start uses the same folder of sockets, so only one exists."""
     folders = set()
     for _ in range(2):

@@ -7,7 +7,7 @@ from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 
 
-def test_it_has_the_voters_that_the_sidecar_has_not_reported_yet(tmp_path):
+def test_member_list_includes_voters_not_yet_reported(tmp_path):
     """What the sidecar has reported is kept, and learners come last."""
     a, b, c = (pb.Member(node_id=name, address=f"{name}:1") for name in "abc")
 
@@ -16,7 +16,7 @@ def test_it_has_the_voters_that_the_sidecar_has_not_reported_yet(tmp_path):
 
             def listed(*reported):
                 term, membership = place.engine.status().term, pb.Membership(members=[a, b, c])
-                place.engine._known = pb.Status(term=term, leader="b", membership=membership, members=reported)
+                place.engine._status = pb.Status(term=term, leader="b", membership=membership, members=reported)
                 return [(each.node_id, each.role, each.reachable) for each in place.engine.member_statuses()]
 
             assert listed() == [("a", "follower", None), ("b", "leader", None), ("c", "follower", None)]

@@ -37,9 +37,9 @@ from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.reader import LmdbReader
 from raftkv_storage_lmdb.space import (
     HEADROOM_BYTES,
+    Budget,
     Pages,
     Reserve,
-    Room,
 )
 
 __all__ = ["LmdbReader", "LmdbStorage"]
@@ -133,7 +133,7 @@ class LmdbStorage(Storage):
 
         Then commit once more, because LMDB only reuses pages freed by earlier commits.
         """
-        with storage_errors("releasing the reserve"):
+        with storage_errors("releasing the reserved disk space"):
             self._reserve.release()
         with suppress(StorageFull):
             self._database.commit_empty()
@@ -142,7 +142,7 @@ class LmdbStorage(Storage):
         self._database.may_exceed_limit = True
 
     def restore_reserve(self) -> None:
-        with storage_errors("holding the reserve"):
+        with storage_errors("reserving disk space"):
             self._reserve.hold()
 
     def _growth_bytes(self, pages: Pages, for_others_bytes: int = 0) -> int:
@@ -151,11 +151,11 @@ class LmdbStorage(Storage):
         limit = self._database.limit_bytes
         return growth if limit is None else min(growth, max(0, limit - pages.end_bytes))
 
-    def _write_budget(self, pages: Pages) -> Room:
+    def _write_budget(self, pages: Pages) -> Budget:
         free = pages.free_bytes + self._growth_bytes(pages)
         keeps_reserve = self._reserve.held and not self._database.may_exceed_limit
         put_bytes = free - self._reserve.size_bytes if keeps_reserve else None
-        return pages.room(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
+        return pages.budget(put_bytes, self._growth_bytes(pages, HEADROOM_BYTES))
 
     # ---------------------------------------------------------------- lifecycle
 

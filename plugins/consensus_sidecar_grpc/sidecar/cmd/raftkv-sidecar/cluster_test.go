@@ -79,7 +79,7 @@ func (l *life) status() *pb.Status {
 
 // A leader that was suspended while another one took over serves no stale read. This includes a read that arrived
 // during the suspension, when responses to the leader's earlier messages are still in its sockets.
-func TestStoppedLeaderServesNoOldRead(t *testing.T) {
+func TestSuspendedLeaderServesNoStaleRead(t *testing.T) {
 	t.Parallel()
 	lives, _ := three(t, false)
 	for round := range 4 {
@@ -103,25 +103,25 @@ func TestStoppedLeaderServesNoOldRead(t *testing.T) {
 		unread := leader.node.Unread()
 		read := make(chan *pb.ReadIndexResponse, 1)
 		go func() {
-			answer, err := leader.node.ReadIndex(leader.ctx, &pb.ReadIndexRequest{TimeoutMs: 20_000})
+			response, err := leader.node.ReadIndex(leader.ctx, &pb.ReadIndexRequest{TimeoutMs: 20_000})
 			if err != nil {
-				answer = &pb.ReadIndexResponse{Reason: err.Error()}
+				response = &pb.ReadIndexResponse{Reason: err.Error()}
 			}
-			read <- answer
+			read <- response
 		}()
 		waitUntil(t, func() bool { return leader.node.Unread() > unread })
 		if err := leader.command.Process.Signal(syscall.SIGCONT); err != nil {
 			t.Fatal(err)
 		}
-		if answer := <-read; answer.GetIndex() < index {
-			t.Fatalf("round %d: %v, and %d had been committed", round, answer, index)
+		if response := <-read; response.GetIndex() < index {
+			t.Fatalf("round %d: %v, and %d had been committed", round, response, index)
 		}
 	}
 }
 
 // A leader that stops transfers leadership to the running follower, and votes for it, while the other follower is
 // suspended.
-func TestStopHandsOverToWhoLives(t *testing.T) {
+func TestStopTransfersLeadershipToTheRunningFollower(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	for still := range 2 { // the leader tries the followers in order
@@ -144,7 +144,7 @@ func TestStopHandsOverToWhoLives(t *testing.T) {
 
 // A leadership transfer to a suspended member that lacks entries fails, and writes continue meanwhile; HashiCorp Raft
 // alone would refuse them. A transfer without a target then picks the running follower.
-func TestTransferToOneThatStandsStill(t *testing.T) {
+func TestTransferToASuspendedMemberFailsWithoutBlockingWrites(t *testing.T) {
 	testnode.Long(t)
 	t.Parallel()
 	lives, _ := three(t, true)
@@ -158,28 +158,28 @@ func TestTransferToOneThatStandsStill(t *testing.T) {
 	transfer := &pb.ChangeRequest_Transfer{Transfer: still.line["node_id"].(string)}
 	changed := make(chan *pb.ChangeResponse, 1)
 	go func() {
-		answer, _ := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: transfer, TimeoutMs: 6_000})
-		changed <- answer
+		response, _ := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: transfer, TimeoutMs: 6_000})
+		changed <- response
 	}()
-	for answered := false; !answered; time.Sleep(100 * time.Millisecond) {
+	for responded := false; !responded; time.Sleep(100 * time.Millisecond) {
 		leader.submit("meanwhile")
 		select {
-		case answer := <-changed:
-			if answered = true; answer.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED ||
-				!strings.Contains(answer.GetReason(), " does not answer)") {
-				t.Fatal(answer, leader.said())
+		case response := <-changed:
+			if responded = true; response.GetOutcome() != pb.Outcome_OUTCOME_NOT_APPLIED ||
+				!strings.Contains(response.GetReason(), " does not answer)") {
+				t.Fatal(response, leader.said())
 			}
 		default:
 		}
 	}
-	answer, err := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: &pb.ChangeRequest_Transfer{}, TimeoutMs: 10_000})
-	if err != nil || answer.GetOutcome() != pb.Outcome_OUTCOME_DONE || leads(t, rest[:1]) != rest[0] {
-		t.Fatal(answer, err, leader.said())
+	response, err := leader.client.Change(leader.ctx, &pb.ChangeRequest{Change: &pb.ChangeRequest_Transfer{}, TimeoutMs: 10_000})
+	if err != nil || response.GetOutcome() != pb.Outcome_OUTCOME_DONE || leads(t, rest[:1]) != rest[0] {
+		t.Fatal(response, err, leader.said())
 	}
 }
 
 // Whichever sidecar is killed, or all at once: every node applies the same entries, each once.
-func TestKillsOfThree(t *testing.T) {
+func TestNodesApplyTheSameEntriesAfterSidecarsAreKilled(t *testing.T) {
 	t.Parallel()
 	lives, nodes := three(t, false)
 	for round := range 6 {

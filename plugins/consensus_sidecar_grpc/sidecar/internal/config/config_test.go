@@ -31,7 +31,7 @@ func read(t *testing.T, changes map[string]any) (*config.Config, error) {
 }
 
 // Omitted settings have the documented defaults.
-func TestDefaults(t *testing.T) {
+func TestOmittedSettingsGetDefaults(t *testing.T) {
 	c, err := read(t, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -42,7 +42,7 @@ func TestDefaults(t *testing.T) {
 }
 
 // Invalid values are refused, and the error names them.
-func TestRefusals(t *testing.T) {
+func TestInvalidValuesAreRefusedByName(t *testing.T) {
 	for name, c := range map[string]struct {
 		changes map[string]any
 		reason  string
@@ -56,7 +56,7 @@ func TestRefusals(t *testing.T) {
 		"too many entries":       {map[string]any{"max_append_entries": 2000}, "max_append_entries"},
 		"impatient":              {map[string]any{"node_timeout_ms": 3000}, "node_timeout_ms"},
 		"node elsewhere":         {map[string]any{"node_address": "10.0.0.1:50051"}, "node_address"},
-		"open to everybody":      {map[string]any{"bind": "0.0.0.0:8088"}, "anybody could join"},
+		"open to everybody":      {map[string]any{"bind": "0.0.0.0:8088"}, "any host could join"},
 		"short secret":           {map[string]any{"secret": "c2hvcnQ="}, "at least 16 bytes"},
 		"half of TLS":            {map[string]any{"tls": map[string]any{"certificate": "c"}}, "together"},
 		"no port":                {map[string]any{"advertise": "127.0.0.1"}, "advertise"},
@@ -78,7 +78,7 @@ func TestRefusals(t *testing.T) {
 }
 
 // An address beyond loopback is accepted with a secret, with TLS, or with insecure = true.
-func TestBeyondLoopback(t *testing.T) {
+func TestNonLoopbackBindNeedsSecretOrTLSOrInsecure(t *testing.T) {
 	for _, changes := range []map[string]any{
 		{"secret": "MDEyMzQ1Njc4OWFiY2RlZg=="}, {"insecure": true},
 		{"tls": map[string]any{"certificate": "c", "key": "k", "authority": "a"}},

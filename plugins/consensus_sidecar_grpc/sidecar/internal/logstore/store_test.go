@@ -81,7 +81,7 @@ func bounds(t *testing.T, s *logstore.Store) string {
 }
 
 // After a crash between writing the vote's term and its candidate, the last candidate has no vote in the new term.
-func TestHalfAVoteIsNone(t *testing.T) {
+func TestHalfWrittenVoteDoesNotCount(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	term, candidate := []byte("LastVoteTerm"), []byte("LastVoteCand") // Raft's keys, in the order in which it writes them
 	for _, err := range []error{s.SetUint64(term, 4), s.Set(candidate, []byte("n1")), s.SetUint64(term, 5)} {
@@ -95,10 +95,10 @@ func TestHalfAVoteIsNone(t *testing.T) {
 }
 
 // A proposal gets its entry's position once the entry is synced.
-func TestProposalIsToldItsPosition(t *testing.T) {
+func TestProposalGetsItsPositionAfterTheSync(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	logs := entries(1, 3, 4)
-	proposal := s.Expect(logs[1].Data, 4)
+	proposal := s.RegisterProposal(logs[1].Data, 4)
 	store(t, s, logs)
 	<-proposal.Done()
 	if position, err := proposal.Result(); err != nil || position != (logstore.Position{Index: 2, Term: 4}) {
@@ -114,7 +114,7 @@ func TestProposalIsToldItsPosition(t *testing.T) {
 func TestLateProposalBecomesANoop(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	logs := entries(1, 2, 5)
-	proposal := s.Expect(logs[1].Data, 4)
+	proposal := s.RegisterProposal(logs[1].Data, 4)
 	store(t, s, logs)
 	<-proposal.Done()
 	if _, err := proposal.Result(); !errors.Is(err, raft.ErrNotLeader) {
@@ -130,12 +130,12 @@ func TestLateProposalBecomesANoop(t *testing.T) {
 }
 
 // A failed write terminates the process: nothing is retried or acknowledged.
-func TestFailingDisk(t *testing.T) {
+func TestFailedWriteExitsTheProcess(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := open(t, t.TempDir(), faults, 0)
 	d.fail = errors.New("input/output error")
 	proposed := entries(1, 1, 1)
-	proposal := s.Expect(proposed[0].Data, 1)
+	proposal := s.RegisterProposal(proposed[0].Data, 1)
 	go func() { _ = s.StoreLogs(proposed) }()
 	<-faults.Seen()
 	found := faults.Found()[0]
@@ -150,7 +150,7 @@ func TestFailingDisk(t *testing.T) {
 }
 
 // A read after Close returns an error, which does not count as a failure of the disk.
-func TestReadAfterClose(t *testing.T) {
+func TestReadAfterCloseIsNoDiskFailure(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, _ := open(t, t.TempDir(), faults, 0)
 	store(t, s, entries(1, 3, 1))
@@ -164,7 +164,7 @@ func TestReadAfterClose(t *testing.T) {
 }
 
 // A write that takes too long terminates the process while it is still blocked.
-func TestStallingDisk(t *testing.T) {
+func TestStalledWriteExitsTheProcess(t *testing.T) {
 	faults := testnode.NewFaults()
 	s, d := openWithin(t, 300*time.Millisecond, t.TempDir(), faults, 0)
 	d.stall = make(chan struct{})
@@ -179,7 +179,7 @@ func TestStallingDisk(t *testing.T) {
 		t.Fatal("it was written by then")
 	default:
 	}
-	if found := faults.Found()[0]; found.Status != report.ExitDisk || !strings.Contains(found.Reason, "stalls") {
+	if found := faults.Found()[0]; found.Status != report.ExitDisk || !strings.Contains(found.Reason, "is stalled") {
 		t.Fatalf("%+v", found)
 	}
 	close(d.stall)
@@ -187,7 +187,7 @@ func TestStallingDisk(t *testing.T) {
 }
 
 // Entries are removed from the front only up to the allowed index; the end is truncated as requested.
-func TestDeleteRange(t *testing.T) {
+func TestDeleteRangeRespectsTheTrimLimit(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	store(t, s, entries(1, 20, 1))
 	remove := func(first, last uint64, wanted string) {
@@ -200,9 +200,9 @@ func TestDeleteRange(t *testing.T) {
 		}
 	}
 	remove(1, 10, "1..20")
-	s.Allow(5)
+	s.AllowTrim(5)
 	remove(1, 10, "6..20")
-	s.Allow(3) // the limit never decreases
+	s.AllowTrim(3) // the limit never decreases
 	remove(6, 7, "6..20")
 	remove(15, 20, "6..14")
 	store(t, s, entries(15, 16, 2))
@@ -213,19 +213,19 @@ func TestDeleteRange(t *testing.T) {
 	if err := s.GetLog(5, &found); !errors.Is(err, raft.ErrLogNotFound) {
 		t.Fatal(err)
 	}
-	s.AllowAll() // a snapshot was installed
+	s.AllowTrimAll() // a snapshot was installed
 	remove(6, 16, "0..0")
 	store(t, s, entries(100, 101, 3))
 	if found := bounds(t, s); found != "100..101" {
 		t.Fatal(found)
 	}
-	s.Allow(50)
+	s.AllowTrim(50)
 	remove(100, 101, "100..101")
 }
 
 // Entries that were never committed are removed completely, however many there are, and the log begins anew at the
 // base.
-func TestDeleteAllAboveTheBase(t *testing.T) {
+func TestUncommittedEntriesAreDeletedCompletely(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
 	s.Base = func() uint64 { return 10 }
 	store(t, s, append(entries(11, 20, 1), &raft.Log{Index: 21, Term: 1, Type: raft.LogNoop}))
@@ -245,12 +245,12 @@ func TestDeleteAllAboveTheBase(t *testing.T) {
 	}
 }
 
-// AllowAll on an empty log permits no removal of later entries.
-func TestAllowAllOfNothing(t *testing.T) {
+// AllowTrimAll on an empty log permits no removal of later entries.
+func TestAllowTrimAllOnAnEmptyLogSparesLaterEntries(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 1<<20)
-	s.AllowAll()
+	s.AllowTrimAll()
 	store(t, s, entries(11, 20, 1))
-	s.Allow(13)
+	s.AllowTrim(13)
 	if err := s.DeleteRange(11, 20); err != nil {
 		t.Fatal(err)
 	}
@@ -295,8 +295,8 @@ func TestCacheAgreesWithTheDisk(t *testing.T) {
 	}
 }
 
-// Behind is accurate to within some entries, even after reopening.
-func TestBehind(t *testing.T) {
+// TrimIndex is accurate to within some entries, even after reopening.
+func TestTrimIndexIsAccurateAfterReopening(t *testing.T) {
 	folder := t.TempDir()
 	s, _ := open(t, folder, testnode.NewFaults(), 0)
 	size := uint64(len(testnode.Entry("000")))
@@ -307,14 +307,14 @@ func TestBehind(t *testing.T) {
 	store(t, s, logs)
 	check := func(s *logstore.Store) {
 		t.Helper()
-		if found := s.Behind(100, ^uint64(0)); found != 900 {
+		if found := s.TrimIndex(100, ^uint64(0)); found != 900 {
 			t.Fatalf("by entries: %d", found)
 		}
-		found := s.Behind(^uint64(0), 300*size)
+		found := s.TrimIndex(^uint64(0), 300*size)
 		if found < 700 || found > 700+64 {
 			t.Fatalf("by bytes: %d", found)
 		}
-		if found := s.Behind(2_000, 2_000*size); found != 0 {
+		if found := s.TrimIndex(2_000, 2_000*size); found != 0 {
 			t.Fatalf("nothing is: %d", found)
 		}
 	}
@@ -324,30 +324,30 @@ func TestBehind(t *testing.T) {
 	}
 	again, _ := open(t, folder, testnode.NewFaults(), 0)
 	check(again)
-	again.Allow(600)
+	again.AllowTrim(600)
 	if err := again.DeleteRange(1, 600); err != nil {
 		t.Fatal(err)
 	}
 	check(again)
-	if figures := again.Figures(); figures.Entries != 400 || figures.Bytes < 400*size {
-		t.Fatalf("%+v", figures)
+	if metrics := again.Metrics(); metrics.Entries != 400 || metrics.Bytes < 400*size {
+		t.Fatalf("%+v", metrics)
 	}
 }
 
-// With large entries, Behind keeps the requested number of bytes.
-func TestBehindLargeEntries(t *testing.T) {
+// With large entries, TrimIndex keeps the requested number of bytes.
+func TestTrimIndexKeepsTheRequestedBytesOfLargeEntries(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	entry := testnode.Entry(strings.Repeat("x", 1<<20))
 	for index := uint64(1); index <= 10; index++ {
 		store(t, s, []*raft.Log{{Index: index, Term: 1, Data: entry}})
 	}
-	if found := s.Behind(100, uint64(4*len(entry))); found != 6 {
+	if found := s.TrimIndex(100, uint64(4*len(entry))); found != 6 {
 		t.Fatal(found)
 	}
 }
 
 // The store keeps Raft's term and vote.
-func TestStableStore(t *testing.T) {
+func TestStoreKeepsTermAndVote(t *testing.T) {
 	folder := t.TempDir()
 	s, _ := open(t, folder, testnode.NewFaults(), 0)
 	if value, err := s.GetUint64([]byte("CurrentTerm")); err != nil || value != 0 {
@@ -371,10 +371,10 @@ func TestStableStore(t *testing.T) {
 }
 
 // Removed entries cannot be read, even if the file still has them.
-func TestWhatWasLetGoIsNotFound(t *testing.T) {
+func TestTrimmedEntriesAreNotFound(t *testing.T) {
 	s, _ := open(t, t.TempDir(), testnode.NewFaults(), 0)
 	store(t, s, entries(1, 20, 1))
-	s.Allow(7)
+	s.AllowTrim(7)
 	if err := s.DeleteRange(1, 20); err != nil {
 		t.Fatal(err)
 	}
@@ -393,13 +393,13 @@ func TestSlowSyncIsReported(t *testing.T) {
 	s.OnSlowSync = func(took time.Duration) { reported = took }
 	d.stall = make(chan struct{})
 	go func() {
-		for s.Figures().WaitingSeconds < 2 {
+		for s.Metrics().WaitingSeconds < 2 {
 			time.Sleep(10 * time.Millisecond)
 		}
 		close(d.stall)
 	}()
 	store(t, s, entries(1, 1, 1))
-	if waiting := s.Figures().WaitingSeconds; reported < time.Second || waiting != 0 {
+	if waiting := s.Metrics().WaitingSeconds; reported < time.Second || waiting != 0 {
 		t.Fatal(reported, waiting)
 	}
 }

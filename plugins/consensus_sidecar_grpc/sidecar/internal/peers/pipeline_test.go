@@ -31,8 +31,8 @@ func entry(index uint64, bytes int) *raft.AppendEntriesRequest {
 func near(t *testing.T) *link {
 	l := &link{T: t}
 	l.caller, l.called, l.address = pair(t)
-	l.caller.Ask(peers.Standing{
-		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 7 },
+	l.caller.SetRaftState(peers.RaftState{
+		Leads: func(uint64) bool { return !l.deposed.Load() }, LastIndex: func() uint64 { return 7 },
 		Voters: func() []raft.ServerID { return []raft.ServerID{"n1", "n2"} },
 	})
 	go l.hear("6 1 0", true)
@@ -96,7 +96,7 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 	l := distant(t)
 	l.send(entry(8, 1))
 	l.send(entry(9, 10_000))
-	l.caller.Committed(12)
+	l.caller.SetCommitIndex(12)
 	for i, wanted := range []string{"7 1 0", "8 1 0", "9 0 9"} {
 		l.hear(wanted, true)
 		l.answered(uint64(7+i), true)
@@ -104,7 +104,7 @@ func TestPipelineKeepsTheOrder(t *testing.T) {
 }
 
 // An entry is sent while an earlier empty AppendEntries request still awaits its response.
-func TestRepetitionsDelayNoEntry(t *testing.T) {
+func TestEmptyAppendInFlightDelaysNoEntry(t *testing.T) {
 	l := distant(t)
 	l.send(&raft.AppendEntriesRequest{Term: 3, PrevLogEntry: 7, PrevLogTerm: 3, LeaderCommitIndex: 7})
 	l.send(entry(8, 1))
@@ -117,7 +117,7 @@ func TestRepetitionsDelayNoEntry(t *testing.T) {
 func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 	l := distant(t)
 	asked := make(chan uint64)
-	l.caller.Await = func(index uint64) { asked <- index }
+	l.caller.WaitSynced = func(index uint64) { asked <- index }
 	l.send(entry(8, 1))
 	l.hear("7 1 0", true)
 	select {
@@ -132,7 +132,7 @@ func TestPipelineWaitsForTheLeadersDisk(t *testing.T) {
 }
 
 // Raft stops consuming responses after a rejection. Sending on the full pipeline must not block then.
-func TestFullPipelineEndsAtARefusal(t *testing.T) {
+func TestFullPipelineDoesNotBlockAfterARejection(t *testing.T) {
 	l := distant(t)
 	for i := range uint64(32) {
 		l.send(entry(8+i, 1))
@@ -146,7 +146,7 @@ func TestFullPipelineEndsAtARefusal(t *testing.T) {
 	}
 }
 
-func TestDeposedLeaderPipesNothing(t *testing.T) {
+func TestDeposedLeaderPipelinesNothing(t *testing.T) {
 	l := distant(t)
 	l.deposed.Store(true)
 	l.send(entry(8, 1))
@@ -162,7 +162,7 @@ func TestDeposedLeaderPipesNothing(t *testing.T) {
 
 // A large entry, a full batch or a membership change is sent after the earlier messages. Only a full batch, which
 // indicates a backlog, closes the pipeline.
-func TestUnusualMessagesGoAlone(t *testing.T) {
+func TestLargeBatchesAndMembershipChangesBypassThePipeline(t *testing.T) {
 	full, change := entry(9, 1), entry(9, 1)
 	full.Entries, change.Entries[0].Type = full.Entries[:1:1], raft.LogConfiguration
 	change.Entries[0].Term-- // a change of this term may wait for its commit
@@ -177,7 +177,7 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 		if request == full {
 			l.answered(0, false)
 		} else {
-			l.caller.Committed(9)
+			l.caller.SetCommitIndex(9)
 			l.hear("9 0 9", true)
 			l.answered(9, true)
 		}
@@ -185,22 +185,22 @@ func TestUnusualMessagesGoAlone(t *testing.T) {
 }
 
 // The leader coalesces commit notifications while the follower's node applies nothing, but still sends entries.
-func TestNoticesWaitForTheNode(t *testing.T) {
+func TestCommitNotificationsCoalesceWhileTheNodeIsBusy(t *testing.T) {
 	l := near(t)
 	asked, taken := make(chan uint64, 2), make(chan struct{})
-	l.called.Taken = func(index uint64, _ time.Duration) {
+	l.called.WaitForNode = func(index uint64, _ time.Duration) {
 		asked <- index
 		<-taken
 	}
-	l.caller.Committed(5)
+	l.caller.SetCommitIndex(5)
 	l.hear("7 0 5", true)
 	if index := <-asked; index != 5 {
 		t.Fatal(index)
 	}
-	l.caller.Committed(6)
+	l.caller.SetCommitIndex(6)
 	go l.hear("7 1 0", true)
 	must(t, l.caller.AppendEntries("n2", l.address, entry(8, 1), &raft.AppendEntriesResponse{}))
-	l.caller.Committed(8)
+	l.caller.SetCommitIndex(8)
 	close(taken)
 	l.hear("8 0 8", true)
 }
@@ -208,10 +208,10 @@ func TestNoticesWaitForTheNode(t *testing.T) {
 // A member gets no uncommitted entry that demotes it, even one from an earlier term.
 func TestAnEarlierTermsDemotionWaitsForItsCommit(t *testing.T) {
 	l := near(t)
-	l.caller.Ask(peers.Standing{
-		Leads: func(uint64) bool { return !l.deposed.Load() }, Last: func() uint64 { return 8 },
+	l.caller.SetRaftState(peers.RaftState{
+		Leads: func(uint64) bool { return !l.deposed.Load() }, LastIndex: func() uint64 { return 8 },
 		Voters: func() []raft.ServerID { return []raft.ServerID{"n1", "n3"} },
-		Committed: func() uint64 {
+		CommitIndex: func() uint64 {
 			l.deposed.Store(true)
 			return 7
 		},
