@@ -79,7 +79,7 @@ __all__ = [
     "Watch",
 ]
 
-sys.meta_path.append(Finder())
+sys.meta_path.insert(0, Finder())  # first, as an upgrade over `raftkv`'s copy of the client leaves old files
 
 
 def __getattr__(name: str) -> object:

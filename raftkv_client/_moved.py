@@ -1,4 +1,4 @@
-"""Keeps the modules of releases up to 0.1.3 importable under their old paths, as the same objects."""
+"""Keeps the modules of earlier releases importable under their old paths, as the same objects."""
 
 from __future__ import annotations
 
@@ -10,19 +10,35 @@ from types import ModuleType
 __all__ = ["MOVED", "Finder"]
 
 _BY_PACKAGE = {
-    "raftkv_client.connections": """
-        addresses async_pool attempts diagnosis nodes places=semaphore sockets transfers turns=idempotency wire""",
-    "raftkv_client.steps": "batches bulk following=mirror history holding=leases keeping=keepalive operations",
-    "raftkv_client.cli.keyspace": "bulk delete history keys ls streaming syncing watch",
-    "raftkv_client.cli.locks": "hold lease reaper running",
-    "raftkv_client.cli.cluster": """
-        compact doctor member_commands=members rules settings status surveying tokens upgrade""",
+    ("raftkv_client", "raftkv_client"): "blocks=context_managers ownership=lock_ownership",
+    ("raftkv_client", "raftkv_client.connections"): """
+        addresses async_pool attempts diagnosis nodes places=semaphore sockets transfers=streamed_bodies
+        turns=idempotency wire""",
+    ("raftkv_client", "raftkv_client.steps"): """
+        batches bulk following=mirror history holding=leases keeping=keepalive operations""",
+    ("raftkv_client.background", "raftkv_client.background"): "abandoned=abandoned_locks",
+    ("raftkv_client.cli", "raftkv_client.cli"): "asking=connection_options difference=diff past=point_in_time",
+    ("raftkv_client.cli", "raftkv_client.cli.cluster"): """
+        compact doctor member_commands=members rules=permission_patterns settings status surveying=member_statuses
+        tokens upgrade""",
+    ("raftkv_client.cli", "raftkv_client.cli.keyspace"): """
+        bulk delete history keys ls streaming=ndjson_streams syncing watch""",
+    ("raftkv_client.cli", "raftkv_client.cli.locks"): "hold lease reaper running=child_process",
+    ("raftkv_client.cli.cluster", "raftkv_client.cli.cluster"): """
+        administration=auth_options folder_remedies=doctor_remedies newcomer=join_progress rules=permission_patterns
+        surveying=member_statuses""",
+    ("raftkv_client.cli.keyspace", "raftkv_client.cli.keyspace"): "preview=dry_run streaming=ndjson_streams",
+    ("raftkv_client.cli.locks", "raftkv_client.cli.locks"): "running=child_process",
+    ("raftkv_client.connections", "raftkv_client.connections"): """
+        overdue=hedging routes=address_failover transfers=streamed_bodies""",
+    ("raftkv_client.health", "raftkv_client.health"): """
+        copies=snapshot_transfers reported=node_findings shared_options=config_drift""",
 }
-"""The modules that moved into each subpackage, as `name` or `old_name=new_name`."""
+"""Maps (old package, new package) to the modules that moved, each as `name` or `old_name=new_name`."""
 
 MOVED = {
-    f"{package.rpartition('.')[0]}.{names.partition('=')[0]}": f"{package}.{names.rpartition('=')[2]}"
-    for package, modules in _BY_PACKAGE.items()
+    f"{old}.{names.partition('=')[0]}": f"{new}.{names.rpartition('=')[2]}"
+    for (old, new), modules in _BY_PACKAGE.items()
     for names in modules.split()
 }
 """Maps each old module path to its current path."""

@@ -1,7 +1,7 @@
 """Base classes of the lease and lock objects of `Client` and `AsyncClient`.
 
 Many threads or tasks may use one object at once. Each acquisition has its own entry (a *claim*) in the lock's queue,
-so the threads or tasks queue in the store like any other clients. `ownership.py` has the rules for which claim a
+so the threads or tasks queue in the store like any other clients. `lock_ownership.py` has the rules for which claim a
 caller means.
 """
 
@@ -10,8 +10,8 @@ from __future__ import annotations
 import warnings
 from typing import Any, Generic, TypeVar, cast
 
-from raftkv_client.blocks import Block
-from raftkv_client.ownership import TASK_RECORD, Acquisition, Ledger, NeverAcquired
+from raftkv_client.context_managers import Block
+from raftkv_client.lock_ownership import TASK_RECORD, Acquisition, Ledger, NeverAcquired
 from raftkv_client.steps.leases import Claim, Hold, LostFlag
 from raftkv_client.transactions import Compare
 

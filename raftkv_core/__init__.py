@@ -28,7 +28,6 @@ if TYPE_CHECKING:
         StorageFull,
         Unavailable,
     )
-    from raftkv_core.following import follow
     from raftkv_core.generations import Generations, HeldGeneration
     from raftkv_core.hookspecs import (
         CommandPlugin,
@@ -56,6 +55,7 @@ if TYPE_CHECKING:
     )
     from raftkv_core.interfaces.transport import Change, DataStore, Finding, InProcessTransport, Store
     from raftkv_core.limits import ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
+    from raftkv_core.resumable_watch import follow
 
 __all__ = [
     "ROW_BYTES_MAX",
@@ -112,7 +112,7 @@ _EXPORTING_MODULES = (
     "interfaces.extensions",
     "buffered_write",
     "generations",
-    "following",
+    "resumable_watch",
 )
 
 sys.meta_path.insert(0, Finder())

@@ -15,67 +15,86 @@ from types import CodeType, ModuleType
 __all__ = ["MOVED", "Finder"]
 
 _BY_PACKAGE = {
+    ("raftkv_auth_jwt", "raftkv_auth_jwt"): "keys=public_keys sources=key_sources",
+    ("raftkv_backup", "raftkv_backup"): """
+        bucket=s3_options live=cluster_checks outage=outage_marker tasks=task_group unreadable=undecryptable""",
     ("raftkv_consensus_pysyncobj", "raftkv_consensus_pysyncobj"): """
-        beginning=bootstrap greeting=handshake guard=replication pace=throttle""",
-    ("raftkv_consensus_sidecar_grpc", "raftkv_consensus_sidecar_grpc"): "keeper=supervisor life=session",
+        beginning=bootstrap changes=confchange clones=clone_detection follower=follower_progress
+        forwards=proposal_forwarding greeting=handshake guard=replication marks=rollback_detection
+        pace=catch_up_throttle raft=raft_state rounds=heartbeat_rounds statuses=peer_status throttle=catch_up_throttle
+        trial=dry_run wire=peer_transport""",
+    ("raftkv_consensus_sidecar_grpc", "raftkv_consensus_sidecar_grpc"): """
+        boundary=fsm_service first_version=legacy_api fork=grpc_fork_support gathering=apply_batching
+        keeper=supervisor life=session program=binary snapshot_chunks=snapshot_transfer translate=proto_conversion
+        trial=dry_run""",
+    ("raftkv_core", "raftkv_core"): "following=resumable_watch",
     ("raftkv_core", "raftkv_core._util"): "files schema suggest text_files",
     ("raftkv_core", "raftkv_core.config"): "cluster_secret",
     ("raftkv_core", "raftkv_core.registry"): "plugin_files=files plugin_loading=loading",
     ("raftkv_core", "raftkv_server"): """
-        builtin=cli claims=locks cli directories=process log=wal machine=fsm node node_socket=ipc
-        processes=process reading=reads rights=auth serving=frontend""",
+        builtin=cli claims=locks cli directories=process log=wal machine=fsm node node_socket=ipc processes=process
+        reading=reads rights=auth serving=frontend""",
     ("raftkv_core", "raftkv_server._util"): "deadlines pauses=gc_tuning standstill=pause_detector",
     ("raftkv_core", "raftkv_server.cli"): "offline progress=terminal",
     ("raftkv_core", "raftkv_server.frontend"): "listening=listener_settings worker",
-    ("raftkv_core", "raftkv_server.process"): "commit=build_info join_credentials observability python_build",
+    ("raftkv_core", "raftkv_server.process"): """
+        commit=build_info join_credentials observability=structured_logging python_build""",
     ("raftkv_core.builtin", "raftkv_consensus_solo"): "solo=solo_consensus",
     ("raftkv_core.builtin", "raftkv_storage_memory"): "memory=memory_storage memory_tables=tables sorted_keys",
     ("raftkv_core.claims", "raftkv_server.locks"): "claims layout waiting",
-    ("raftkv_core.cli", "raftkv_server.cli"): """
-        __main__ _confirming=terminal backup config errors lazy migrate plugins recover root seal serve version""",
     ("raftkv_core.cli", "raftkv_ops.up"): """
         _up_figures=metrics _up_layout=layout _up_member=member _up_ports=ports _up_status=status _up_view=view
         up=command""",
+    ("raftkv_core.cli", "raftkv_server.cli"): """
+        __main__ _confirming=terminal backup config errors lazy migrate plugins recover root seal serve version""",
+    ("raftkv_core.commands", "raftkv_core.commands"): "records=row_encoding rules=permissions",
+    ("raftkv_core.commands.typed", "raftkv_core.commands.typed"): "moves=migration",
     ("raftkv_core.config", "raftkv_server.cli"): "text=config_text",
     ("raftkv_core.directories", "raftkv_server.process"): "datadir socketdir temporary",
+    ("raftkv_core.interfaces", "raftkv_core.interfaces"): "plumbing=low_level_store",
     ("raftkv_core.log", "raftkv_server.wal"): """
         contents disk format log opening pointer recovery reserve segments writer""",
     ("raftkv_core.machine", "raftkv_core"): "commands",
     ("raftkv_core.machine", "raftkv_core.commands"): """
-        arguments authors=principal decode drawing=lease_ids entries operations records rules
+        arguments authors=principal decode drawing=lease_ids entries operations records=row_encoding rules=permissions
         settings=cluster_settings turns=sequence_numbers wording=safe_repr""",
     ("raftkv_core.machine", "raftkv_server.fsm"): """
         apply leases names=users released=format_1 remembered=idempotency state""",
-    ("raftkv_core.machine", "raftkv_server.fsm.keys"): "comparing=wide counting=counters puts together=bulk_put wide",
-    ("raftkv_core.machine", "raftkv_server.fsm.snapshots"): "histories=epochs labels stream=snapshot",
+    ("raftkv_core.machine", "raftkv_server.fsm.keys"): """
+        comparing=range_txn counting=counters puts together=bulk_put wide=range_txn""",
+    ("raftkv_core.machine", "raftkv_server.fsm.snapshots"): """
+        histories=epochs labels=backup_timestamps stream=snapshot""",
     ("raftkv_core.machine", "raftkv_server.fsm.storage"): """
         buffer gaps=empty_range_cache history=compaction meta reads recount side_rows=aux_rows""",
     ("raftkv_core.node", "raftkv_server.node"): """
-        __main__ assembly audit environment faults join machine names=users runtime server status store""",
+        __main__ assembly audit environment faults=plugin_errors join machine=fsm_adapter names=users runtime
+        server=ipc_server status store""",
     ("raftkv_core.node", "raftkv_server.node.reads"): """
         barrier catching_up=lag early=watch_fast_path watched=watch_registry""",
     ("raftkv_core.node", "raftkv_server.node.storage"): """
-        checks committer copies=backup digest_check full=read_only outgoing=snapshot_sender revisions space
-        stream_file=snapshot_file""",
+        checks=log_consistency committer copies=backup digest_check full=read_only outgoing=snapshot_sender
+        revisions=restore_revision space stream_file=snapshot_file""",
     ("raftkv_core.node", "raftkv_server.node.writes"): """
-        admission advertising batches formats leading=leader_tasks proposer sealing""",
+        admission advertising=client_urls batches formats=format_gate leading=leader_tasks proposer sealing""",
     ("raftkv_core.node", "raftkv_server.process"): "children",
-    ("raftkv_core.node_socket", "raftkv_server.ipc"): "acknowledged calls client frames incoming messages",
-    ("raftkv_core.offline", "raftkv_server.cli.offline"): "migration parts recovery",
+    ("raftkv_core.node_socket", "raftkv_server.ipc"): """
+        acknowledged=acknowledged_index calls client frames incoming=snapshot_stream messages""",
+    ("raftkv_core.offline", "raftkv_server.cli.offline"): "migration=engine_migration parts=stopped_node recovery",
     ("raftkv_core.processes", "raftkv_server.process"): """
-        addresses children launch lines=log_format signals stalls supervisor unread=nonblocking_stderr""",
+        addresses children launch lines=log_format signals stalls=disk_stalls supervisor unread=nonblocking_stderr""",
     ("raftkv_core.reading", "raftkv_server.fsm.storage"): "survivors=reads",
     ("raftkv_core.reading", "raftkv_server.reads"): """
-        feed ranges reading=scheduler slow_reads store watch=revision_notifier""",
-    ("raftkv_core.rights", "raftkv_server._util"): "guards",
+        feed=watch_feed ranges=watch_range_index reading=scheduler slow_reads store watch=revision_notifier""",
+    ("raftkv_core.rights", "raftkv_server._util"): "guards=watch_guards",
     ("raftkv_core.rights", "raftkv_server.auth"): """
-        access administration callers following=user_cache limited needs=required_rights token_files""",
+        access administration callers following=user_cache limited=authorized_store needs=required_permissions
+        token_files""",
     ("raftkv_core.serving", "raftkv_server.frontend"): """
         __main__ failures settings shared=shared_metrics sockets streams workers=processes""",
     ("raftkv_core.testing", "raftkv_testing"): """
         consensus deployment fixtures holders=namespaces keeper=supervisor linearizability machine_store mounts
-        namespaces plugin ports processes real_context registry storage store=local_cluster transport
-        transport_client verify""",
+        namespaces plugin ports processes real_context registry storage store=local_cluster transport transport_client
+        verify""",
     ("raftkv_core.testing", "raftkv_testing.consensus"): """
         consensus_basics=basics consensus_cluster=cluster consensus_durability=durability consensus_faults=faults
         consensus_kit=kit consensus_logs=logs consensus_membership=membership consensus_reads=reads
@@ -83,42 +102,103 @@ _BY_PACKAGE = {
     ("raftkv_core.testing", "raftkv_testing.simulation"): """
         clock context disk executor log network simulated_storage=storage virtual""",
     ("raftkv_core.testing", "raftkv_testing.storage"): """
-        storage_basics=basics storage_durable=durable storage_kit=kit storage_model=model
-        storage_processes=processes storage_restores=restores storage_snapshots=snapshots""",
+        storage_basics=basics storage_durable=durable storage_kit=kit storage_model=model storage_processes=processes
+        storage_restores=restores storage_snapshots=snapshots""",
     ("raftkv_core.testing", "raftkv_testing.storage_child"): """
-        storage_child=roles storage_crashes=crashes storage_filters=filters storage_steps=steps""",
+        storage_child=roles storage_crashes=crashes storage_filters=seccomp storage_steps=steps""",
     ("raftkv_core.testing", "raftkv_testing.transport"): """
         transport_connections=connections transport_failures=failures transport_host=host transport_kit=kit
         transport_life=lifecycle transport_limits=limits transport_node=node transport_requests=requests
         transport_sockets=sockets transport_watches=watches""",
+    ("raftkv_ops.chart", "raftkv_ops.chart"): "api=kubernetes_client beginning=bootstrap",
+    ("raftkv_ops.deploy", "raftkv_ops.deploy"): """
+        adoption=manual_edits differences=config_diff take_over=site_failover""",
+    ("raftkv_ops.init", "raftkv_ops.init"): """
+        begin=new_cluster changes=existing_cluster cluster=cluster_directory draft=staged_files hosts=host_names
+        rotation=backup_key_rotation sharing=shared_config signing=ca_loading""",
+    ("raftkv_server._util", "raftkv_server._util"): """
+        guards=watch_guards renamed=renamed_arguments resolved=resolved_config""",
+    ("raftkv_server.auth", "raftkv_server.auth"): """
+        checks=write_checks exchange=token_exchange limited=authorized_store required_rights=required_permissions
+        waiting_sign_in=async_sign_in""",
+    ("raftkv_server.backups", "raftkv_server.backups"): """
+        building=offline_builder follower=incremental loose_rows=meta_rows records=key_reader
+        scratch=external_sort""",
     ("raftkv_server.cli", "raftkv_ops"): "backup_source init up",
     ("raftkv_server.cli.init", "raftkv_ops.init"): """
-        backups begin certificates changes cluster command hosts kubernetes machines restore signing steps
-        templates""",
+        backups begin=new_cluster certificates changes=existing_cluster cluster=cluster_directory command
+        hosts=host_names kubernetes machines restore signing=ca_loading steps templates""",
+    ("raftkv_server.cli.offline", "raftkv_server.cli.offline"): """
+        migration=engine_migration parts=stopped_node salvaging=salvage""",
     ("raftkv_server.cli.up", "raftkv_ops.up"): "command layout member metrics ports status view",
-    ("raftkv_storage_lmdb", "raftkv_storage_lmdb"): "engine=lmdb_storage store=database",
-    ("raftkv_transport_etcd.calls", "raftkv_transport_etcd.calls"): "coding=routes documents=json_mapping",
+    ("raftkv_server.frontend", "raftkv_server.frontend"): """
+        check_rules=write_check_rules flow=flow_control held_files=credential_file_cache shares=connection_fairness
+        unread=send_buffer_limit upgrades=http_upgrade""",
+    ("raftkv_server.fsm", "raftkv_server.fsm"): "parts=parsed_command sizes=size_limits times=revision_times",
+    ("raftkv_server.fsm.keys", "raftkv_server.fsm.keys"): "query=read_only_txn wide=range_txn",
+    ("raftkv_server.fsm.snapshots", "raftkv_server.fsm.snapshots"): """
+        labels=backup_timestamps unversioned=unversioned_rows""",
+    ("raftkv_server.fsm.storage", "raftkv_server.fsm.storage"): "census=corruption_report",
+    ("raftkv_server.ipc", "raftkv_server.ipc"): "acknowledged=acknowledged_index incoming=snapshot_stream",
+    ("raftkv_server.node", "raftkv_server.node"): """
+        closed_time=offline_lease_clock damage=corruption faults=plugin_errors history_reach=history_window
+        machine=fsm_adapter server=ipc_server shared_options=config_checksums survey=status_exchange""",
+    ("raftkv_server.node.damage", "raftkv_server.node.corruption"): """
+        bad_rows copies=peer_rpc crashes files=repair_files repair scrubber stand_in=placeholder_fsm triage
+        write_gate""",
+    ("raftkv_server.node.storage", "raftkv_server.node.storage"): """
+        checks=log_consistency incoming_copy=snapshot_receiver notes_file=consensus_metadata
+        revisions=restore_revision""",
+    ("raftkv_server.node.writes", "raftkv_server.node.writes"): """
+        advertising=client_urls costly=txn_throttle formats=format_gate own_commands=internal_commands
+        recall=idempotency_lookup revokes=revoke_format_gate timekeeper=revision_times""",
+    ("raftkv_server.process", "raftkv_server.process"): """
+        installation=upgrade_detection observability=structured_logging owners=file_ownership stalls=disk_stalls""",
+    ("raftkv_server.rates", "raftkv_server.rates"): "tally=prefix_usage waivers=exemptions",
+    ("raftkv_server.reads", "raftkv_server.reads"): """
+        feed=watch_feed leader=leader_loss position=watch_position ranges=watch_range_index
+        spans=changed_revisions""",
+    ("raftkv_storage_lmdb", "raftkv_storage_lmdb"): """
+        engine=lmdb_storage heads=btree_reader pieces=value_chunks store=database""",
+    ("raftkv_testing", "raftkv_testing"): "redirection=store_isolation",
+    ("raftkv_testing.consensus", "raftkv_testing.consensus"): "copies=catch_up",
+    ("raftkv_testing.storage_child", "raftkv_testing.storage_child"): "filters=seccomp",
+    ("raftkv_transport_etcd", "raftkv_transport_etcd"): "failures=error_mapping moving=migration",
+    ("raftkv_transport_etcd.calls", "raftkv_transport_etcd.calls"): """
+        coding=routes delays=rate_limit_delay documents=json_mapping""",
+    ("raftkv_transport_etcd.connections", "raftkv_transport_etcd.connections"): "heads=headers",
+    ("raftkv_transport_etcd.moving", "raftkv_transport_etcd.migration"): """
+        bolt check=preflight command convert cut_over=cutover follower=mirror move parts=batching
+        revisions=event_stream server=etcd_client snapshot users""",
     ("raftkv_transport_etcd.services", "raftkv_server.frontend"): "paging",
     ("raftkv_transport_etcd.services", "raftkv_transport_etcd.services"): """
-        claims=locks followers=watch_groups kinds=rpc_types""",
+        claims=locks followers=watch_groups kinds=rpc_types move=migration node=response_header
+        progress=watch_progress renewals=keepalive_batching rows=range_options selection=sorted_ranges
+        short_bounds=long_range_bounds""",
     ("raftkv_transport_etcd.serving", "raftkv_server.frontend"): "accepting",
     ("raftkv_transport_http_falcon", "raftkv_transport_http_falcon"): "first_version=legacy",
     ("raftkv_transport_http_falcon", "raftkv_transport_http_falcon.api.management"): "membership=cluster",
     ("raftkv_transport_http_falcon.api", "raftkv_server.frontend"): "pages=paging",
-    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api"): "gate=access_control",
+    ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api"): """
+        description=route_decorators gate=access_control service=handler_context""",
     ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.keyspace"): """
-        bulk_import claims=locks counters export folders history kv leases listing load=bulk_import lock_lists
-        locks revert search transactions watch""",
+        bulk_import claims=locks counters export folders history kv leases listing load=bulk_import lock_lists locks
+        revert search transactions watch""",
     ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.management"): """
         callers=users cluster maintenance members=cluster monitoring operations=monitoring settings=cluster users""",
     ("raftkv_transport_http_falcon.api", "raftkv_transport_http_falcon.api.messages"): """
-        answers documents events large parameters ranges requests schemas shapes=schemas""",
-    ("raftkv_transport_http_falcon.connections", "raftkv_server.frontend"): "handshake=accepting tls_failures unread",
+        answers=responses documents=request_bodies events large=large_responses parameters ranges requests schemas
+        shapes=schemas""",
+    ("raftkv_transport_http_falcon.api.messages", "raftkv_transport_http_falcon.api.messages"): """
+        answers=responses documents=request_bodies large=large_responses""",
+    ("raftkv_transport_http_falcon.connections", "raftkv_server.frontend"): """
+        handshake=accepting tls_failures unread=send_buffer_limit""",
     ("raftkv_transport_http_falcon.connections", "raftkv_transport_http_falcon.connections"): """
         common=worker_state hub=manager inflow=streamed_body""",
     ("raftkv_transport_http_falcon.first_version", "raftkv_transport_http_falcon.legacy"): """
         keys management members=management""",
-    ("raftkv_transport_http_falcon.serving", "raftkv_transport_http_falcon.serving"): "added=plugin_routes",
+    ("raftkv_transport_http_falcon.serving", "raftkv_transport_http_falcon.serving"): """
+        added=plugin_routes files=static_files succession=old_cluster_fencing""",
 }
 """Maps (old package, new package) to the modules that moved, each as `name` or `old_name=new_name`."""
 

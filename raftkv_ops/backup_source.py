@@ -60,7 +60,7 @@ class BackupSource:
 
         The key and credentials files default to environment variables. Raises ConfigError.
         """
-        from raftkv_transport_etcd.moving.bolt import find_database  # noqa: PLC0415
+        from raftkv_transport_etcd.migration.bolt import find_database  # noqa: PLC0415
 
         file = find_database(Path(text)) if text else Path()
         if "://" not in text and not (text and file.is_dir()):
@@ -105,12 +105,12 @@ class BackupSource:
 
 def _as_backup(file: Path, folder: Path) -> Path:
     """If `file` is an etcd snapshot, convert it to a RaftKV backup in `folder`. Return the file to restore."""
-    from raftkv_transport_etcd.moving.archives import is_archive  # noqa: PLC0415
-    from raftkv_transport_etcd.moving.bolt import is_bolt  # noqa: PLC0415
+    from raftkv_transport_etcd.migration.archives import is_archive  # noqa: PLC0415
+    from raftkv_transport_etcd.migration.bolt import is_bolt  # noqa: PLC0415
 
     if not (is_bolt(file) or is_archive(file)):
         return file
-    from raftkv_transport_etcd.moving.convert import convert  # noqa: PLC0415 - it imports protobuf
+    from raftkv_transport_etcd.migration.convert import convert  # noqa: PLC0415 - it imports protobuf
 
     remedy = f"Convert it with `raftkv etcd convert {shlex.quote(str(file))} FILE --accept`, and restore that file"
     convert(file, converted := folder / "converted.backup", remedy=remedy)

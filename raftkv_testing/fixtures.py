@@ -6,7 +6,7 @@
 
 `raftkv` is a single node, `raftkv_cluster` has three. They start with the first test that uses them and run until the
 end of the session, or of the xdist worker. Each test gets an empty store with all nodes running.
-Clients of RAFTKV_URL go there during the test, even those that were made before it (redirection.py).
+Clients of RAFTKV_URL go there during the test, even those that were made before it (store_isolation.py).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import pytest
 
 if TYPE_CHECKING:
     from raftkv_testing.local_cluster import LocalCluster
-    from raftkv_testing.redirection import Redirection
+    from raftkv_testing.store_isolation import Redirection
 
 __all__ = ["raftkv", "raftkv_cluster"]
 
@@ -108,6 +108,6 @@ def _uses_store(item: pytest.Item) -> bool:
 
 @cache
 def _redirection() -> Redirection:
-    from raftkv_testing.redirection import Redirection  # noqa: PLC0415 - only when a test uses a store
+    from raftkv_testing.store_isolation import Redirection  # noqa: PLC0415 - only when a test uses a store
 
     return Redirection()

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import quote
 
 from falcon.testing import DEFAULT_HOST
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, BODY, CONNECTION, SUBJECT, Scope
 from raftkv_transport_http_falcon.connections.worker_state import WorkerState
 from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute

@@ -44,9 +44,9 @@ from raftkv_core.interfaces.transport import (
 )
 from raftkv_core.values import Finding, LeaderState, Quota
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.keys.read_only_txn import Query
 from raftkv_server.fsm.quotas import read_quotas
-from raftkv_server.fsm.sizes import largest, required_sizes
+from raftkv_server.fsm.size_limits import largest, required_sizes
 from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.state import StateMachine
@@ -55,10 +55,10 @@ from raftkv_server.fsm.storage.history import history_room, read_history, revisi
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.fsm.storage.usage import read_usage
 from raftkv_server.node.users import UserPublisher
-from raftkv_server.node.writes.recall import recall
+from raftkv_server.node.writes.idempotency_lookup import recall
+from raftkv_server.rates.exemptions import Waivers
 from raftkv_server.rates.ledger import Ledger
-from raftkv_server.rates.waivers import Waivers
-from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.leader_loss import Monitor
 
 __all__ = ["MachineStore"]
 

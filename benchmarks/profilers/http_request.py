@@ -16,7 +16,7 @@ import time
 from typing import Any, cast
 
 import uvloop
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters

@@ -32,7 +32,7 @@ from typing import Any, Final
 
 from benchmarks.rig.peers import BENCHMARKS, need
 from raftkv_client import AsyncClient, Client
-from raftkv_client.cli.asking import CliClient, document
+from raftkv_client.cli.connection_options import CliClient, document
 from raftkv_server.frontend.connections import allow_files
 from raftkv_server.process.python_build import this_python
 from raftkv_testing.deployment import Deployment

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftkv_core.commands.records import KEY_PREFIX, encode_record, row_hash
+from raftkv_core.commands.row_encoding import KEY_PREFIX, encode_record, row_hash
 from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, IDENTITY_KEY, STATE_KEY, EpochIdentity, State
-from raftkv_server.fsm.times import TIMES_FORMAT
 
 __all__ = ["NOISE", "Data"]
 

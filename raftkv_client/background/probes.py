@@ -7,8 +7,8 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from raftkv_client.connections.hedging import RepeatBudget
 from raftkv_client.connections.nodes import Node, Nodes
-from raftkv_client.connections.overdue import RepeatBudget
 from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.connections.wire import Request
 from raftkv_client.forks import is_uwsgi_master, start_daemon

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
-from raftkv_client.cli.asking import CliClient
+from raftkv_client.cli.connection_options import CliClient
 from raftkv_client.health import Finding, Survey
 from raftkv_client.values import Entry
 

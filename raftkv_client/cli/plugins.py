@@ -12,10 +12,10 @@ arguments and options of the others. Pass keys and values through `printable` be
 
 from __future__ import annotations
 
-from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
-from raftkv_client.cli.cluster.surveying import ask_node
+from raftkv_client.cli.cluster.member_statuses import ask_node
+from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
 from raftkv_client.cli.durations import duration_option, parse_duration
-from raftkv_client.cli.past import format_time, parse_time
+from raftkv_client.cli.point_in_time import format_time, parse_time
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.progress_bar import progress_bar
 

@@ -5,7 +5,7 @@ OSError: `sockets.py` does that for threads, `async_pool.py` for asyncio. So bot
 
 - After a failure, the next node is tried. Once all have failed, the client backs off exponentially, with jitter.
 - If a node is slow to accept a connection, the others are tried too, and the first to accept gets the request.
-- One address may lead to several nodes, so a silent request may be repeated on a new connection (`overdue.py`).
+- One address may lead to several nodes, so a silent request may be repeated on a new connection (`hedging.py`).
 - A request for a lock may be silent for an hour, so the client checks meanwhile that it is still in the lock's queue.
 - A request that was certainly not applied is sent again if the server says that it may succeed.
 - A request that may have been applied is sent again too: it is idempotent, by nature or by its sequence number
@@ -29,10 +29,10 @@ from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
 from raftkv_client.connections.diagnosis import diagnose
+from raftkv_client.connections.hedging import Overdue, Repeat, Silent, choose_repeat
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
-from raftkv_client.connections.overdue import Overdue, Repeat, Silent, choose_repeat
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
 from raftkv_client.connections.tracing import is_tracing, trace_attempt

@@ -12,12 +12,12 @@ from contextlib import suppress
 from typing import Final, TypeVar, cast
 
 from raftkv_client import system
+from raftkv_client.connections.address_failover import NO_ROUTE, Route
 from raftkv_client.connections.addresses import Addresses, Race
 from raftkv_client.connections.attempts import ATTEMPT_S, Pause, Steps
 from raftkv_client.connections.diagnosis import speaks_tls
+from raftkv_client.connections.hedging import POLL_INTERVAL_S, Silent
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
-from raftkv_client.connections.overdue import POLL_INTERVAL_S, Silent
-from raftkv_client.connections.routes import NO_ROUTE, Route
 from raftkv_client.connections.wire import NotSent, Response, SpeaksTls
 
 __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]

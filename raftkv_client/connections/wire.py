@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, Final
 
-from raftkv_client.connections.routes import NO_ROUTE, Route
+from raftkv_client.connections.address_failover import NO_ROUTE, Route
 
 __all__ = ["BrokenAnswer", "NoHttp", "NotSent", "Request", "Response", "SpeaksTls", "document"]
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv_client.health import backups, cluster_checks, node_checks, reported, shared_options
-from raftkv_client.health.copies import copy_to
+from raftkv_client.health import backups, cluster_checks, config_drift, node_checks, node_findings
 from raftkv_client.health.older_releases import add_findings
+from raftkv_client.health.snapshot_transfers import copy_to
 from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 
 __all__ = ["Finding", "Survey", "report", "size"]
@@ -28,11 +28,13 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
     findings = [*more]
     if survey.is_outsider and not survey.leader:
         own_findings = [each for each in survey.own["findings"] if not each.get("member")]
-        findings[:0] = reported.findings(survey._replace(statuses={survey.asked: {"findings": own_findings}}), ())
+        findings[:0] = node_findings.findings(
+            survey._replace(statuses={survey.asked: {"findings": own_findings}}), ()
+        )
     elif survey.statuses:
         survey = cluster_checks.without_settled_alarms(add_findings(survey))
-        made = [each for part in (cluster_checks, node_checks, shared_options) for each in part.findings(survey)]
-        findings[:0] = [*made, *reported.findings(survey, made)]
+        made = [each for part in (cluster_checks, node_checks, config_drift) for each in part.findings(survey)]
+        findings[:0] = [*made, *node_findings.findings(survey, made)]
     if needs_all:
         findings = [each._replace(severity="warning") if each.check == "not_checked" else each for each in findings]
     checks = list(dict.fromkeys(finding.check for finding in findings))

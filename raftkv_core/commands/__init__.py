@@ -28,12 +28,12 @@ from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.commands.entries import check_entry
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
 from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
+from raftkv_core.commands.permissions import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
 from raftkv_core.commands.plain_puts import are_plain, is_plain_put
-from raftkv_core.commands.records import decode_record
-from raftkv_core.commands.rules import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
+from raftkv_core.commands.row_encoding import decode_record
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCE_MARK, SEQUENCED_HEAD
-from raftkv_core.commands.typed import cluster, moves, roles, users
+from raftkv_core.commands.typed import cluster, migration, roles, users
 from raftkv_core.commands.typed.base import TypedCompare, TypedOperation
 from raftkv_core.commands.typed.keys import (
     Add,
@@ -47,7 +47,7 @@ from raftkv_core.commands.typed.keys import (
     PutLeased,
 )
 from raftkv_core.commands.typed.leases import Expire, ExpirePart, LeaseGrant, LeaseKeepalive, LeaseRevoke
-from raftkv_core.commands.typed.moves import MovedKey, MovedName, MovedRole
+from raftkv_core.commands.typed.migration import MovedKey, MovedName, MovedRole
 from raftkv_core.commands.typed.transactions import LeasedTxn, Txn, WideTxn, check_lists
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.values import Outcome, Status
@@ -407,7 +407,7 @@ def move_copy(source: str, revision: int, keys: Sequence[MovedKey], *, is_last: 
     The first batch requires an empty store, which then rejects other writes until `move_end`. Like all migration
     commands, it is idempotent.
     """
-    return _command(moves.MoveCopy(source, revision, keys, is_last))
+    return _command(migration.MoveCopy(source, revision, keys, is_last))
 
 
 def move_replay(source: str, revision: int, keys: Sequence[MovedKey]) -> bytes:
@@ -415,7 +415,7 @@ def move_replay(source: str, revision: int, keys: Sequence[MovedKey]) -> bytes:
 
     The command is rejected unless the resulting revisions and versions match those in `source`.
     """
-    return _command(moves.MoveReplay(source, revision, keys))
+    return _command(migration.MoveReplay(source, revision, keys))
 
 
 def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
@@ -423,7 +423,7 @@ def move_leases(source: str, ttls_ms: Mapping[int, int]) -> bytes:
 
     Any user who may write all keys of a migrated lease may use that lease.
     """
-    return _command(moves.MoveLeases(source, [*ttls_ms], [*ttls_ms.values()]))
+    return _command(migration.MoveLeases(source, [*ttls_ms], [*ttls_ms.values()]))
 
 
 def move_names(source: str, names: Sequence[MovedName], now_s: int, roles: Sequence[MovedRole] = ()) -> bytes:
@@ -432,13 +432,13 @@ def move_names(source: str, names: Sequence[MovedName], now_s: int, roles: Seque
     Roles need data format version 9.
     """
     if roles:
-        return _command(moves.MoveRoles(source, names, now_s, roles))
-    return _command(moves.MoveNames(source, names, now_s))
+        return _command(migration.MoveRoles(source, names, now_s, roles))
+    return _command(migration.MoveNames(source, names, now_s))
 
 
 def move_end(source: str, revision: int) -> bytes:
     """Build the command that finishes a migration at `revision`: clients may write, and lease TTLs start to run."""
-    return _command(moves.MoveEnd(source, revision))
+    return _command(migration.MoveEnd(source, revision))
 
 
 def settings(changes: Mapping[str, int]) -> bytes:

@@ -22,7 +22,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any, Protocol
 
-from raftkv_core.interfaces.plumbing import LeaderMonitor, PlumbingStore
+from raftkv_core.interfaces.low_level_store import LeaderMonitor, PlumbingStore
 from raftkv_core.interfaces.store import ClusterStore, DataStore, Range, ReadInfo, Usage
 from raftkv_core.values import (
     Change,

@@ -15,11 +15,11 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_ops.begin.command import describe_backups
-from raftkv_ops.chart.api import OwnNamespace
+from raftkv_ops.chart.kubernetes_client import OwnNamespace
 from raftkv_ops.chart.pods import StatefulSet
 from raftkv_ops.chart.rollout import roll_out
 from raftkv_ops.chart.secrets import Secrets
-from raftkv_ops.init.cluster import CONFIGURATION
+from raftkv_ops.init.cluster_directory import CONFIGURATION
 from raftkv_ops.init.options import ETC
 from raftkv_server.cli.config import check
 from raftkv_server.cli.errors import report

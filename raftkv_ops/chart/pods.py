@@ -10,13 +10,13 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv_client.cli.asking import CliClient
+from raftkv_client.cli.connection_options import CliClient
 from raftkv_client.errors import ClientError
 from raftkv_core.errors import RaftkvError
-from raftkv_ops.chart.api import OwnNamespace
+from raftkv_ops.chart.kubernetes_client import OwnNamespace
 from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, on_all, run, say
-from raftkv_ops.init.cluster import Ports
+from raftkv_ops.init.cluster_directory import Ports
 from raftkv_ops.init.kubernetes import members_domain
 
 __all__ = ["ChartPod", "StatefulSet"]

@@ -16,10 +16,10 @@ from typing import Final
 
 from raftkv_core.config.cluster_secret import fresh_secret
 from raftkv_core.errors import RaftkvError
-from raftkv_ops.chart.api import OwnNamespace
+from raftkv_ops.chart.kubernetes_client import OwnNamespace
 from raftkv_ops.deploy.rollout import say
 from raftkv_ops.init.certificates import Authority, new_key
-from raftkv_ops.init.cluster import CHAIN, KEY, ROOT, ROOT_KEY, TOKEN, Files
+from raftkv_ops.init.cluster_directory import CHAIN, KEY, ROOT, ROOT_KEY, TOKEN, Files
 from raftkv_ops.init.kubernetes import certified_hosts
 from raftkv_server.auth.tokens import make_token
 from raftkv_server.cli.config_text import SECRET_FILE

@@ -11,8 +11,8 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.pods import deploy_pods
 from raftkv_ops.deploy.rollout import Interrupted, say
-from raftkv_ops.deploy.take_over import take_over
-from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.deploy.site_failover import take_over
+from raftkv_ops.init.cluster_directory import Cluster
 
 __all__ = ["deploy"]
 

@@ -17,20 +17,20 @@ from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import ConfigError
-from raftkv_ops.deploy.adoption import adopt_edits, choose_key
-from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.config_diff import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.host import PLACES, Host
+from raftkv_ops.deploy.manual_edits import adopt_edits, choose_key
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout, on_all, say
 from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.backups import refuse_retired_keys
-from raftkv_ops.init.cluster import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
-from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.cluster_directory import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
 from raftkv_ops.init.machines import BEGUN, Machines
 from raftkv_ops.init.options import ETC, named_files
 from raftkv_ops.init.restore import BACKUP
-from raftkv_server.node.writes.formats import OBSERVERS_FORMAT
+from raftkv_ops.init.staged_files import Draft
+from raftkv_server.node.writes.format_gate import OBSERVERS_FORMAT
 
 __all__ = ["deploy_machines", "inspect_host", "make_hosts", "retire"]
 

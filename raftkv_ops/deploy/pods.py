@@ -15,16 +15,16 @@ from typing import Any, Final
 import yaml
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.deploy.differences import check_peers, check_rolling, describe_changes
+from raftkv_ops.deploy.config_diff import check_peers, check_rolling, describe_changes
 from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Namespace, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
 from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
-from raftkv_ops.init.cluster import CERTIFICATES, CONFIGURATION, Cluster, Files
-from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.cluster_directory import CERTIFICATES, CONFIGURATION, Cluster, Files
 from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
 from raftkv_ops.init.options import ETC, parse
+from raftkv_ops.init.staged_files import Draft
 
 __all__ = ["deploy_pods"]
 

@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.cluster import CHAIN, KEY, Files
-from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.cluster_directory import CHAIN, KEY, Files
+from raftkv_ops.init.staged_files import Draft
 from raftkv_server.cli.config_text import SECRET_FILE
 
 __all__ = ["SecretHistory"]

@@ -20,7 +20,7 @@ from typing import IO, Final
 from raftkv_client.cli.printing import printable
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.deploy.rollout import CommandFailed, run
-from raftkv_ops.init.cluster import Files
+from raftkv_ops.init.cluster_directory import Files
 
 __all__ = ["UPLOADS", "Ssh"]
 

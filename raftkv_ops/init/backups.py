@@ -14,9 +14,9 @@ from raftkv_backup import api
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
-from raftkv_ops.init.cluster import BACKUP_KEY, CHOICES, CONFIGURATION, CREDENTIALS, Cluster, Files
-from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.cluster_directory import BACKUP_KEY, CHOICES, CONFIGURATION, CREDENTIALS, Cluster, Files
 from raftkv_ops.init.options import edit
+from raftkv_ops.init.staged_files import Draft
 from raftkv_ops.init.steps import warn
 
 __all__ = [

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.hosts import ip_of
+from raftkv_ops.init.host_names import ip_of
 
 __all__ = ["Authority", "new_key"]
 

@@ -11,12 +11,12 @@ import typer
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import At, CredentialsFile, Epoch, KeyFile
-from raftkv_ops.init.begin import BackupOptions, begin_cluster, choose_storage, new_cluster, reopen_cluster
-from raftkv_ops.init.changes import add_node, remove_host, renew_certificates, set_backups, update_nodes
-from raftkv_ops.init.cluster import CHOICES, Choices, Cluster, Ports
-from raftkv_ops.init.hosts import parse_hosts
+from raftkv_ops.init.backup_key_rotation import rotate_key
+from raftkv_ops.init.cluster_directory import CHOICES, Choices, Cluster, Ports
+from raftkv_ops.init.existing_cluster import add_node, remove_host, renew_certificates, set_backups, update_nodes
+from raftkv_ops.init.host_names import parse_hosts
 from raftkv_ops.init.kubernetes import WORKLOAD, check_names, check_workload, pod_names
-from raftkv_ops.init.rotation import rotate_key
+from raftkv_ops.init.new_cluster import BackupOptions, begin_cluster, choose_storage, new_cluster, reopen_cluster
 from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.cli.backup import MinRevision, ShortRevisions
 from raftkv_server.cli.config_text import fresh_cluster_id

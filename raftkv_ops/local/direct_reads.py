@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id
-from raftkv_transport_http_falcon.api.messages.answers import OCTETS, content_type_of, is_header_text
+from raftkv_transport_http_falcon.api.messages.responses import OCTETS, content_type_of, is_header_text
 
 from raftkv_client.values import Entry
 from raftkv_core.errors import RequestError, StorageError

@@ -16,9 +16,9 @@ from pathlib import Path
 
 from raftkv_core import system
 from raftkv_core._util.files import make_folder
-from raftkv_ops.local.client_parts import may_open
+from raftkv_ops.local.client_compat import may_open
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.owners import Owner, other_owner
+from raftkv_server.process.file_ownership import Owner, other_owner
 
 __all__ = ["FolderId", "StoreFolder"]
 

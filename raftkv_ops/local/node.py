@@ -27,7 +27,7 @@ from raftkv_core.config import Config, LimitSettings
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_ops.local.client_parts import Latch
+from raftkv_ops.local.client_compat import Latch
 from raftkv_ops.local.direct_reads import DirectReads
 from raftkv_ops.local.exit_guard import park_at_exit
 from raftkv_server._util.threads import thread_pool
@@ -36,7 +36,7 @@ from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.log_retention import growing_segment_bytes
 from raftkv_server.node.storage.space import LOW_BYTES_MIN
 from raftkv_server.process.datadir import DataDirectory
-from raftkv_server.process.observability import ignore_abandoned_requests
+from raftkv_server.process.structured_logging import ignore_abandoned_requests
 
 __all__ = ["NodeThread"]
 

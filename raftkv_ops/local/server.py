@@ -26,10 +26,10 @@ from raftkv_core.config import load_config
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
+from raftkv_ops.local.code_change_detection import LoadedCode
 from raftkv_ops.local.folder import StoreFolder
 from raftkv_ops.local.handshake import OUTDATED, Listener, Purpose, dial, is_outdated, is_served, retire_server
 from raftkv_ops.local.launch import STARTED
-from raftkv_ops.local.loaded_code import LoadedCode
 from raftkv_ops.local.session import Session
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock

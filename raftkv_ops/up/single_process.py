@@ -16,7 +16,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_core.system import require_linux
 from raftkv_ops.up.layout import ClusterOptions
-from raftkv_server.process.observability import configure_logging
+from raftkv_server.process.structured_logging import configure_logging
 
 __all__ = ["one_node", "serve"]
 

@@ -14,18 +14,18 @@ from typing import Any, Final
 from raftkv_core.interfaces.extensions import SignIn
 from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server._util.renamed import renamed_arguments
-from raftkv_server._util.resolved import own_config
+from raftkv_server._util.renamed_arguments import renamed_arguments
+from raftkv_server._util.resolved_config import own_config
+from raftkv_server.auth.async_sign_in import WaitingSignIn
+from raftkv_server.auth.authorized_store import LimitedStore, OpenStore
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
-from raftkv_server.auth.checks import checks_of
-from raftkv_server.auth.exchange import Exchanged, exchange
-from raftkv_server.auth.limited import LimitedStore, OpenStore
 from raftkv_server.auth.passwords import Passwords
 from raftkv_server.auth.sign_ins import SignIns, require_unexpired, selected_sign_ins
+from raftkv_server.auth.token_exchange import Exchanged, exchange
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.tokens import TOKEN_PREFIX, is_current_exchange
 from raftkv_server.auth.user_cache import UserCache
-from raftkv_server.auth.waiting_sign_in import WaitingSignIn
+from raftkv_server.auth.write_checks import checks_of
 from raftkv_server.locks import Claims
 from raftkv_server.rates.meter import Meter
 

@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, Final, cast, get_args
 
 from raftkv_core import commands
-from raftkv_core.commands.rules import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store

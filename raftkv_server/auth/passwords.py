@@ -13,7 +13,7 @@ from typing import Final
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth.callers import Caller
-from raftkv_server.auth.logins import find_login, store_login
+from raftkv_server.auth.session_tokens import find_login, store_login
 from raftkv_server.auth.tokens import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache
 

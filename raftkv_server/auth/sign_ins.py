@@ -15,10 +15,10 @@ from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavai
 from raftkv_core.interfaces.extensions import SignedIn, SignIn
 from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server._util.resolved import node_registry, own_config
+from raftkv_server._util.resolved_config import node_registry, own_config
+from raftkv_server.auth.async_sign_in import WaitingSignIn
 from raftkv_server.auth.callers import Unauthorized
 from raftkv_server.auth.tokens import UNKNOWN_TOKEN
-from raftkv_server.auth.waiting_sign_in import WaitingSignIn
 
 __all__ = ["EXPIRES_MAX_S", "SignIns", "require_unexpired", "selected_sign_ins"]
 

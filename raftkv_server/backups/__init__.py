@@ -12,10 +12,10 @@ verify_backup(path, folder)                         # restore it, and count what
 
 from raftkv_server._util.point_in_time import find_point_in_time
 from raftkv_server._util.scratch_folders import scratch_folder
-from raftkv_server.backups.building import build_backup
-from raftkv_server.backups.follower import BackupGap, Follower, FullBackup
+from raftkv_server.backups.incremental import BackupGap, Follower, FullBackup
+from raftkv_server.backups.key_reader import read_records
 from raftkv_server.backups.merge import merge_backup
-from raftkv_server.backups.records import read_records
+from raftkv_server.backups.offline_builder import build_backup
 from raftkv_server.backups.verify import verify_backup
 from raftkv_server.fsm.snapshots.increments import BackupPosition
 

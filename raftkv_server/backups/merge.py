@@ -17,15 +17,15 @@ from typing import BinaryIO, Final
 import xxhash
 
 from raftkv_core._util.files import saving
-from raftkv_core.commands.records import KEYS_END, user_key
+from raftkv_core.commands.row_encoding import KEYS_END, user_key
 from raftkv_core.errors import StreamInvalid
 from raftkv_core.limits import FORMAT
-from raftkv_server.backups.loose_rows import meta_from
-from raftkv_server.backups.scratch import Row, Scratch, open_scratch
+from raftkv_server.backups.external_sort import Row, Scratch, open_scratch
+from raftkv_server.backups.meta_rows import meta_from
 from raftkv_server.fsm.leases import decode_lease, effective_ttl_ms
+from raftkv_server.fsm.snapshots.backup_timestamps import LABEL_BYTES_MAX, Label, encode_label, read_label
 from raftkv_server.fsm.snapshots.increment_pages import LEASE_OF_RECORD, NO_LEASE, ROWS_AT_ONCE
 from raftkv_server.fsm.snapshots.increments import BackupPosition, Begin, End, Rows, read_frames
-from raftkv_server.fsm.snapshots.labels import LABEL_BYTES_MAX, Label, encode_label, read_label
 from raftkv_server.fsm.snapshots.snapshot import (
     END,
     END_MARK,
@@ -36,7 +36,7 @@ from raftkv_server.fsm.snapshots.snapshot import (
     read_header,
     read_rows,
 )
-from raftkv_server.fsm.snapshots.unversioned import (
+from raftkv_server.fsm.snapshots.unversioned_rows import (
     NAMES,
     add_ids,
     is_own,

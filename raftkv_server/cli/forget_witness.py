@@ -13,13 +13,13 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.interfaces.consensus import Refusal
 from raftkv_core.registry import Registry
-from raftkv_server.cli.offline.parts import OfflineParts
+from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.environment import NodeEnvironment
-from raftkv_server.node.damage.triage import Triage
-from raftkv_server.node.storage.checks import StoreLost
+from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory
-from raftkv_server.process.observability import configure_logging, get_logger
+from raftkv_server.process.structured_logging import configure_logging, get_logger
 
 __all__ = ["forget_witness"]
 

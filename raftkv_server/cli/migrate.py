@@ -12,10 +12,10 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_server.cli.lazy import names_of
-from raftkv_server.cli.offline.migration import SealedNode
-from raftkv_server.cli.offline.migration import migrate as change_engine
+from raftkv_server.cli.offline.engine_migration import SealedNode
+from raftkv_server.cli.offline.engine_migration import migrate as change_engine
 from raftkv_server.cli.terminal import confirm_by_name
-from raftkv_server.process.observability import configure_logging, get_logger
+from raftkv_server.process.structured_logging import configure_logging, get_logger
 
 __all__ = ["migrate"]
 

@@ -15,7 +15,7 @@ from raftkv_server.cli.backup import MinRevision, ShortRevisions
 from raftkv_server.cli.offline.recovery import Survivor
 from raftkv_server.cli.offline.recovery import recover as make_cluster
 from raftkv_server.cli.terminal import confirm_by_name
-from raftkv_server.process.observability import configure_logging, get_logger
+from raftkv_server.process.structured_logging import configure_logging, get_logger
 
 __all__ = ["recover"]
 

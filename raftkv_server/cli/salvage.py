@@ -16,8 +16,8 @@ from raftkv_core.config.checks import capabilities
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_core.values import Record
-from raftkv_server.cli.offline.salvaging import Salvage
-from raftkv_server.node.damage.files import RepairFiles
+from raftkv_server.cli.offline.salvage import Salvage
+from raftkv_server.node.corruption.repair_files import RepairFiles
 from raftkv_server.node.storage.snapshot_file import FILE_NAME
 from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
 

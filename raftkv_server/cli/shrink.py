@@ -13,7 +13,7 @@ from raftkv_core.config import load_config
 from raftkv_core.config.checks import capabilities
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.offline.parts import rewrite_store
+from raftkv_server.cli.offline.stopped_node import rewrite_store
 from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
 
 __all__ = ["shrink"]

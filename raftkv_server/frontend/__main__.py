@@ -19,7 +19,7 @@ import uvloop
 from raftkv_core._util.schema import convert_table
 from raftkv_core.errors import RaftkvError
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server.frontend.held_files import hold_files
+from raftkv_server.frontend.credential_file_cache import hold_files
 from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S
 from raftkv_server.frontend.processes import run
 from raftkv_server.frontend.settings import ServingSettings
@@ -28,7 +28,7 @@ from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import connect, node_registry, resolved_config
 from raftkv_server.process.children import follow_supervisor, wait_for_node
 from raftkv_server.process.heartbeat import start_heartbeat
-from raftkv_server.process.observability import configure_logging, keep_logging
+from raftkv_server.process.structured_logging import configure_logging, keep_logging
 
 
 def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from raftkv_server._util.pause_detector import PAUSE_MIN_S
 from raftkv_server._util.safe_logger import SafeLogger
-from raftkv_server.frontend.held_files import follow_certificate
+from raftkv_server.frontend.credential_file_cache import follow_certificate
 from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.frontend.tcp import silent_s

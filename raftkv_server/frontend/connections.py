@@ -13,13 +13,13 @@ from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDet
 from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server._util.slow_log import slow_requests
 from raftkv_server.frontend.accepting import DISCONNECT_DELAY_S, Acceptor
-from raftkv_server.frontend.flow import STEP_BYTES, TIME_SLICE_S, Input, Output
-from raftkv_server.frontend.held_files import hold_files
-from raftkv_server.frontend.shares import CROWDED, Activity, Shares
+from raftkv_server.frontend.connection_fairness import CROWDED, Activity, Shares
+from raftkv_server.frontend.credential_file_cache import hold_files
+from raftkv_server.frontend.flow_control import STEP_BYTES, TIME_SLICE_S, Input, Output
+from raftkv_server.frontend.http_upgrade import head_without_upgrade
+from raftkv_server.frontend.send_buffer_limit import Backlog, UnreadBudget
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
 from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
-from raftkv_server.frontend.unread import Backlog, UnreadBudget
-from raftkv_server.frontend.upgrades import head_without_upgrade
 
 __all__ = [
     "CROWDED",

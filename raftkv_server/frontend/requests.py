@@ -1,11 +1,11 @@
 """Helpers for request handlers: key ranges, read-only transactions, pacing of large responses, and backups."""
 
 from raftkv_server._util.prefixes import above_prefix
-from raftkv_server.fsm.keys.query import only_reads
-from raftkv_server.fsm.parts import first_revision_command
+from raftkv_server.fsm.keys.read_only_txn import only_reads
+from raftkv_server.fsm.parsed_command import first_revision_command
 from raftkv_server.reads.backups import BackupStream, open_backup
 from raftkv_server.reads.pacing import Pacer, build_from, is_small
-from raftkv_server.reads.ranges import KeyRange
+from raftkv_server.reads.watch_range_index import KeyRange
 
 __all__ = [
     "BackupStream",

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Target
-from raftkv_core.commands.records import CHANGE_HEAD, CHANGE_OVERHEAD
+from raftkv_core.commands.row_encoding import CHANGE_HEAD, CHANGE_OVERHEAD
 from raftkv_core.interfaces.transport import DataStore, Record, Store
 from raftkv_core.limits import COMMAND_BYTES_MAX, KEY_BYTES_MAX, TXN_OPERATIONS_MAX
 from raftkv_core.values import WRITER, Change

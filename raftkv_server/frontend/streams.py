@@ -20,10 +20,10 @@ from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server.auth import Access, LimitedStore, SignInPending, subject_of
 from raftkv_server.frontend.accepting import Acceptor
+from raftkv_server.frontend.connection_fairness import Activity, Shares
 from raftkv_server.frontend.failures import to_request_error
 from raftkv_server.frontend.settings import ServingSettings
 from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.frontend.shares import Activity, Shares
 from raftkv_server.frontend.sockets import listen
 
 __all__ = ["Client", "StreamTransport"]

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from raftkv_core.commands import check_key
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands.row_encoding import decode_record
 from raftkv_core.config import Config
 from raftkv_core.errors import Overloaded, StorageDamaged, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level, Member, MemberStatus, Snapshot
@@ -39,10 +39,10 @@ from raftkv_core.interfaces.transport import (
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding, History, Outcome, Quota
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server._util.resolved import node_registry, resolved_config
+from raftkv_server._util.resolved_config import node_registry, resolved_config
 from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.auth import Administration
-from raftkv_server.auth.checks import Checks, MakeChecks, NoChecks, Propose
+from raftkv_server.auth.write_checks import Checks, MakeChecks, NoChecks, Propose
 from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.fsm.storage.checksums import CheckedReader
 from raftkv_server.ipc import calls
@@ -52,10 +52,10 @@ from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_s
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, start_heartbeat
 from raftkv_server.process.incidents import report
-from raftkv_server.process.observability import configure_logging, keep_logging
+from raftkv_server.process.structured_logging import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
 from raftkv_server.rates.messages import Use, Waiver
-from raftkv_server.reads.leader import Monitor
+from raftkv_server.reads.leader_loss import Monitor
 from raftkv_server.reads.scheduler import ReadScheduler, copy_error
 from raftkv_server.reads.store import ReadingStore
 

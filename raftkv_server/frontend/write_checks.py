@@ -28,10 +28,10 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.registry import Registry
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth import Forbidden
-from raftkv_server.auth.checks import MakeChecks, NoChecks, Propose
-from raftkv_server.auth.required_rights import key_of_put
-from raftkv_server.frontend.check_rules import CheckRules
-from raftkv_server.fsm.parts import Command, is_put_then_delete
+from raftkv_server.auth.required_permissions import key_of_put
+from raftkv_server.auth.write_checks import MakeChecks, NoChecks, Propose
+from raftkv_server.frontend.write_check_rules import CheckRules
+from raftkv_server.fsm.parsed_command import Command, is_put_then_delete
 from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks.layout import end_of, is_bare_claim
 

@@ -19,10 +19,10 @@ from raftkv_core.values import Outcome, Position, Status
 from raftkv_server.fsm.context import ApplyContext, FormatRaise
 from raftkv_server.fsm.format_1 import upgrade
 from raftkv_server.fsm.keys.puts import apply_put_run
-from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps
+from raftkv_server.fsm.keys.range_txn import ROW_BYTES, Steps
 from raftkv_server.fsm.operations import HANDLERS, PAUSING
-from raftkv_server.fsm.operations.moves import conflicts_with_move
-from raftkv_server.fsm.sizes import check_size_limits
+from raftkv_server.fsm.operations.migration import conflicts_with_move
+from raftkv_server.fsm.size_limits import check_size_limits
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 __all__ = ["MOVING", "SEALED", "Applier"]

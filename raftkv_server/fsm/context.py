@@ -8,19 +8,19 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.records import check_head
+from raftkv_core.commands.row_encoding import check_head
 from raftkv_core.values import Position
 from raftkv_server.fsm.idempotency import IdempotencyTable
-from raftkv_server.fsm.keys.wide import Steps, WideExecutor
+from raftkv_server.fsm.keys.range_txn import Steps, WideExecutor
 from raftkv_server.fsm.keys.writer import KeyWriter
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
-from raftkv_server.fsm.sizes import check_storage_limits
+from raftkv_server.fsm.revision_times import Times
+from raftkv_server.fsm.size_limits import check_storage_limits
 from raftkv_server.fsm.storage.aux_rows import AuxRows
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import IDENTITY_KEY, EpochIdentity, Meta, State
-from raftkv_server.fsm.times import Times
 from raftkv_server.fsm.users import Users
 
 __all__ = ["ApplyContext", "Check", "FormatRaise", "MemberReport"]

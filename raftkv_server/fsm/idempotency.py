@@ -19,7 +19,7 @@ import msgpack
 import xxhash
 
 from raftkv_core.commands.plain_puts import decode_sequenced_put
-from raftkv_core.commands.records import ROW_OVERHEAD, check_head
+from raftkv_core.commands.row_encoding import ROW_OVERHEAD, check_head
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, split_sequence_number
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Outcome, Status

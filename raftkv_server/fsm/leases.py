@@ -33,12 +33,12 @@ from typing import Final, NamedTuple
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
 from raftkv_core.commands.operations import Op, format_of
 from raftkv_core.commands.principal import encode_principal, is_label, user_of
-from raftkv_core.commands.records import RECORD_HEAD, check_head, table_key
+from raftkv_core.commands.row_encoding import RECORD_HEAD, check_head, table_key
 from raftkv_core.commands.typed.base import TypedCompare
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
 from raftkv_core.values import Status
-from raftkv_server.fsm.keys.wide import holds
+from raftkv_server.fsm.keys.range_txn import holds
 from raftkv_server.fsm.storage.aux_rows import AuxRows, Expiries, expiry_ms
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import USERS_KEY, State

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.records import KEY_LENGTH, KEY_PREFIX, KEYS_END, RECORD_HEAD, check_head, user_key
+from raftkv_core.commands.row_encoding import KEY_LENGTH, KEY_PREFIX, KEYS_END, RECORD_HEAD, check_head, user_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Quota, Status

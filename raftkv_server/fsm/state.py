@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from raftkv_core.commands import Op, Outcome
 from raftkv_core.commands.entries import DecodedEntry, ProposalId, decode_entry
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_KEY,
     CHANGE_PUT,
     KEY_PREFIX,
@@ -44,8 +44,8 @@ from raftkv_core.limits import FORMAT
 from raftkv_core.values import Change, Entry, EntryKind, Position, new
 from raftkv_server.fsm.apply import Applier
 from raftkv_server.fsm.context import Check, FormatRaise
-from raftkv_server.fsm.keys.wide import Steps
-from raftkv_server.fsm.sizes import held_by
+from raftkv_server.fsm.keys.range_txn import Steps
+from raftkv_server.fsm.size_limits import held_by
 from raftkv_server.fsm.storage.buffer import Layer, WriteBuffer
 from raftkv_server.fsm.storage.compaction import (
     TRIM_ROWS_MIN,

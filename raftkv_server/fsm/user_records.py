@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.records import check_head
-from raftkv_core.commands.rules import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.row_encoding import check_head
 from raftkv_core.limits import FORMAT
 
 __all__ = ["LOGIN", "Role", "Token", "User", "UserTable", "decode_users", "encode_users"]

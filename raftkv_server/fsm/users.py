@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
+from raftkv_core.commands.permissions import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
 from raftkv_core.commands.principal import encode_principal
-from raftkv_core.commands.records import encode_attributes, row_hash
-from raftkv_core.commands.rules import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.row_encoding import encode_attributes, row_hash
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed.users import NameAdd, NameRemove
 from raftkv_core.limits import VALUE_BYTES_MAX

@@ -1,4 +1,4 @@
 """The Unix socket protocol between workers and the node process, and its client side.
 
-`raftkv_server.node.server` is the node's side.
+`raftkv_server.node.ipc_server` is the node's side.
 """

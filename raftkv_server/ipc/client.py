@@ -26,10 +26,9 @@ from raftkv_core.interfaces.consensus import Level, Position
 from raftkv_core.values import LeaderState, Standing
 from raftkv_server._util.deadlines import Deadlines
 from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, PauseDetector
-from raftkv_server.ipc.acknowledged import IndexReader
+from raftkv_server.ipc.acknowledged_index import IndexReader
 from raftkv_server.ipc.calls import MethodCall
 from raftkv_server.ipc.frames import FrameError, FrameProtocol
-from raftkv_server.ipc.incoming import IncomingSnapshot
 from raftkv_server.ipc.messages import (
     CALLS_PROTOCOL,
     FRAME_BYTES_TARGET,
@@ -58,11 +57,12 @@ from raftkv_server.ipc.messages import (
     pack,
     to_error,
 )
-from raftkv_server.reads.feed import Feed
-from raftkv_server.reads.leader import Monitor
+from raftkv_server.ipc.snapshot_stream import IncomingSnapshot
+from raftkv_server.reads.leader_loss import Monitor
 from raftkv_server.reads.overlay import Place
-from raftkv_server.reads.ranges import KeyRange
 from raftkv_server.reads.revision_notifier import RevisionNotifier
+from raftkv_server.reads.watch_feed import Feed
+from raftkv_server.reads.watch_range_index import KeyRange
 
 __all__ = ["NodeClient"]
 

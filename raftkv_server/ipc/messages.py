@@ -25,8 +25,8 @@ from msgspec import Struct
 from raftkv_core import errors
 from raftkv_core.errors import Compacted, RequestError, Unavailable
 from raftkv_core.values import ChangesPage, LeaderState, Outcome, Standing
+from raftkv_server.reads.changed_revisions import RevisionSpan
 from raftkv_server.reads.overlay import Overlay, Place
-from raftkv_server.reads.spans import RevisionSpan
 
 __all__ = [
     "CALLS_PROTOCOL",

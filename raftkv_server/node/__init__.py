@@ -12,7 +12,7 @@ the rest.
 
 A read asks `barrier` for the index that makes it fresh enough, and then opens a read transaction itself, in the node
 or in a worker (`raftkv_server.reads`). While a node is the only voter, workers know that index without asking
-(`ipc/acknowledged.py`):
+(`ipc/acknowledged_index.py`):
 
     server, store ─► barrier ─► consensus engine: which index is committed?
                         └─────► committer: does storage show it?
@@ -26,7 +26,7 @@ Read it in this order:
     machine                applies committed entries and delivers their outcomes
     storage/               `committer`, then free space, snapshots, backups and integrity checks
     reads/                 `barrier`, then the watch registry and the node's lag
-    damage/                the scrub, and the repair of a damaged store
+    corruption/                the scrub, and the repair of a damaged store
     join, status, survey   joining a cluster; status and readiness; the other members' statuses
     removal                whether the other members have removed this node
     catch_up               how far a member that is behind has come

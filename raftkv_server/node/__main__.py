@@ -20,14 +20,14 @@ from raftkv_core.config import Config
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError, RaftkvError, debugging
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server._util.resolved import node_registry
-from raftkv_server.node.damage.crashes import recording_crashes
+from raftkv_server._util.resolved_config import node_registry
+from raftkv_server.node.corruption.crashes import recording_crashes
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.systemd import report_start
 from raftkv_server.process.children import follow_supervisor, notify_ready
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.heartbeat import send_heartbeats, start_heartbeat
-from raftkv_server.process.observability import configure_logging, get_logger, keep_logging
+from raftkv_server.process.structured_logging import configure_logging, get_logger, keep_logging
 
 
 def main(resolved: Path) -> int:

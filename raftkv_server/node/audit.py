@@ -18,19 +18,19 @@ from typing import Any, Final, NamedTuple
 from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import DecodedEntry, operation_of
 from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.permissions import Rules
 from raftkv_core.commands.principal import person_of, split_principal, user_of
-from raftkv_core.commands.rules import Rules
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.cluster import RaiseFormat
 from raftkv_core.config import SecuritySettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.values import Finding, Outcome
-from raftkv_server.auth.required_rights import key_of_put
+from raftkv_server.auth.required_permissions import key_of_put
 from raftkv_server.fsm.context import FormatRaise
-from raftkv_server.fsm.keys.wide import Steps
+from raftkv_server.fsm.keys.range_txn import Steps
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.process.file_ownership import other_owner
 from raftkv_server.process.log_format import timestamp
-from raftkv_server.process.owners import other_owner
 from raftkv_server.process.preflight import audit_rules
 
 __all__ = ["AuditLog"]

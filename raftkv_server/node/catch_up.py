@@ -17,7 +17,7 @@ import msgspec
 from raftkv_core.errors import Refused, Unavailable
 from raftkv_core.interfaces.consensus import Clock, Consensus, Member
 from raftkv_core.values import Finding
-from raftkv_server.node.storage.incoming_copy import CopyStatus
+from raftkv_server.node.storage.snapshot_receiver import CopyStatus
 
 __all__ = ["CatchUpMonitor"]
 

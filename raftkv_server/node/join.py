@@ -26,7 +26,7 @@ from raftkv_core.addresses import Address
 from raftkv_core.config import Config, NodeSettings
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import MemberStatus
-from raftkv_server.fsm.sizes import largest
+from raftkv_server.fsm.size_limits import largest
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.join_credentials import join_tls, join_token
 
@@ -77,7 +77,7 @@ class Joiner:
         """Prepare this node's join request, and validate its credentials.
 
         `is_member` returns whether the node has become a member by other means. `held_sizes` is the bit mask of
-        raised key and value size limits that its storage supports (`fsm/sizes.py`). Raises ConfigError for unusable
+        raised key and value size limits that its storage supports (`fsm/size_limits.py`). Raises ConfigError for unusable
         credential files.
         """
         node = config.node

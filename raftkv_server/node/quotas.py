@@ -12,7 +12,7 @@ from raftkv_core import commands
 from raftkv_core.values import Finding
 from raftkv_server.fsm.quotas import WARNING_PERCENT, describe_prefix
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.own_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
 
 __all__ = ["QuotaMonitor"]
 

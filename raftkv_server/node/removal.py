@@ -14,7 +14,7 @@ from raftkv_core.config import NodeSettings
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_core.values import Finding
 from raftkv_server.node.join import find_serving_members
-from raftkv_server.node.survey import member_ids, query_peer_statuses
+from raftkv_server.node.status_exchange import member_ids, query_peer_statuses
 
 __all__ = ["RemovalCheck"]
 

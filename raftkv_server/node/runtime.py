@@ -9,7 +9,7 @@
 The start order is: storage, state machine and log; the node socket; consensus, which replays the log; transports that
 run in this process. A stop reverses it: it waits for commands in flight, transfers leadership and makes storage
 durable, so that the next start has nothing to replay. Before and after the repair of a damaged store, the parts are
-stopped and built anew (`damage/DESIGN.md`).
+stopped and built anew (`corruption/DESIGN.md`).
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.consensus import EngineFactory
 from raftkv_server.node.assembly.environment import NodeEnvironment
-from raftkv_server.node.damage.triage import Triage
-from raftkv_server.node.faults import Blame
+from raftkv_server.node.corruption.triage import Triage
 from raftkv_server.node.join import Joiner
+from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage.read_only import DiskFullEngine
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.heartbeat import hang_findings
 from raftkv_server.process.incidents import inherited_pipe
-from raftkv_server.process.observability import get_logger
+from raftkv_server.process.structured_logging import get_logger
 
 __all__ = ["NodeFailed", "NodeRuntime"]
 

@@ -15,28 +15,28 @@ from raftkv_core.interfaces.consensus import Consensus, Level, Member, MemberSta
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.interfaces.transport import Finding, ReadInfo, Standing
 from raftkv_server._util.pause_detector import PauseDetector
-from raftkv_server.auth.checks import MakeChecks, Propose
+from raftkv_server.auth.write_checks import MakeChecks, Propose
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.history import history_room, revision_at
 from raftkv_server.node.audit import AuditLog
-from raftkv_server.node.damage.copies import request_scrub
+from raftkv_server.node.corruption.peer_rpc import request_scrub
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.status import NodeStatus
-from raftkv_server.node.survey import AskHealth, ask_members, member_ids, query_peer_statuses
+from raftkv_server.node.status_exchange import AskHealth, ask_members, member_ids, query_peer_statuses
 from raftkv_server.node.users import UserPublisher
 from raftkv_server.node.writes.admission import Admission
-from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import FutureSink
-from raftkv_server.node.writes.formats import OBSERVERS_FORMAT, check_format
+from raftkv_server.node.writes.client_urls import Advertiser
+from raftkv_server.node.writes.format_gate import OBSERVERS_FORMAT, check_format
 from raftkv_server.process.datadir import Layout
-from raftkv_server.rates.waivers import Waivers
-from raftkv_server.reads.feed import Feed
-from raftkv_server.reads.leader import Monitor
+from raftkv_server.rates.exemptions import Waivers
+from raftkv_server.reads.leader_loss import Monitor
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.store import ReadingStore
+from raftkv_server.reads.watch_feed import Feed
 
 __all__ = ["LocalStore"]
 

@@ -15,7 +15,7 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import NamesNews
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.writes.own_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
 
 __all__ = ["UserPublisher"]
 

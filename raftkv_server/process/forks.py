@@ -32,9 +32,9 @@ from raftkv_core import system
 from raftkv_core.config import Config
 from raftkv_core.registry.loading import CORE
 from raftkv_server._util.gc_tuning import tune_gc
-from raftkv_server._util.resolved import keep_registry
+from raftkv_server._util.resolved_config import keep_registry
 from raftkv_server.process.nonblocking_stderr import WRITER
-from raftkv_server.process.observability import get_logger
+from raftkv_server.process.structured_logging import get_logger
 
 __all__ = ["Fork", "is_fork_unsafe", "preload"]
 

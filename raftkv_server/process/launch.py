@@ -17,7 +17,7 @@ from raftkv_core.config.checks import capabilities, check_machine
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_core.registry.files import FILES
-from raftkv_server._util.resolved import RESOLVED
+from raftkv_server._util.resolved_config import RESOLVED
 from raftkv_server.process.children import Child
 from raftkv_server.process.datadir import LOCK_FD, DirectoryLock, Layout
 from raftkv_server.process.heartbeat_table import HeartbeatTable

@@ -18,7 +18,7 @@ from typing import Any, Final
 import msgspec
 
 import raftkv_core
-from raftkv_core.commands.rules import check_rules
+from raftkv_core.commands.permissions import check_rules
 from raftkv_core.config import Config, SecuritySettings, load_config
 from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.errors import ConfigError, InvalidRequest, RaftkvError

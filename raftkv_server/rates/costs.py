@@ -11,7 +11,7 @@ from raftkv_core.commands.typed.keys import CLAIM_BYTES_MAX, Delete, KeyDelete, 
 from raftkv_core.commands.typed.leases import LeaseOperation
 from raftkv_core.commands.typed.transactions import PlainPuts, Transaction, WideTxn
 from raftkv_core.interfaces.transport import Range, Record
-from raftkv_server.fsm.parts import Command
+from raftkv_server.fsm.parsed_command import Command
 from raftkv_server.fsm.storage.columns import Columns
 
 __all__ = [

@@ -16,7 +16,7 @@ from typing import Any, Final
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Snapshot
 from raftkv_core.interfaces.transport import Store
-from raftkv_server.fsm.snapshots.labels import Label, LabelWriter
+from raftkv_server.fsm.snapshots.backup_timestamps import Label, LabelWriter
 from raftkv_server.fsm.snapshots.snapshot import read_header
 
 __all__ = ["BackupStream", "open_backup", "open_stream"]

@@ -17,7 +17,7 @@ from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Store, Usage
 from raftkv_core.values import History, Outcome, Quota, new
-from raftkv_server.fsm.keys.query import Query
+from raftkv_server.fsm.keys.read_only_txn import Query
 from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
 from raftkv_server.fsm.storage import reads
@@ -25,8 +25,8 @@ from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.usage import read_usage
-from raftkv_server.reads.feed import Feed
 from raftkv_server.reads.scheduler import ReadScheduler
+from raftkv_server.reads.watch_feed import Feed
 
 __all__ = ["ReadingStore"]
 

@@ -33,8 +33,8 @@ its seed, and the same seed reproduces it; set `first_seed` on a class for other
 from __future__ import annotations
 
 from raftkv_testing.consensus.basics import BasicsContract
+from raftkv_testing.consensus.catch_up import CopiesContract
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
-from raftkv_testing.consensus.copies import CopiesContract
 from raftkv_testing.consensus.durability import DurabilityContract
 from raftkv_testing.consensus.faults import FaultsContract
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster, unless

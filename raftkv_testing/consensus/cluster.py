@@ -15,7 +15,7 @@ from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.errors import ConfigError, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Level, Member, Position
 from raftkv_server.node.environment import SystemClock
-from raftkv_server.node.storage.checks import check_log
+from raftkv_server.node.storage.log_consistency import check_log
 from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
 from raftkv_testing.ports import free_ports
 from raftkv_testing.real_context import RealLife, RealNode, RealNodes

@@ -38,7 +38,7 @@ import structlog
 from raftkv_core.commands import Outcome
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, Identity, Member, Position
-from raftkv_server.node.storage.checks import check_core_log, check_log_exists
+from raftkv_server.node.storage.log_consistency import check_core_log, check_log_exists
 from raftkv_server.wal import DurableLog
 from raftkv_server.wal.disk import Disk
 from raftkv_testing.simulation.clock import SimulatedClock

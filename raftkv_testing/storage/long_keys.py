@@ -11,7 +11,7 @@ from bisect import bisect_left
 
 from raftkv_core.interfaces.storage import ReadTransaction, Storage
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX, ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
-from raftkv_server.fsm.sizes import LARGE_VALUES, LONG_KEYS, held_by
+from raftkv_server.fsm.size_limits import LARGE_VALUES, LONG_KEYS, held_by
 from raftkv_testing.simulation.context import seeded
 from raftkv_testing.storage.kit import StorageKit, contents, fill
 

@@ -23,7 +23,6 @@ import msgspec
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import Storage
-from raftkv_testing.storage_child.filters import die_at_a_sync, no_room
 from raftkv_testing.storage_child.roles import (
     NEW,
     OLD,
@@ -36,6 +35,7 @@ from raftkv_testing.storage_child.roles import (
     print_report,
     shown,
 )
+from raftkv_testing.storage_child.seccomp import die_at_a_sync, no_room
 from raftkv_testing.storage_child.steps import (
     Death,
     Parent,

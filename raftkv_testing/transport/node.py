@@ -14,8 +14,8 @@ import structlog
 
 from raftkv_core.errors import RequestError
 from raftkv_server.ipc.calls import Calls
+from raftkv_server.node.ipc_server import NodeServer, Services
 from raftkv_server.node.reads.watch_registry import WatchRegistry
-from raftkv_server.node.server import NodeServer, Services
 from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.reads.revision_notifier import RevisionNotifier
 from raftkv_testing.machine_store import MachineStore

@@ -13,11 +13,11 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv_client.connections import request_log
+from raftkv_client.connections.address_failover import NO_ROUTE
 from raftkv_client.connections.attempts import Call, Pause, attempts
+from raftkv_client.connections.hedging import Silent
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.connections.overdue import Silent
-from raftkv_client.connections.routes import NO_ROUTE
 from raftkv_client.connections.wire import NotSent, Request, Response
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
 from tests.client.answers import NO_LEADER, answer

@@ -14,13 +14,13 @@ import pytest
 from raftkv_transport_http_falcon.api.keyspace.revert import _HISTORY_STEP_BYTES
 
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed, transactions
-from raftkv_client.cli.difference import Difference, print_differences
+from raftkv_client.cli.diff import Difference, print_differences
 from raftkv_client.cli.keyspace import delete
-from raftkv_client.cli.past import format_time, parse_time
+from raftkv_client.cli.point_in_time import format_time, parse_time
 from raftkv_client.cli.printing import shell_line
 from raftkv_client.errors import RequestError
 from raftkv_core import commands as c
-from raftkv_core.commands.records import decode_change
+from raftkv_core.commands.row_encoding import decode_change
 from raftkv_core.errors import OutcomeUnknown
 from raftkv_server.frontend import revert
 from raftkv_server.fsm.storage import change_scan, history

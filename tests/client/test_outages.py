@@ -18,7 +18,7 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_client.background import probes
-from raftkv_client.connections import addresses, attempts, overdue, retry_rules, routes, sockets
+from raftkv_client.connections import address_failover, addresses, attempts, hedging, retry_rules, sockets
 from raftkv_client.steps import batches, keepalive, leases
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
@@ -203,7 +203,7 @@ def test_locks_watches_and_views_fail_over(balance, use, served, db, monkeypatch
 @pytest.mark.usefixtures("short_attempts")
 def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance, use, monkeypatch, tokens, call):
     """An upload, a write whose copy could undo a newer one, and a request beyond the budget are sent once."""
-    balancer, take, decisions = balance("overloaded"), overdue.RepeatBudget.take, []
+    balancer, take, decisions = balance("overloaded"), hedging.RepeatBudget.take, []
 
     def record_decision(*arguments):
         decisions.append(take(*arguments))
@@ -211,10 +211,10 @@ def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance,
             balancer.may_respond.set()
         return decisions[-1]
 
-    monkeypatch.setattr(overdue, "clock", lambda: 0.0)
+    monkeypatch.setattr(hedging, "clock", lambda: 0.0)
     monkeypatch.setattr(probes, "start_daemon", lambda _probe: None)
-    monkeypatch.setattr(overdue, "TOKENS_MAX", tokens)
-    monkeypatch.setattr(overdue.RepeatBudget, "take", record_decision)
+    monkeypatch.setattr(hedging, "TOKENS_MAX", tokens)
+    monkeypatch.setattr(hedging.RepeatBudget, "take", record_decision)
     use(balancer.url, lambda client: resolve(call(client)))
     assert (balancer.requests, set(decisions)) == (["overloaded"], {False})
 
@@ -258,7 +258,7 @@ def test_uwsgi_master_does_not_probe_the_uplink(monkeypatch):
     started = []
     monkeypatch.setattr(probes, "is_uwsgi_master", lambda: True)
     monkeypatch.setattr(probes, "start_daemon", started.append)
-    probes.start_uplink_probe(None, overdue.RepeatBudget())
+    probes.start_uplink_probe(None, hedging.RepeatBudget())
     assert not started
 
 
@@ -276,8 +276,8 @@ def test_uplink_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status,
 @pytest.mark.usefixtures("short_attempts")
 def test_large_write_on_a_fast_link_leaves_a_hung_member(balance, use, db, monkeypatch):
     """The write does not wait for as long as a slow link would need."""
-    monkeypatch.setattr(overdue, "SLOW_LINK_BYTES_PER_S", 1)
-    monkeypatch.setattr(overdue, "UPLOAD_SHARE_MAX", 2)
+    monkeypatch.setattr(hedging, "SLOW_LINK_BYTES_PER_S", 1)
+    monkeypatch.setattr(hedging, "UPLOAD_SHARE_MAX", 2)
     use(balance("hung", "healthy").url, lambda client: resolve(client.put("k", b"x" * 20_000)))
     assert db.get("k").value == b"x" * 20_000
 
@@ -285,9 +285,9 @@ def test_large_write_on_a_fast_link_leaves_a_hung_member(balance, use, db, monke
 @pytest.mark.usefixtures("short_attempts")
 def test_successful_repeats_do_not_use_up_the_budget(balance, use, monkeypatch):
     """A client with one token leaves a hung member again and again."""
-    monkeypatch.setattr(overdue, "clock", lambda: 0.0)
-    monkeypatch.setattr(overdue, "TOKENS_MAX", 1)
-    monkeypatch.setattr(overdue, "QUICK_WIN_S", 0.0)
+    monkeypatch.setattr(hedging, "clock", lambda: 0.0)
+    monkeypatch.setattr(hedging, "TOKENS_MAX", 1)
+    monkeypatch.setattr(hedging, "QUICK_WIN_S", 0.0)
     balancer = balance("hung", "healthy")
 
     async def work(client):
@@ -350,7 +350,7 @@ def test_impaired_member_is_left_for_another_connection(balance, use):
 @pytest.mark.parametrize(("urls", "connections"), [(1, 5), (3, 3)])
 def test_client_stays_if_all_members_are_impaired(balance, use, monkeypatch, urls, connections):
     """It keeps its connection after one round."""
-    monkeypatch.setattr(routes, "BACKOFF_S", TTL_S)
+    monkeypatch.setattr(address_failover, "BACKOFF_S", TTL_S)
     members = [balance("impaired") for _ in range(urls)]
     use([each.url for each in members], count_to_eight)
     assert sum(len(each.members) for each in members) == connections
@@ -358,7 +358,7 @@ def test_client_stays_if_all_members_are_impaired(balance, use, monkeypatch, url
 
 def test_moves_back_off_until_the_impairment_is_over():
     """A long impairment costs one move a minute, and a later one is left at once."""
-    budget = routes.MoveBudget(2)
+    budget = address_failover.MoveBudget(2)
     moves = [now for now in (*range(200), 300, 301, 302) if budget.take(now)]
     assert moves == [0, 1, 6, 16, 36, 76, 136, 196, 300, 301]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv_client.connections import overdue
+from raftkv_client.connections import hedging
 from raftkv_client.connections.attempts import Call
 from raftkv_client.connections.wire import Request
 
@@ -33,8 +33,8 @@ def test_only_harmless_copies_overlap(line, repeat):
 
 def test_budget_limits_repeats_except_renewals(monkeypatch):
     """Tokens come back slowly with time, and quickly if repeats help."""
-    budget, now = overdue.RepeatBudget(), 1_000
-    monkeypatch.setattr(overdue, "clock", lambda: now)
+    budget, now = hedging.RepeatBudget(), 1_000
+    monkeypatch.setattr(hedging, "clock", lambda: now)
 
     def count_repeats(repeat):
         return sum(budget.take(repeat, 100, 30, 24) for _ in range(40))
@@ -49,14 +49,14 @@ def test_budget_limits_repeats_except_renewals(monkeypatch):
 
 def test_large_request_is_repeated_before_its_timeout():
     """An upload to a hung member still fails over."""
-    assert [overdue.RepeatBudget().take("overlap", 900_000, 30, left_s) for left_s in (7, 5)] == [False, True]
+    assert [hedging.RepeatBudget().take("overlap", 900_000, 30, left_s) for left_s in (7, 5)] == [False, True]
 
 
 @pytest.mark.parametrize(("bytes_per_s", "repeated_at", "probes"), [(1e6, 6, [6]), (46_000, 20, [6, 9, 14])])
 def test_large_request_gets_the_time_that_its_link_needs(monkeypatch, bytes_per_s, repeated_at, probes):
     """The link is probed at growing intervals, until the request must have arrived."""
-    budget, now, probed_at = overdue.RepeatBudget(), 6, []
-    monkeypatch.setattr(overdue, "clock", lambda: now)
+    budget, now, probed_at = hedging.RepeatBudget(), 6, []
+    monkeypatch.setattr(hedging, "clock", lambda: now)
 
     def probe(budget):
         probed_at.append(now)

@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from raftkv_client import AsyncClient, Lost
-from raftkv_client.background import abandoned, async_renewal
+from raftkv_client.background import abandoned_locks, async_renewal
 from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.steps import keepalive, leases
@@ -105,7 +105,7 @@ def test_a_task_that_is_cancelled_in_a_stall_leaves_no_claim(served, store_url, 
 
     monkeypatch.setattr(BlockingPool, "exchange", stalled)
     monkeypatch.setattr(AsyncPool, "_exchange", cancelled)
-    monkeypatch.setattr(abandoned, "GIVE_UP_S", 0.0)
+    monkeypatch.setattr(abandoned_locks, "GIVE_UP_S", 0.0)
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(main())
     assert served.get("/v1/locks/a").json()["holders"]

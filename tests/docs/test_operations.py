@@ -15,7 +15,7 @@ import pytest
 from raftkv_core.config.cluster_secret import make_secret
 from raftkv_core.registry import Registry
 from raftkv_ops import plugin as ops
-from raftkv_ops.init.cluster import template
+from raftkv_ops.init.cluster_directory import template
 from raftkv_server.cli.errors import ExitCode
 from raftkv_server.cli.plugin import COMMANDS
 from raftkv_testing.deployment import DEADLINE_S, Deployment, wait_for

@@ -4,9 +4,9 @@ import re
 from contextlib import closing
 
 import pytest
-from raftkv_transport_etcd.moving.check import check_logins
-from raftkv_transport_etcd.moving.credentials import Credentials
-from raftkv_transport_etcd.moving.server import Server
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.etcd_client import Server
+from raftkv_transport_etcd.migration.preflight import check_logins
 
 from raftkv_testing.waiting import wait_for
 from tests.etcd.gateway import Gateway

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.moving import MOVE
-from raftkv_transport_etcd.moving.credentials import Credentials
-from raftkv_transport_etcd.moving.server import ALL_KEYS, CallFailed, Server
+from raftkv_transport_etcd.migration import MOVE
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.etcd_client import ALL_KEYS, CallFailed, Server
 
 from raftkv_core import commands
 from raftkv_testing.deployment import wait_for

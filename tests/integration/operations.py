@@ -18,7 +18,7 @@ from typing import ClassVar
 
 import pytest
 
-from raftkv_core.commands.records import row_hash
+from raftkv_core.commands.row_encoding import row_hash
 from raftkv_core.registry import Registry
 from raftkv_server.cli.errors import ExitCode
 from raftkv_server.fsm.storage.checksums import CheckedStorage

@@ -16,7 +16,7 @@ from raftkv_core.commands import Status
 from raftkv_core.config import Config, Selected
 from raftkv_core.registry import Registry
 from raftkv_core.values import Quota
-from raftkv_server.cli.offline.migration import migrate
+from raftkv_server.cli.offline.engine_migration import migrate
 from raftkv_server.node.storage.backup import backup, restore
 from raftkv_testing.consensus.cluster import until
 from raftkv_testing.deployment import wait_for

@@ -46,7 +46,7 @@ def test_shrink_gives_the_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyP
         assert "is in use by process" in said_here(*shrink).stderr
     before = contents(node)
     with monkeypatch.context() as full:
-        full.setattr("raftkv_server.cli.offline.parts.free_bytes", lambda _path: len(before) - 7)
+        full.setattr("raftkv_server.cli.offline.stopped_node.free_bytes", lambda _path: len(before) - 7)
         assert "lacks at least 7 bytes" in said_here(*shrink).stderr
     assert "and now takes 16 MiB" in said_here(*shrink).stdout  # the reserve
     assert contents(node) == before

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv_core import commands
-from raftkv_core.commands.typed.moves import MovedKey, MovedName
+from raftkv_core.commands.typed.migration import MovedKey, MovedName
 from raftkv_testing.deployment import DEADLINE_S, Answer, Deployment, wait_for
 from tests.support.cluster import EtcdNode
 from tests.support.commands import raftkv
@@ -227,7 +227,7 @@ def move_from_etcd(node: ReleaseNode) -> None:
     import bcrypt
     import grpc
     from raftkv_transport_etcd.generated.etcd_pb2 import MoveRequest
-    from raftkv_transport_etcd.moving import MOVE
+    from raftkv_transport_etcd.migration import MOVE
 
     password_hash = bcrypt.hashpw(MOVED_LOGIN["password"].encode(), bcrypt.gensalt(4)).decode()
     steps = [

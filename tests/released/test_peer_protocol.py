@@ -20,7 +20,7 @@ import pytest
 
 from raftkv_core.interfaces.consensus import Identity, MemberStatus
 from raftkv_core.values import Finding
-from raftkv_server.node.damage.copies import pull_snapshot, query_health, request_scrub
+from raftkv_server.node.corruption.peer_rpc import pull_snapshot, query_health, request_scrub
 
 HERE = Path(__file__).parent
 
@@ -91,7 +91,7 @@ def extended(frame: str) -> str:
 def kinds() -> dict[str, type[msgspec.Struct]]:
     """Everything that is sent as an array of fields, by its name."""
     modules = [
-        import_module(f"{PACKAGE}.{name}") for name in ("messages", "greeting", "beginning", "snapshot_transfer")
+        import_module(f"{PACKAGE}.{name}") for name in ("messages", "handshake", "bootstrap", "snapshot_transfer")
     ]
     found = [each for module in modules for each in vars(module).values() if isinstance(each, type)]
     return {each.__name__: each for each in found if issubclass(each, msgspec.Struct) and each.__struct_fields__}
@@ -136,7 +136,7 @@ def test_members_are_told_as_then() -> None:
 
 def test_a_description_is_asked_for_as_then() -> None:
     """From 0.1.3 on, a negative id in `MembersAsked` asks for it, and the answer has this code."""
-    assert import_module(f"{PACKAGE}.statuses").DESCRIBED == "described"
+    assert import_module(f"{PACKAGE}.peer_status").DESCRIBED == "described"
     assert msgspec.msgpack.encode(kinds()["MembersAsked"](~36)).hex() == "92a76d656d62657273d0db"
 
 

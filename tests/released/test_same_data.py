@@ -12,7 +12,7 @@ from raftkv_core.machine import commands
 
 from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
-from raftkv_core.commands.typed.moves import MovedKey, MovedName
+from raftkv_core.commands.typed.migration import MovedKey, MovedName
 from raftkv_core.values import Status
 from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack

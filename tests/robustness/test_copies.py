@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv_client.cli.cluster.newcomer import Newcomer
+from raftkv_client.cli.cluster.join_progress import Newcomer
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.cluster import ClusterNode
 from tests.support.commands import said_here

@@ -15,7 +15,7 @@ from raftkv_core import commands
 from raftkv_core.commands.entries import decode_entry
 from raftkv_core.errors import RequestError
 from raftkv_core.values import Change, Outcome, Record
-from raftkv_server.reads.ranges import KeyRange
+from raftkv_server.reads.watch_range_index import KeyRange
 from tests.simulation.node import Died
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv_core import commands
 from raftkv_core.commands import Operator, Outcome, Status, Target
-from raftkv_core.commands.records import decode_record
+from raftkv_core.commands.row_encoding import decode_record
 from raftkv_core.errors import RequestError
 from raftkv_testing.linearizability import Operation, Undecided, linearizable
 from tests.simulation.node import Died

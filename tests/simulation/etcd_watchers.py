@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.watches import NO_WATCH, Watches
 
 from raftkv_core.values import Change, Record

@@ -18,17 +18,17 @@ from types import MappingProxyType
 from typing import Any
 
 import msgspec
-from raftkv_consensus_pysyncobj.changes import ConfChanger
+from raftkv_consensus_pysyncobj.confchange import ConfChanger
+from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 from raftkv_consensus_pysyncobj.replication import Replicator
-from raftkv_consensus_pysyncobj.rounds import Rounds
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.votes import Votes
 
 from raftkv_client.connections import attempts
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.records import change_key, decode_record, table_key
+from raftkv_core.commands.row_encoding import change_key, decode_record, table_key
 from raftkv_core.config import LogSettings
 from raftkv_core.errors import NotApplied
 from raftkv_core.interfaces.consensus import EntryKind, Position
@@ -43,7 +43,7 @@ from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly.consensus import ConsensusParts
-from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.fsm_adapter import NodeMachine
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
@@ -51,8 +51,8 @@ from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.node.writes.in_flight import InFlight
 from raftkv_server.node.writes.leader_tasks import Ticker
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.reads.feed import Feed
-from raftkv_server.reads.spans import RevisionSpan
+from raftkv_server.reads.changed_revisions import RevisionSpan
+from raftkv_server.reads.watch_feed import Feed
 from tests.simulation.watchers import Planted
 from tests.simulation.world import HOLDERS, TENANTS, WATCHERS, WRITERS
 
@@ -590,7 +590,7 @@ def _() -> Patches:
 
 @bug("early-progress", "a progress request is answered before the events up to there", seeds=5, **WATCHERS)
 def _() -> Patches:
-    from raftkv_transport_etcd.services.progress import Progress  # only this bug needs the plugin
+    from raftkv_transport_etcd.services.watch_progress import Progress  # only this bug needs the plugin
 
     async def at_once(_progress: Progress, watch: Any, revision: int) -> None:
         watch.after = max(watch.after, revision)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv_core.errors import Compacted, RequestError
 from raftkv_core.values import Change, Position, Record
 from raftkv_server.fsm.state import AppliedEntry
-from raftkv_server.reads.ranges import KeyRange
+from raftkv_server.reads.watch_range_index import KeyRange
 from tests.simulation.changes import BUSY, QUIET, Changer, Model
 from tests.simulation.node import Died
 

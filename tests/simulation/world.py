@@ -19,7 +19,7 @@ from raftkv_core.commands import lease_ids
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.fsm import context as apply_context
 from raftkv_server.fsm import quotas, state
-from raftkv_server.fsm.keys import wide
+from raftkv_server.fsm.keys import range_txn
 from raftkv_server.locks import claims
 from raftkv_server.node import runtime
 from raftkv_server.node.reads import watch_registry
@@ -116,7 +116,7 @@ class Plan:
         """Fraction of compactions among the commands that are sent for the watchers."""
         self.history: Mapping[str, int] = {}
         """Settings that limit the history."""
-        self.step_rows = wide.STEP_ROWS
+        self.step_rows = range_txn.STEP_ROWS
         """Rows after which a wide transaction pauses."""
         self.pause_rows = apply_context.PAUSE_ROWS
         """Rows after which apply pauses between two commands."""
@@ -125,7 +125,7 @@ class Plan:
         """Draw these last, so that a seed has the same nodes with and without watchers."""
         tiny = [{"history_revisions": count} for count in (0, 1, 3)]
         self.history = self.choice.choice([{}, {}, {}, {"history_bytes": 500}, *tiny])
-        self.step_rows = self.choice.choice((2, wide.STEP_ROWS))
+        self.step_rows = self.choice.choice((2, range_txn.STEP_ROWS))
         self.pause_rows = self.choice.choice((5, apply_context.PAUSE_ROWS, apply_context.PAUSE_ROWS))
 
 
@@ -338,7 +338,7 @@ def small(world: World) -> Iterator[None]:
         (committer, "SYNC_EVERY_LOG_BYTES", SYNC_EVERY_LOG_BYTES),
         (runtime, "POLL_INTERVAL_S", plan.poll_s),
         (state, "DIGEST_EVERY_INDEXES", plan.digest_every),
-        (wide, "STEP_ROWS", plan.step_rows),
+        (range_txn, "STEP_ROWS", plan.step_rows),
         (apply_context, "PAUSE_ROWS", plan.pause_rows),
         (quotas, "STEP_KEYS", STEP_KEYS),
         (watch_registry, "_logger", world.watchers),

@@ -23,7 +23,7 @@ def errors() -> str | None:
     """Return the table of errors, a row for each cause; None if the transport is not installed."""
     if importlib.util.find_spec("raftkv_transport_http_falcon") is None:
         return None
-    from raftkv_transport_http_falcon.api.description import ERRORS  # noqa: PLC0415 - a plugin's
+    from raftkv_transport_http_falcon.api.route_decorators import ERRORS  # noqa: PLC0415 - a plugin's
 
     rows = [(", ".join(map(str, statuses)), cause) for statuses, text in ERRORS for cause in _NEXT_CAUSE.split(text)]
     return _table(("status", "codes, and when"), rows)

@@ -24,15 +24,15 @@ _RAFT: Final = "raftkv_consensus_pysyncobj."
 MARKS: Final[dict[str, list[tuple[str, str]]]] = {
     _HTTP + "connections.connection": [("ServerConnection.data_received", "request read")],
     "raftkv_server.ipc.client": [("NodeClient.flush", "to the node"), ("NodeClient.received", "from the node")],
-    "raftkv_server.node.server": [
+    "raftkv_server.node.ipc_server": [
         ("_Connection._propose", "command read"),
         ("_Connection.resolved", "outcome known"),
     ],
     "raftkv_server.node.writes.proposer": [("Proposer._send", "entry packed")],
     "raftkv_server.wal.log": [("DurableLog.append", "entry to the log"), ("DurableLog._on_report", "entry synced")],
     "raftkv_server.wal.disk": [("_RealFile.write", "write begins"), ("ThreadExecutor.call_soon", "write ended")],
-    "raftkv_server.node.machine": [("NodeMachine.apply", "applied")],
-    _RAFT + "wire": [("PeerTransport.send", "to a peer")],
+    "raftkv_server.node.fsm_adapter": [("NodeMachine.apply", "applied")],
+    _RAFT + "peer_transport": [("PeerTransport.send", "to a peer")],
     _RAFT + "replication": [
         ("Replicator.begin_round", "send entries"),
         ("Replicator._on_append", "entry read"),

@@ -10,9 +10,9 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from raftkv_auth_jwt.keys import Key
+from raftkv_auth_jwt.key_sources import FETCH_TIMEOUT_S, no_keys, read_keys
+from raftkv_auth_jwt.public_keys import Key
 from raftkv_auth_jwt.settings import IssuerSettings
-from raftkv_auth_jwt.sources import FETCH_TIMEOUT_S, no_keys, read_keys
 from raftkv_core import ConfigError
 from raftkv_core.errors import Unavailable
 

@@ -11,7 +11,7 @@ __all__ = ["JWT", "raftkv_register_sign_in"]
 
 
 def _check(settings: JwtSettings) -> None:
-    from raftkv_auth_jwt.sources import check_files  # noqa: PLC0415 - needs PyJWT
+    from raftkv_auth_jwt.key_sources import check_files  # noqa: PLC0415 - needs PyJWT
 
     for issuer in settings.all_issuers:
         check_files(issuer)

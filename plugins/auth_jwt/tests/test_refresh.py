@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 from raftkv_auth_jwt import key_cache
+from raftkv_auth_jwt.key_sources import read_keys
 from raftkv_auth_jwt.plugin import JWT
 from raftkv_auth_jwt.settings import JwtSettings
 from raftkv_auth_jwt.sign_in import JwtSignIn
-from raftkv_auth_jwt.sources import read_keys
 
 from plugins.auth_jwt.tests.issuer import Issuer, jwk, table, token
 from raftkv_core import ConfigError, InvalidRequest

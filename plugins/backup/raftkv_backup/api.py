@@ -89,7 +89,7 @@ def find_unreadable(
     """
     require_libraries()
     from raftkv_backup.target import Target
-    from raftkv_backup.unreadable import describe_unreadable
+    from raftkv_backup.undecryptable import describe_unreadable
 
     return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
 
@@ -97,7 +97,7 @@ def find_unreadable(
 def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path | None) -> list[str]:
     """Return those of the given public keys that have been rotated out of the backups."""
     from raftkv_backup.target import Target
-    from raftkv_backup.unreadable import replaced_keys
+    from raftkv_backup.undecryptable import replaced_keys
 
     return replaced_keys(Target(address, credentials_file), keys)
 

@@ -20,7 +20,7 @@ from raftkv_backup.plugin import REQUEST_KEY
 from raftkv_backup.retention import Retention, marker_of
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
-from raftkv_backup.tasks import race
+from raftkv_backup.task_group import race
 from raftkv_backup.uploads import UploadQueue, write_parts
 from raftkv_core.errors import ConfigError, RequestError
 from raftkv_core.interfaces.transport import Store

@@ -17,12 +17,12 @@ from raftkv_backup.address import is_folder
 from raftkv_backup.connection import Connection
 from raftkv_backup.leader import Leader
 from raftkv_backup.manifest import fingerprint
-from raftkv_backup.outage import Outage
+from raftkv_backup.outage_marker import Outage
 from raftkv_backup.plugin import BACKUP
 from raftkv_backup.retention import marker_of
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
-from raftkv_backup.tasks import race
+from raftkv_backup.task_group import race
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Finding, Store
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raftkv_backup import api, outage, retention
+from raftkv_backup import api, outage_marker, retention
 from raftkv_backup.catalog import Catalog
 from raftkv_backup.manifest import Cut, chain_id, newest_chain, part_name
 from raftkv_backup.target import Target
@@ -172,7 +172,9 @@ def test_a_new_key_gets_a_full_backup_without_history(play: Any) -> None:
 def test_the_age_of_unsaved_changes_survives_a_restart(play: Any, monkeypatch: Any, tmp_path: Any, role: str) -> None:
     """And a change of leader, while the target is away."""
     now_s, file = time.time, tmp_path / "backups-behind"
-    monkeypatch.setattr(outage, "resolved_config", lambda: SimpleNamespace(node=SimpleNamespace(data_dir=tmp_path)))
+    monkeypatch.setattr(
+        outage_marker, "resolved_config", lambda: SimpleNamespace(node=SimpleNamespace(data_dir=tmp_path))
+    )
 
     async def scenario(rig: Rig) -> None:
         rig.target.rmdir()

@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import obstore
 import pytest
-from raftkv_backup import api, bucket, target
+from raftkv_backup import api, s3_options, target
 from raftkv_backup.address import read_credentials, variable_prefix
 from raftkv_backup.errors import TargetError
 
@@ -54,7 +54,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def port(monkeypatch: Any) -> Iterator[int]:
-    monkeypatch.setitem(bucket._RETRIES, "max_retries", 0)
+    monkeypatch.setitem(s3_options._RETRIES, "max_retries", 0)
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server.server_port
@@ -123,7 +123,7 @@ def test_the_environment_gives_what_the_file_lacks(in_file: tuple[str, ...], end
         monkeypatch.setenv(f"AWS_{name}", "shell")
     monkeypatch.setenv(f"AWS_{endpoint}", "https://127.0.0.1/shell")
     variables = {f"AWS_{name}": "https://127.0.0.1/file" if name == "ENDPOINT" else "file" for name in in_file}
-    store: Any = bucket.open_bucket("s3://bucket", variables)
+    store: Any = s3_options.open_bucket("s3://bucket", variables)
     url = obstore.sign(store, "GET", "a", timedelta(minutes=1))
     path, key, region = (
         "file" if each in in_file else "shell" for each in ("ENDPOINT", "ACCESS_KEY_ID", "DEFAULT_REGION")

@@ -18,9 +18,9 @@ from typing import Final, Literal
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.marks import Introduction, RollbackDetector
 from raftkv_consensus_pysyncobj.messages import Mark
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, PeerError
+from raftkv_consensus_pysyncobj.rollback_detection import Introduction, RollbackDetector
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_core.values import Finding
 
@@ -88,7 +88,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True):
     directory_id: str
     proof: bytes
     introduction: Introduction | None = None
-    """A rejection includes this, and a proof, only if one side has lost committed entries (see marks.py)."""
+    """A rejection includes this, and a proof, only if one side has lost committed entries (see rollback_detection.py)."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -36,7 +36,7 @@ class _Message(msgspec.Struct, array_like=True, gc=False):
 
 
 class Mark(msgspec.Struct, array_like=True, frozen=True):
-    """The newest committed entry that a member is known to have in a data directory; see marks.py."""
+    """The newest committed entry that a member is known to have in a data directory; see rollback_detection.py."""
 
     directory_id: str
     index: int

@@ -9,15 +9,15 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
+from raftkv_consensus_pysyncobj.dial_addresses import DialAddresses
+from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
 from raftkv_consensus_pysyncobj.membership import Membership
 from raftkv_consensus_pysyncobj.messages import Answer, Message
 from raftkv_consensus_pysyncobj.peer_connection import FRAME_BYTES_MAX
-from raftkv_consensus_pysyncobj.places import DialAddresses
+from raftkv_consensus_pysyncobj.peer_transport import Link, PeerTransport
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.raft_state import Raft
 from raftkv_consensus_pysyncobj.replication import Replicator
-from raftkv_consensus_pysyncobj.rounds import Rounds
-from raftkv_consensus_pysyncobj.wire import Link, PeerTransport
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, EntryKind, Machine, Member, Position, Role
 

@@ -11,23 +11,23 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_consensus_pysyncobj.bootstrap import BootstrapCheck
-from raftkv_consensus_pysyncobj.changes import ADD, REMOVE, TRANSFER, ConfChanger
-from raftkv_consensus_pysyncobj.clones import CloneDetector
+from raftkv_consensus_pysyncobj.clone_detection import CloneDetector
+from raftkv_consensus_pysyncobj.confchange import ADD, REMOVE, TRANSFER, ConfChanger
+from raftkv_consensus_pysyncobj.dry_run import try_members
 from raftkv_consensus_pysyncobj.election import PySyncObjElection
-from raftkv_consensus_pysyncobj.forwards import forward, handle_forward
-from raftkv_consensus_pysyncobj.marks import RollbackDetector
+from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, Question, ReadIndex
 from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import PeerError
+from raftkv_consensus_pysyncobj.peer_status import PeerStatus
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.proposal_forwarding import forward, handle_forward
+from raftkv_consensus_pysyncobj.raft_state import Raft
 from raftkv_consensus_pysyncobj.reads import handle_read, read_index
 from raftkv_consensus_pysyncobj.replication import Replicator
-from raftkv_consensus_pysyncobj.rounds import Rounds
+from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
-from raftkv_consensus_pysyncobj.statuses import PeerStatus
-from raftkv_consensus_pysyncobj.trial import try_members
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import (

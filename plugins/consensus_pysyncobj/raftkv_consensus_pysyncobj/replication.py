@@ -14,12 +14,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftkv_consensus_pysyncobj.follower import Follower
-from raftkv_consensus_pysyncobj.marks import RollbackDetector
+from raftkv_consensus_pysyncobj.catch_up_throttle import Throttle
+from raftkv_consensus_pysyncobj.follower_progress import Follower
 from raftkv_consensus_pysyncobj.messages import Ack, Append, Beat, Commit, Message, Newer
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.raft import Raft
-from raftkv_consensus_pysyncobj.throttle import Throttle
+from raftkv_consensus_pysyncobj.raft_state import Raft
+from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
 from raftkv_consensus_pysyncobj.votes import Votes
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, EntryKind, Position
 from raftkv_core.interfaces.log import Log

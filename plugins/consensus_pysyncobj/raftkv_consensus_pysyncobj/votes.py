@@ -17,10 +17,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkv_consensus_pysyncobj.marks import RollbackDetector
 from raftkv_consensus_pysyncobj.messages import Message, Newer, PreVote, PreVoted, Takeover, Vote, VoteRequest
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
-from raftkv_consensus_pysyncobj.raft import Raft
+from raftkv_consensus_pysyncobj.raft_state import Raft
+from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
 from raftkv_core.interfaces.consensus import ConsensusContext
 from raftkv_core.interfaces.log import Log
 

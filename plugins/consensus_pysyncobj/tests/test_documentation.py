@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import raftkv_consensus_pysyncobj
-from raftkv_consensus_pysyncobj.statuses import PeerStatus
+from raftkv_consensus_pysyncobj.peer_status import PeerStatus
 
 from raftkv_core.config import load_config
 from raftkv_core.registry import Registry

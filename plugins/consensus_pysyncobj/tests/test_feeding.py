@@ -13,7 +13,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 from raftkv_consensus_pysyncobj import replication
-from raftkv_consensus_pysyncobj.follower import Follower
+from raftkv_consensus_pysyncobj.follower_progress import Follower
 from raftkv_consensus_pysyncobj.messages import (
     Ack,
     Append,
@@ -34,7 +34,7 @@ from plugins.consensus_pysyncobj.tests.rig import (
 )
 from raftkv_core.errors import OutcomeUnknown, StorageError, StorageFull, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, LogBudget, Member, Position
-from raftkv_server.node.storage.checks import check_core_log
+from raftkv_server.node.storage.log_consistency import check_core_log
 from raftkv_server.wal import DurableLog
 from raftkv_testing.consensus.cluster import ClusterUnderTest
 from raftkv_testing.consensus.kit import ConsensusKit, on_cluster

@@ -12,9 +12,9 @@ from unittest import mock
 
 import pytest
 from raftkv_consensus_pysyncobj.messages import Takeover
+from raftkv_consensus_pysyncobj.peer_transport import PeerTransport
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ
 from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
-from raftkv_consensus_pysyncobj.wire import PeerTransport
 
 from raftkv_core.errors import IdentityMismatch, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Member, MemberStatus, Position

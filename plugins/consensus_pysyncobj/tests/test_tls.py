@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 import pytest
 from raftkv_consensus_pysyncobj.messages import Beat
+from raftkv_consensus_pysyncobj.peer_transport import PeerTransport
 from raftkv_consensus_pysyncobj.plugin import PYSYNCOBJ, PySyncObjSettings
 from raftkv_consensus_pysyncobj.tls import TlsError, TlsSession
-from raftkv_consensus_pysyncobj.wire import PeerTransport
 
 from raftkv_server.tls import MemberTlsSettings
 from raftkv_testing.simulation.context import Simulation

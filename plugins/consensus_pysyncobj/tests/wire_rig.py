@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection
-from raftkv_consensus_pysyncobj.wire import PeerTransport
+from raftkv_consensus_pysyncobj.peer_transport import PeerTransport
 
 from raftkv_testing.simulation.context import Simulation
 

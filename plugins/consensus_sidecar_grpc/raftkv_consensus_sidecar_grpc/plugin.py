@@ -16,8 +16,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from raftkv_consensus_sidecar_grpc.program import find_program, provide_program
-from raftkv_consensus_sidecar_grpc.trial import check_files
+from raftkv_consensus_sidecar_grpc.binary import find_program, provide_program
+from raftkv_consensus_sidecar_grpc.dry_run import check_files
 from raftkv_core.addresses import Address
 from raftkv_core.config import read_tokens
 from raftkv_core.errors import ConfigError

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
+from raftkv_consensus_sidecar_grpc.proto_conversion import position_of, timeout_ms
 from raftkv_consensus_sidecar_grpc.session import CallFailed, Session
-from raftkv_consensus_sidecar_grpc.translate import position_of, timeout_ms
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import ConsensusContext, Position

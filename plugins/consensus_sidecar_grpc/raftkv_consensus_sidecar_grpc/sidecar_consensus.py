@@ -4,16 +4,16 @@ Modules:
 
     plugin.py             settings
     configuration.py      the sidecar's line of configuration
-    program.py            where the sidecar's program is; sockets.py: where the two processes serve each other
+    binary.py            where the sidecar's program is; sockets.py: where the two processes serve each other
     process.py            the sidecar's process and its log
     session.py            one sidecar process and the calls to it
     frames.py             the socket for calls made with every batch
     supervisor.py         restarts of the sidecar
-    boundary.py           the calls that the node serves; also snapshot_chunks.py, first_version.py
-    gathering.py          larger batches for a follower without clients
+    fsm_service.py           the calls that the node serves; also snapshot_transfer.py, legacy_api.py
+    apply_batching.py          larger batches for a follower without clients
     proposals.py          entries on their way to the leader
-    trial.py              checks whether a new sidecar would accept the current files
-    translate.py          conversion between messages and the core's types
+    dry_run.py              checks whether a new sidecar would accept the current files
+    proto_conversion.py          conversion between messages and the core's types
     sidecar_consensus.py  the interface to the core
 
 The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).
@@ -26,16 +26,15 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, TypeVar
 
-from raftkv_consensus_sidecar_grpc import fork as _fork  # noqa: F401 - before gRPC
-from raftkv_consensus_sidecar_grpc.boundary import FsmService
+from raftkv_consensus_sidecar_grpc import grpc_fork_support as _fork  # noqa: F401 - before gRPC
+from raftkv_consensus_sidecar_grpc.binary import find_program
 from raftkv_consensus_sidecar_grpc.configuration import Configuration
+from raftkv_consensus_sidecar_grpc.dry_run import try_members
+from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
-from raftkv_consensus_sidecar_grpc.program import find_program
 from raftkv_consensus_sidecar_grpc.proposals import Proposals
-from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarExited
-from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, startup_error
-from raftkv_consensus_sidecar_grpc.translate import (
+from raftkv_consensus_sidecar_grpc.proto_conversion import (
     entries_of,
     finding_of,
     member_status,
@@ -48,7 +47,8 @@ from raftkv_consensus_sidecar_grpc.translate import (
     role_of,
     timeout_ms,
 )
-from raftkv_consensus_sidecar_grpc.trial import try_members
+from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarExited
+from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, startup_error
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,

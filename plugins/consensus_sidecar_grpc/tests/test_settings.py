@@ -12,10 +12,10 @@ from typing import Any
 import msgspec
 import pytest
 import raftkv_consensus_sidecar_grpc
-from raftkv_consensus_sidecar_grpc import program
+from raftkv_consensus_sidecar_grpc import binary
+from raftkv_consensus_sidecar_grpc.binary import find_program
 from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.plugin import SIDECAR, SidecarSettings
-from raftkv_consensus_sidecar_grpc.program import find_program
 
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext
@@ -158,7 +158,7 @@ def test_cluster_id_of_the_store_reaches_the_sidecar(context: ConsensusContext) 
 
 def test_missing_binary_reports_the_build_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error has one line."""
-    monkeypatch.setattr(program, "PACKED", tmp_path / "raftkv-sidecar")
+    monkeypatch.setattr(binary, "PACKED", tmp_path / "raftkv-sidecar")
     with pytest.raises(ConfigError, match=r"is missing; the first start .*\. To build it: make sidecar"):
         find_program("")
     (tmp_path / "raftkv-sidecar").write_text("#!/bin/sh\n")

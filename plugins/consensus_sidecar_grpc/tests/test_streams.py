@@ -9,9 +9,9 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
-from raftkv_consensus_sidecar_grpc.boundary import FsmService
+from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.snapshot_chunks import CHUNK_BYTES_MAX, QUEUED_CHUNKS_MAX, install, parts
+from raftkv_consensus_sidecar_grpc.snapshot_transfer import CHUNK_BYTES_MAX, QUEUED_CHUNKS_MAX, install, parts
 
 from raftkv_core.errors import StorageError, StreamInvalid
 from raftkv_core.interfaces.consensus import Position

@@ -21,6 +21,7 @@ from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.generations import free_bytes
 from raftkv_core.interfaces.storage import TABLES
 from raftkv_core.system import can_map, open_file, read_at
+from raftkv_storage_lmdb.btree_reader import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.environment import (
     DATA_NAME,
     extend_short_file,
@@ -28,7 +29,6 @@ from raftkv_storage_lmdb.environment import (
     storage_errors,
     to_storage_error,
 )
-from raftkv_storage_lmdb.heads import IS_SUPPORTED, BTreeReader, LeafSizes
 from raftkv_storage_lmdb.plugin import LmdbSettings
 from raftkv_storage_lmdb.read_ahead import ReadAhead
 from raftkv_storage_lmdb.space import Budget, Pages, measure

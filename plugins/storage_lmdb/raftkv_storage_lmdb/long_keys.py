@@ -6,7 +6,7 @@ unnamed table, and is split in the same way if it is still too long. So LMDB its
 its start in a few steps, however many keys share a branch.
 
 A head is a hash of all that precedes it, so reading one key needs no walk through the branches. It is as long as a
-chunk pointer (`pieces.py`), so a scan of short keys needs no further test to tell that a row is plain.
+chunk pointer (`value_chunks.py`), so a scan of short keys needs no further test to tell that a row is plain.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
-from raftkv_storage_lmdb.heads import BTreeReader
-from raftkv_storage_lmdb.pieces import POINTER_BYTES, reassemble
+from raftkv_storage_lmdb.btree_reader import BTreeReader
+from raftkv_storage_lmdb.value_chunks import POINTER_BYTES, reassemble
 
 if TYPE_CHECKING:
     from lmdb import Cursor, Transaction, _Database

@@ -21,12 +21,19 @@ from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import ReadTransaction, WriteTransaction
 from raftkv_core.limits import LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.system import IS_LINUX
+from raftkv_storage_lmdb.btree_reader import BTreeReader, TruncatedValue
 from raftkv_storage_lmdb.environment import to_storage_error
-from raftkv_storage_lmdb.heads import BTreeReader, TruncatedValue
 from raftkv_storage_lmdb.long_keys import BRANCH_BYTES, has_long_keys, prune, split, walk
-from raftkv_storage_lmdb.pieces import POINTER_BYTES, has_chunks, is_pointer, read_chunks, reassemble, split_value
 from raftkv_storage_lmdb.read_ahead import LARGE_VALUE_BYTES, LONG_SCAN_ROWS, ReadAhead
 from raftkv_storage_lmdb.space import Budget
+from raftkv_storage_lmdb.value_chunks import (
+    POINTER_BYTES,
+    has_chunks,
+    is_pointer,
+    read_chunks,
+    reassemble,
+    split_value,
+)
 
 if TYPE_CHECKING:
     from lmdb import Transaction, _Database

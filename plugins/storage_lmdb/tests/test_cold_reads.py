@@ -15,7 +15,7 @@ import pytest
 from raftkv_storage_lmdb import read_ahead
 
 from plugins.storage_lmdb.tests.conftest import Opens
-from raftkv_core.commands.records import encode_record, table_key
+from raftkv_core.commands.row_encoding import encode_record, table_key
 from raftkv_core.errors import StorageDamaged, StorageError
 from raftkv_server.fsm.storage.reads import range_rows
 from raftkv_testing.storage.kit import fill

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from raftkv_storage_lmdb import long_keys
-from raftkv_storage_lmdb.pieces import has_chunks
+from raftkv_storage_lmdb.value_chunks import has_chunks
 
 from plugins.storage_lmdb.tests.conftest import Opens
 from raftkv_core.interfaces.storage import TABLES

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftkv_storage_lmdb.lmdb_storage import LmdbStorage
-from raftkv_storage_lmdb.pieces import split_value
+from raftkv_storage_lmdb.value_chunks import split_value
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_testing.storage import contents, fill

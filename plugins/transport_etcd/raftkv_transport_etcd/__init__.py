@@ -5,7 +5,7 @@ serving/       one worker: accepts connections, checks deadlines, stops
 connections/   HTTP/2 and HTTP/1.1, with their limits; they know nothing of etcd
 calls/         gRPC and JSON on top of either
 services/      etcd's methods, on a `Store`
-failures.py    errors as etcd's clients expect them
+error_mapping.py    errors as etcd's clients expect them
 """
 
 from raftkv_core import __version__  # this import also keeps the package's former module paths importable

@@ -18,7 +18,7 @@ from raftkv_core.addresses import Address
 from raftkv_core.hookspecs import CommandPlugin, Listener, Register, hookimpl
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_server.frontend import Seconds, ServingSettings, in_workers
-from raftkv_transport_etcd.counters import GRPC_COUNTS
+from raftkv_transport_etcd.grpc_metrics import GRPC_COUNTS
 
 __all__ = ["ETCD", "EtcdSettings", "raftkv_register_commands", "raftkv_register_transport"]
 
@@ -97,4 +97,4 @@ def raftkv_register_transport(register: Register) -> None:
 @hookimpl
 def raftkv_register_commands(register: Register) -> None:
     summary = "Move from a running etcd, or convert its snapshot."
-    register(CommandPlugin("etcd", "raftkv_transport_etcd.moving.command:app", summary, group="Backup and repair"))
+    register(CommandPlugin("etcd", "raftkv_transport_etcd.migration.command:app", summary, group="Backup and repair"))

@@ -4,7 +4,7 @@ from hashlib import sha256
 
 import pytest
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.node import id_of
+from raftkv_transport_etcd.services.response_header import id_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core.errors import StreamInvalid

@@ -1,7 +1,7 @@
 """The cases in which a move lets RaftKV take writes, waits, or refuses."""
 
 import pytest
-from raftkv_transport_etcd.moving.cut_decision import Activity, Verdict, decide_cut
+from raftkv_transport_etcd.migration.cutover_decision import Activity, Verdict, decide_cut
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from raftkv_transport_etcd.connections.frames import (
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 
 from plugins.transport_etcd.tests.clients import Failed, framed, path_of, read_all
-from raftkv_server.frontend import flow, unread
+from raftkv_server.frontend import flow_control, send_buffer_limit
 from raftkv_testing.transport import open_socket
 from raftkv_testing.transport.sockets import end_sending
 from raftkv_testing.waiting import wait_for
@@ -156,7 +156,7 @@ def test_errors_earn_credit_like_answers(serve, monkeypatch):
 
 def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     """A request in frames of one byte is parsed over several turns of the loop, and served."""
-    monkeypatch.setattr(flow, "TIME_SLICE_S", 0.0)
+    monkeypatch.setattr(flow_control, "TIME_SLICE_S", 0.0)
     body = framed(pb.PutRequest(key=b"a", value=bytes(20_000)))
     frames = b"".join(frame(DATA, 0, 1, bytes([byte])) for byte in body) + frame(DATA, END_STREAM, 1)
     server.keep(open_socket(server.address))
@@ -337,7 +337,7 @@ def test_a_client_that_sends_nothing_is_closed_as_idle(server):
 def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
     """A client that is only a little behind keeps its answer."""
     server = serve(answers_bytes_max=4 << 20)
-    monkeypatch.setattr(unread, "STALLED_S", 3_600.0)
+    monkeypatch.setattr(send_buffer_limit, "STALLED_S", 3_600.0)
     keys = [b"a", b"b", b"c", b"d", b"e"]
     for key in keys:
         server.put(key, value=random.Random(key).randbytes(1 << 20))

@@ -4,7 +4,7 @@ import random
 from itertools import product
 
 import pytest
-from raftkv_transport_etcd.services.rows import span_of
+from raftkv_transport_etcd.services.range_options import span_of
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands

@@ -3,7 +3,8 @@
 import threading
 
 import pytest
-from raftkv_transport_etcd.services import keys, rows, transactions
+from raftkv_transport_etcd.services import keys, transactions
+from raftkv_transport_etcd.services import range_options as rows
 
 from raftkv_core import commands
 

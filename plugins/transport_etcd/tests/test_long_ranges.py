@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 import pytest
 from raftkv_transport_etcd.connections.exchange import CONGESTED_BYTES
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services import ranges, selection
+from raftkv_transport_etcd.services import ranges, sorted_ranges
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -52,8 +52,8 @@ def stalled_range(server, **fields):
 
 
 def sort_within(large_bytes, monkeypatch):
-    memory = selection.SortMemory(large_bytes)
-    monkeypatch.setattr(ranges, "Selection", lambda *arguments: selection.Selection(*arguments[:-1], memory))
+    memory = sorted_ranges.SortMemory(large_bytes)
+    monkeypatch.setattr(ranges, "Selection", lambda *arguments: sorted_ranges.Selection(*arguments[:-1], memory))
     return memory
 
 

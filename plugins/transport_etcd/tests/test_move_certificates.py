@@ -4,8 +4,8 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from raftkv_transport_etcd.moving.certificates import Port, check_subjects, compare_ports, read_port
-from raftkv_transport_etcd.moving.credentials import Credentials
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.tls_checks import Port, check_subjects, compare_ports, read_port
 
 from tests.support.certificates import Authority
 

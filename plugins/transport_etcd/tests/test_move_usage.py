@@ -3,9 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
-from raftkv_transport_etcd.moving import usage
-from raftkv_transport_etcd.moving.credentials import Credentials
-from raftkv_transport_etcd.moving.probes import Page
+from raftkv_transport_etcd.migration import unsupported_features
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.probes import Page
 
 from raftkv_core.commands import MovedKey
 
@@ -22,8 +22,10 @@ from raftkv_core.commands import MovedKey
 )
 def test_keys_of_the_v2_api_are_named(monkeypatch, page, expected):
     """The check finds them even if the first member is down. An API without keys is no difference."""
-    monkeypatch.setattr(usage, "read_page", lambda url, *_: page if url == "up" else Page(0, "refused"))
-    for line, part in zip(usage.check_v2_keys(["down", "up"], Credentials()), expected, strict=True):
+    monkeypatch.setattr(
+        unsupported_features, "read_page", lambda url, *_: page if url == "up" else Page(0, "refused")
+    )
+    for line, part in zip(unsupported_features.check_v2_keys(["down", "up"], Credentials()), expected, strict=True):
         assert part in line
 
 
@@ -39,6 +41,6 @@ def test_keys_of_the_v2_api_are_named(monkeypatch, page, expected):
 def test_a_transaction_above_a_limit_is_named(values, expected):
     """The delete of a large range is within the limits."""
     history = [(7, [MovedKey(b"k", value) for value in values]), (8, [MovedKey(b"later", b"")])]
-    lines = usage.check_transactions(SimpleNamespace(changes=lambda _after: history), 3)
+    lines = unsupported_features.check_transactions(SimpleNamespace(changes=lambda _after: history), 3)
     for line, part in zip(lines, expected, strict=True):
         assert part in line

@@ -4,9 +4,9 @@ from urllib.parse import urlsplit
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.moving import streams
-from raftkv_transport_etcd.moving.credentials import Credentials
-from raftkv_transport_etcd.moving.probes import Page
+from raftkv_transport_etcd.migration import connected_clients
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.probes import Page
 
 MEMBERS = [pb.Member(ID=int(name, 16), name=name, clientURLs=[f"http://{name}:2379"]) for name in "ab"]
 LABELS = 'grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"'
@@ -26,13 +26,13 @@ def metrics(member, watches=0, renewals=0):
 @pytest.fixture
 def pages(monkeypatch):
     pages = {"given": metrics("a")}
-    monkeypatch.setattr(streams, "read_page", lambda url, *_: pages.get(url.hostname, Page(0, "refused")))
+    monkeypatch.setattr(connected_clients, "read_page", lambda url, *_: pages.get(url.hostname, Page(0, "refused")))
     return pages
 
 
 @pytest.fixture
 def etcd():
-    return streams.Streams(MEMBERS, [urlsplit("http://given:2379")], Credentials())
+    return connected_clients.Streams(MEMBERS, [urlsplit("http://given:2379")], Credentials())
 
 
 def test_streams_count_until_their_member_reports_none(pages, etcd):

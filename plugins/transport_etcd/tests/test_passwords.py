@@ -14,7 +14,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.commands import MovedName
 from raftkv_core.errors import Unavailable
-from raftkv_server.auth import Administration, logins, passwords
+from raftkv_server.auth import Administration, passwords, session_tokens
 from raftkv_server.auth.tokens import digest_of, make_token
 from raftkv_server.fsm import users
 from raftkv_testing.waiting import wait_for
@@ -110,7 +110,7 @@ def test_a_new_process_finds_the_stored_token(server):
 def test_a_removed_token_does_not_return(server, monkeypatch):
     """Its client gets etcd's error, and a login in the same second gets another token."""
     now_s = time.time()
-    monkeypatch.setattr(logins, "time", SimpleNamespace(time=lambda: now_s))
+    monkeypatch.setattr(session_tokens, "time", SimpleNamespace(time=lambda: now_s))
     token = log_in(server)
     server.apply(commands.tokens_revoke(person="password login"))
     wait_for(lambda: not works(server, token), "the end of the token")
@@ -122,8 +122,8 @@ def test_a_removed_token_does_not_return(server, monkeypatch):
 def add_random_login(server):
     """Store a token for ann as release 0.1.6 does."""
     now_s = int(time.time())
-    token = make_token(end_s := now_s + logins.LOGIN_S) + b"_"
-    origin = {"issuer": "", "person": logins.LOGIN}
+    token = make_token(end_s := now_s + session_tokens.LOGIN_S) + b"_"
+    origin = {"issuer": "", "person": session_tokens.LOGIN}
     server.apply(commands.name_add_exchanged("ann", digest=digest_of(token), now_s=now_s, expires_s=end_s, **origin))
     return token.decode()
 

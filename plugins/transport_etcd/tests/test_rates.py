@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from raftkv_transport_etcd.calls import delays, routes
+from raftkv_transport_etcd.calls import rate_limit_delay, routes
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_server.auth import Administration, RateLimited
@@ -74,12 +74,12 @@ def test_a_range_of_many_pages_passes_as_a_whole(server):
 def test_a_call_over_the_rate_is_delayed(server, monkeypatch):
     """etcd's clients would not retry it. It passes once the limit is raised, unless too many wait."""
     for name, number in (("WRITE_S_MAX", 3_600), ("PAUSE_S_MAX", 0.01)):
-        monkeypatch.setattr(delays, name, number)
+        monkeypatch.setattr(rate_limit_delay, name, number)
     red = limited(server, write_bytes=1_000)
     red("KV/Put", key=b"red/a", value=bytes(500_000))
-    with patch.object(delays, "DELAYED_MAX", 0), pytest.raises(Failed, match=TOO_MANY):
+    with patch.object(rate_limit_delay, "DELAYED_MAX", 0), pytest.raises(Failed, match=TOO_MANY):
         red("KV/Put", key=b"red/a")
-    monkeypatch.setattr(routes, "delay", delayed := AsyncMock(wraps=delays.delay))
+    monkeypatch.setattr(routes, "delay", delayed := AsyncMock(wraps=rate_limit_delay.delay))
     with ThreadPoolExecutor() as pool:
         put = pool.submit(red, "KV/Put", key=b"red/a", value=b"late")
         wait_for(lambda: delayed.await_count > 1, "the delay")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raftkv_transport_etcd.services.renewals import Renewals
+from raftkv_transport_etcd.services.keepalive_batching import Renewals
 
 from raftkv_core import commands
 from raftkv_server.auth import Access, Administration, Forbidden

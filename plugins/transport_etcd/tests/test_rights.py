@@ -5,7 +5,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
-from raftkv_transport_etcd.services.node import id_of
+from raftkv_transport_etcd.services.response_header import id_of
 from raftkv_transport_etcd.services.rpc_types import Unary
 
 from plugins.transport_etcd.tests.clients import Failed

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.services.range_options import key_value
 from raftkv_transport_etcd.services.row_encoding import encode_rows
-from raftkv_transport_etcd.services.rows import key_value
 
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_core.values import Record

@@ -8,7 +8,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 from raftkv_core.commands.decode import decode_command
 from raftkv_server.auth import Administration
-from raftkv_server.fsm.sizes import required_sizes
+from raftkv_server.fsm.size_limits import required_sizes
 
 STEM, LAST = b"k" * 480, b"\xff" * 480
 SHORT = [b"a", STEM, b"l", LAST]

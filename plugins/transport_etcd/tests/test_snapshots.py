@@ -12,11 +12,11 @@ from types import SimpleNamespace
 
 import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.moving import archives
-from raftkv_transport_etcd.moving.bolt import Bolt, Row, find_database
-from raftkv_transport_etcd.moving.convert import convert
-from raftkv_transport_etcd.moving.snapshot import open_snapshot
-from raftkv_transport_etcd.moving.users import plan_users
+from raftkv_transport_etcd.migration import archives
+from raftkv_transport_etcd.migration.bolt import Bolt, Row, find_database
+from raftkv_transport_etcd.migration.convert import convert
+from raftkv_transport_etcd.migration.snapshot import open_snapshot
+from raftkv_transport_etcd.migration.users import plan_users
 
 from raftkv_core.errors import ConfigError, StreamInvalid
 from raftkv_server.backups import read_records, verify_backup
@@ -105,7 +105,7 @@ def test_roles_come_along_with_their_exact_ranges(tmp_path, release, widens):
 @pytest.mark.parametrize(("count", "expected"), [(4, []), (5, ["later logins will fail"])])
 def test_the_check_counts_the_room_for_logins(monkeypatch, count, expected):
     """Five users would fit into 900 bytes, but not with their logins."""
-    monkeypatch.setattr("raftkv_transport_etcd.moving.users.VALUE_BYTES_MAX", 900)
+    monkeypatch.setattr("raftkv_transport_etcd.migration.users.VALUE_BYTES_MAX", 900)
     users = [pb.StoredUser(name=b"user%d" % number, password=b"$2a$04$" + b"." * 53) for number in range(count)]
     snapshot, said = SimpleNamespace(has_auth=True, users=lambda: users, roles=list), []
     plan_users(snapshot, said.append, with_subjects=False, with_roles=True)

@@ -11,10 +11,10 @@ from raftkv_transport_etcd.services import events, idle_watches
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
-from raftkv_core.commands.records import change_key
+from raftkv_core.commands.row_encoding import change_key
 from raftkv_core.errors import Unavailable
 from raftkv_core.values import LeaderState
-from raftkv_server._util.guards import Guard
+from raftkv_server._util.watch_guards import Guard
 from raftkv_server.auth import Administration
 from raftkv_server.reads import pacing
 from raftkv_testing.waiting import wait_for

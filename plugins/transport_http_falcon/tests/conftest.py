@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 import httptools  # noqa: F401 - what the server needs
 import pytest
 import uvloop
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings

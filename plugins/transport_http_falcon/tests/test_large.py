@@ -11,9 +11,9 @@ from typing import Any
 
 import msgpack
 import pytest
-from raftkv_transport_http_falcon.api.messages import events, large
-from raftkv_transport_http_falcon.api.messages.answers import change_row
-from raftkv_transport_http_falcon.api.messages.documents import decode_json, decode_msgpack
+from raftkv_transport_http_falcon.api.messages import events, large_responses
+from raftkv_transport_http_falcon.api.messages.request_bodies import decode_json, decode_msgpack
+from raftkv_transport_http_falcon.api.messages.responses import change_row
 
 from plugins.transport_http_falcon.tests.event_streams import watching
 from raftkv_core.interfaces.transport import Change, ChangesPage
@@ -42,7 +42,7 @@ def test_large_document_is_identical_whether_chunked_or_not(
     small = ask()
     monkeypatch.setattr(pacing, "_SMALL_BYTES", 0)
     assert ask() == small
-    monkeypatch.setattr(large, "PART_BYTES", 50)
+    monkeypatch.setattr(large_responses, "PART_BYTES", 50)
     assert ask() == (small[0], accept, False)
 
 

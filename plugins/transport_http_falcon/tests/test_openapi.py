@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import raftkv_transport_http_falcon
-from raftkv_transport_http_falcon.api.description import ERRORS
+from raftkv_transport_http_falcon.api.route_decorators import ERRORS
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
 from raftkv_testing.deployment import Deployment

@@ -1,7 +1,7 @@
 """The cases in which the node `new` asks to join at the address `here`."""
 
 import pytest
-from raftkv_transport_http_falcon.api.management.predecessors import Join, Wait, plan_join
+from raftkv_transport_http_falcon.api.management.member_replacement import Join, Wait, plan_join
 
 
 def member(node_id, address, role="follower", *, reachable=False):

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from raftkv_transport_http_falcon.api.messages.documents import decode_json, decode_msgpack
+from raftkv_transport_http_falcon.api.messages.request_bodies import decode_json, decode_msgpack
 from raftkv_transport_http_falcon.problems import Problem
 
 from plugins.transport_http_falcon.tests.bad_requests import (

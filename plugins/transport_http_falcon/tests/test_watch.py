@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from raftkv_transport_http_falcon.api.messages import events
-from raftkv_transport_http_falcon.api.messages.answers import change_row
+from raftkv_transport_http_falcon.api.messages.responses import change_row
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
 from plugins.transport_http_falcon.tests.conftest import read_all

@@ -6,8 +6,16 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import MOVED_URL, TIMEOUT_S, Connect, Json, Timeout, document, management_command
-from raftkv_client.cli.difference import Yes, confirm
+from raftkv_client.cli.connection_options import (
+    MOVED_URL,
+    TIMEOUT_S,
+    Connect,
+    Json,
+    Timeout,
+    document,
+    management_command,
+)
+from raftkv_client.cli.diff import Yes, confirm
 from raftkv_client.cli.printing import print_result
 from raftkv_client.steps.operations import query
 

@@ -13,10 +13,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import Config, Connect, Json, client_command
 from raftkv_client.cli.backups import find_backups
-from raftkv_client.cli.cluster.folder_remedies import use_folder
-from raftkv_client.cli.cluster.surveying import ask_every_url, ask_locally
+from raftkv_client.cli.cluster.doctor_remedies import use_folder
+from raftkv_client.cli.cluster.member_statuses import ask_every_url, ask_locally
+from raftkv_client.cli.connection_options import Config, Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import printable
 from raftkv_client.health import Finding, Survey, report

@@ -10,9 +10,17 @@ from urllib.parse import urlencode
 
 import typer
 
-from raftkv_client.cli.asking import MANAGEMENT_URL, MOVED_URL, Config, Connect, Json, document, management_command
-from raftkv_client.cli.cluster.newcomer import Newcomer
-from raftkv_client.cli.cluster.surveying import ask_locally, suggesting_config, without_unused_ports
+from raftkv_client.cli.cluster.join_progress import Newcomer
+from raftkv_client.cli.cluster.member_statuses import ask_locally, suggesting_config, without_unused_ports
+from raftkv_client.cli.connection_options import (
+    MANAGEMENT_URL,
+    MOVED_URL,
+    Config,
+    Connect,
+    Json,
+    document,
+    management_command,
+)
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, progress

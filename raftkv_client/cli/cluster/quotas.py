@@ -10,8 +10,8 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv_client.cli.asking import Connect, Json, client_command
-from raftkv_client.cli.cluster.rules import team_rules
+from raftkv_client.cli.cluster.permission_patterns import team_rules
+from raftkv_client.cli.connection_options import Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.sizes import parse_size

@@ -7,8 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv_client.cli.asking import Config, Connect, Json, management_command
-from raftkv_client.cli.cluster.administration import (
+from raftkv_client.cli.cluster.auth_options import (
     Name,
     Read,
     Request,
@@ -21,6 +20,7 @@ from raftkv_client.cli.cluster.administration import (
     require_confirmed,
     warn_of_rules,
 )
+from raftkv_client.cli.connection_options import Config, Connect, Json, management_command
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.steps.operations import quoted
 

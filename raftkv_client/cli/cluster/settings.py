@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import (
+from raftkv_client.cli.connection_options import (
     MOVED_URL,
     TIMEOUT_S,
     Connect,

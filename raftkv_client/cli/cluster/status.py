@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import Config, Connect, client_command
-from raftkv_client.cli.cluster.surveying import ask_locally, ask_node, suggesting_config
+from raftkv_client.cli.cluster.member_statuses import ask_locally, ask_node, suggesting_config
+from raftkv_client.cli.connection_options import Config, Connect, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, printable
 from raftkv_client.cli.progress_bar import copy_text, duration

@@ -10,8 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from raftkv_client.cli.asking import Config, Connect, Json, management_command
-from raftkv_client.cli.cluster.administration import (
+from raftkv_client.cli.cluster.auth_options import (
     Name,
     Read,
     Request,
@@ -25,6 +24,7 @@ from raftkv_client.cli.cluster.administration import (
     warn_of_rules,
 )
 from raftkv_client.cli.cluster.limits import describe_limits, parse_limits
+from raftkv_client.cli.connection_options import Config, Connect, Json, management_command
 from raftkv_client.cli.durations import parse_duration
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.errors import InvalidRequest

@@ -12,7 +12,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, Json, client_command, document
+from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command, document
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, printable
 from raftkv_client.connections.local import background_work

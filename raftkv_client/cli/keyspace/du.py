@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import Connect, Json, client_command
 from raftkv_client.cli.cluster.quotas import as_row, print_quotas
+from raftkv_client.cli.connection_options import Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, progress
 from raftkv_client.health.survey import size

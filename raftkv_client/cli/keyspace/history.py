@@ -9,10 +9,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command
+from raftkv_client.cli.connection_options import CliClient, Connect, JsonLines, client_command
 from raftkv_client.cli.keyspace.keys import Key
 from raftkv_client.cli.missing_store import IfMissing
-from raftkv_client.cli.past import format_time
+from raftkv_client.cli.point_in_time import format_time
 from raftkv_client.cli.printing import one_line, print_table, printable
 from raftkv_client.connections.wire import document
 from raftkv_client.errors import ClientError, Compacted

@@ -17,11 +17,11 @@ from typing import Annotated, cast
 import typer
 
 from raftkv_client import transactions
-from raftkv_client.cli.asking import AlwaysJson, Connect, Json, client_command, document
+from raftkv_client.cli.connection_options import AlwaysJson, Connect, Json, client_command, document
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.keyspace.ls import print_keys
 from raftkv_client.cli.missing_store import IfMissing
-from raftkv_client.cli.past import At, Revision, resolve_revision
+from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
 from raftkv_client.cli.printing import print_result, shown, write
 from raftkv_client.errors import ClientError, InvalidRequest
 from raftkv_client.steps.operations import Level, conditions, query, quoted

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, JsonLines, client_command, document
+from raftkv_client.cli.connection_options import CliClient, Connect, JsonLines, client_command, document
 from raftkv_client.cli.missing_store import IfMissing
-from raftkv_client.cli.past import At, Revision, resolve_revision
+from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
 from raftkv_client.cli.printing import escaped, one_line, write
 from raftkv_client.errors import InvalidRequest
 from raftkv_client.steps.operations import query

@@ -18,14 +18,14 @@ from typing import Annotated, NamedTuple
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, Json, client_command
 from raftkv_client.cli.backups import find_backups
-from raftkv_client.cli.difference import Difference, Yes, confirm, count_differences, print_differences
+from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
+from raftkv_client.cli.diff import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.keyspace import syncing
-from raftkv_client.cli.keyspace.preview import ask_checks, operation_of
+from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.cli.keyspace.spool import LongPlan
 from raftkv_client.cli.missing_store import IfMissing
-from raftkv_client.cli.past import resolve_revision
+from raftkv_client.cli.point_in_time import resolve_revision
 from raftkv_client.cli.printing import print_result, printable, progress
 from raftkv_client.errors import Compacted, InvalidRequest
 from raftkv_client.steps.history import check_quotas, check_room

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from tempfile import SpooledTemporaryFile
 from typing import Generic, TypeVar
 
-from raftkv_client.cli.asking import CliClient
-from raftkv_client.cli.keyspace.preview import ask_checks
+from raftkv_client.cli.connection_options import CliClient
+from raftkv_client.cli.keyspace.dry_run import ask_checks
 from raftkv_client.cli.keyspace.syncing import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX, Plan, Write, apply, parts_of
 from raftkv_client.errors import ClientError
 from raftkv_client.steps.quotas import require_room

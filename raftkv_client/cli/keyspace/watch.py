@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import Connect, JsonLines, client_command
+from raftkv_client.cli.connection_options import Connect, JsonLines, client_command
 from raftkv_client.cli.printing import one_line, write
 from raftkv_client.values import Change, octets, put_octets
 
@@ -69,7 +69,7 @@ def _text(change: Change) -> bytes:
 
 def _run(command: list[str], change: Change) -> None:
     """Run the command for one change. If it fails, raises Exit with its status."""
-    from raftkv_client.cli.locks.running import run  # noqa: PLC0415 - not needed to print changes, and slow to import
+    from raftkv_client.cli.locks.child_process import run  # noqa: PLC0415 - not needed to print changes, and slow to import
 
     environ = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
     if "\0" in change.key:  # not allowed in environment variables

@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, client_command, document
+from raftkv_client.cli.connection_options import CliClient, Connect, client_command, document
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.failures import HELD
-from raftkv_client.cli.locks.running import run
+from raftkv_client.cli.locks.child_process import run
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Lock

@@ -8,9 +8,9 @@ from typing import Annotated, Final
 
 import typer
 
-from raftkv_client.cli.asking import CliClient, Connect, client_command
+from raftkv_client.cli.connection_options import CliClient, Connect, client_command
 from raftkv_client.cli.durations import duration_option
-from raftkv_client.cli.locks.running import run
+from raftkv_client.cli.locks.child_process import run
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.connections.local import background_work
 from raftkv_client.errors import ClientError

@@ -16,7 +16,7 @@ from raftkv_core.commands.typed import (  # noqa: F401 - fill `TYPES`
     cluster,
     keys,
     leases,
-    moves,
+    migration,
     roles,
     transactions,
     users,

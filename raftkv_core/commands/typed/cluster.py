@@ -182,7 +182,7 @@ class RaiseFormat(AdminOperation, frozen=True):
 class Format5(RaiseFormat, frozen=True):
     """Upgrades the store to data format version 5.
 
-    That version changes how some operations work: see `node/writes/formats.py`.
+    That version changes how some operations work: see `node/writes/format_gate.py`.
     """
 
     raise_cause = "the end of a lease with many or foreign keys, or finish-upgrade of 0.1.3"
@@ -357,7 +357,7 @@ class Tick(NodeOperation, frozen=True):
 
 @describes(Op.TIME)
 class Time(NodeOperation, frozen=True):
-    """Records a wall-clock time for the revisions in (`after`, `revision`]: see `fsm/times.py`."""
+    """Records a wall-clock time for the revisions in (`after`, `revision`]: see `fsm/revision_times.py`."""
 
     after: int
     revision: int
@@ -371,7 +371,7 @@ class Time(NodeOperation, frozen=True):
 
 @describes(Op.RAISE_LIMITS)
 class RaiseLimits(NodeOperation, frozen=True):
-    """Raises the store's size limit for keys (`sizes` = 1), values (2) or both (3): see `fsm/sizes.py`."""
+    """Raises the store's size limit for keys (`sizes` = 1), values (2) or both (3): see `fsm/size_limits.py`."""
 
     sizes: int
     raise_cause = "a request with a long key or a large value"

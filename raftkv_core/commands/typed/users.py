@@ -8,7 +8,7 @@ from typing import Any, ClassVar, Final
 
 from raftkv_core.commands.arguments import check_node_id, check_number
 from raftkv_core.commands.operations import Op
-from raftkv_core.commands.rules import DIGEST_BYTES, LIMITS, TOKEN_ID_BYTES, check_rules
+from raftkv_core.commands.permissions import DIGEST_BYTES, LIMITS, TOKEN_ID_BYTES, check_rules
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed.base import describes
 from raftkv_core.commands.typed.cluster import AdminOperation, NodeOperation

@@ -22,13 +22,13 @@ from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
-from raftkv_server.cli.offline.parts import OfflineParts, begin_engine, change_store
+from raftkv_server.cli.offline.stopped_node import OfflineParts, begin_engine, change_store
 from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.environment import NodeEnvironment
-from raftkv_server.node.storage.revisions import check_revisions
+from raftkv_server.node.storage.restore_revision import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["Survivor", "recover"]

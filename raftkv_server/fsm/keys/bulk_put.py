@@ -14,7 +14,7 @@ from typing import Final
 
 import xxhash
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_HEAD,
     CHANGE_KEY,
     CHANGE_OVERHEAD,

@@ -16,7 +16,7 @@ import xxhash
 
 from raftkv_core.commands.plain_puts import decode_conditional_put, decode_put
 from raftkv_core.commands.principal import LABELS_FORMAT, PRINCIPAL_HEAD, PRINCIPAL_OFFSET, is_label, split_principal
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_HEAD,
     CHANGE_KEY,
     CHANGE_OVERHEAD,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_KEY,
     CHANGE_OVERHEAD,
@@ -32,10 +32,10 @@ from raftkv_core.values import WRITER, Status
 from raftkv_server.fsm.keys.puts import remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
-from raftkv_server.fsm.sizes import largest
+from raftkv_server.fsm.revision_times import TIMES_FORMAT
+from raftkv_server.fsm.size_limits import largest
 from raftkv_server.fsm.storage.buffer import CommandRefused, WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State
-from raftkv_server.fsm.times import TIMES_FORMAT
 from raftkv_server.fsm.users import Principal, Users
 
 __all__ = ["KeyWriter"]

@@ -8,12 +8,22 @@ from __future__ import annotations
 
 from raftkv_core.commands.operations import Op
 from raftkv_core.commands.typed import TYPES
-from raftkv_server.fsm.operations import cluster, epochs, keys, leases, moved_users, moves, roles, transactions, users  # noqa: F401 - fill `HANDLERS`
+from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
+    cluster,
+    epochs,
+    keys,
+    leases,
+    migrated_users,
+    migration,
+    roles,
+    transactions,
+    users,
+)
 from raftkv_server.fsm.operations.handlers import HANDLERS, PAUSING
 
 __all__ = ["HANDLERS", "PAUSING"]
 
-if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/wide.py` executes these two
+if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/range_txn.py` executes these two
     raise TypeError(
         f"nothing applies {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
     )

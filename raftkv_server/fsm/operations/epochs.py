@@ -12,10 +12,10 @@ from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.operations.cluster import change_settings
 from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import SEAL_KEY, EpochIdentity, encode_seal
-from raftkv_server.fsm.times import TIMES_FORMAT
 
 
 @applies(cluster.Genesis)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv_core.commands.records import KEYS_END, decode_record, table_key, user_key
+from raftkv_core.commands.row_encoding import KEYS_END, decode_record, table_key, user_key
 from raftkv_core.commands.typed import keys
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX
 from raftkv_core.values import Status

@@ -8,10 +8,10 @@ from raftkv_core.commands.typed import leases
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, WIDE_BYTES_MAX, WIDE_KEYS_MAX
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
-from raftkv_server.fsm.keys.wide import ROW_BYTES, Steps
+from raftkv_server.fsm.keys.range_txn import ROW_BYTES, Steps
 from raftkv_server.fsm.leases import LEASE_RULES_FORMAT
 from raftkv_server.fsm.operations.handlers import applies
-from raftkv_server.fsm.sizes import LONG_KEYS
+from raftkv_server.fsm.size_limits import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 LEASED_KEY_ROWS: Final = 20

@@ -1,18 +1,18 @@
-"""Applies transactions. `keys/wide.py` executes those that may take long, in steps."""
+"""Applies transactions. `keys/range_txn.py` executes those that may take long, in steps."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv_core.commands.records import table_key
+from raftkv_core.commands.row_encoding import table_key
 from raftkv_core.commands.typed.base import TypedCompare
 from raftkv_core.commands.typed.transactions import LeasedTxn, PlainPuts, StrictTxn, Txn, WideTxn
 from raftkv_core.limits import COMMAND_REPLACED_BYTES_MAX
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.keys.bulk_put import bulk_put
-from raftkv_server.fsm.keys.wide import Steps, holds
+from raftkv_server.fsm.keys.range_txn import Steps, holds
 from raftkv_server.fsm.operations.handlers import HANDLERS, applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 

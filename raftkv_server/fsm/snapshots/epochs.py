@@ -17,7 +17,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
+from raftkv_core.commands.row_encoding import ROW_OVERHEAD, row_hash
 from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_server.fsm.storage.meta import (
     ENGINE_KEY,

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_HEAD,
     CHANGE_KEY,
     KEY_PREFIX,
@@ -25,7 +25,7 @@ from raftkv_core.errors import StorageDamaged, Unavailable
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import LONG_KEY_BYTES_MAX
 from raftkv_server.fsm.snapshots.increments import End, Rows, TableRow, encode_frame
-from raftkv_server.fsm.snapshots.unversioned import add_ids, is_own, position_of, read_unversioned, row_id
+from raftkv_server.fsm.snapshots.unversioned_rows import add_ids, is_own, position_of, read_unversioned, row_id
 from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.meta import (
     DIGEST_MASK,

@@ -62,7 +62,7 @@ class Rows(msgspec.Struct, tag=2, array_like=True):
     is_reset: bool = False
     """Whether the unversioned rows of all earlier frames and increments are void."""
     added: dict[bytes, TableRow] = {}
-    """Unversioned rows (`unversioned.py`), by their ids."""
+    """Unversioned rows (`unversioned_rows.py`), by their ids."""
     removed: list[bytes] = []
 
 

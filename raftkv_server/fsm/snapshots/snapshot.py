@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 
 import xxhash
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_HEAD,
     CHANGE_KEY,
@@ -42,7 +42,7 @@ from raftkv_core.interfaces.storage import ReadTransaction, Restore, WriteTransa
 from raftkv_core.limits import FORMAT, IDEMPOTENCY_KEY_BYTES_MAX, LARGE_ROW_BYTES_MAX, LONG_TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Position
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.sizes import ALL_SIZES, check_storage_limits, largest
+from raftkv_server.fsm.size_limits import ALL_SIZES, check_storage_limits, largest
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import TIMES_START, Meta, read_meta
 from raftkv_server.fsm.storage.recount import Recount

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.commands.records import ROW_OVERHEAD, row_hash
+from raftkv_core.commands.row_encoding import ROW_OVERHEAD, row_hash
 from raftkv_core.limits import FORMAT
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, State

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv_core.commands.records import CHANGE_KEY, CHANGE_OVERHEAD, ChangeRow, change_key, decode_change
+from raftkv_core.commands.row_encoding import CHANGE_KEY, CHANGE_OVERHEAD, ChangeRow, change_key, decode_change
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.storage.meta import State

@@ -17,7 +17,7 @@ from typing import Any, Final
 from xxhash import xxh3_64_digest
 
 from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.records import CHECKSUM_BYTES, CHECKSUM_MARK, table_key
+from raftkv_core.commands.row_encoding import CHECKSUM_BYTES, CHECKSUM_MARK, table_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, StorageReader, WriteTransaction
 from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START
@@ -218,7 +218,7 @@ class CheckedReader(StorageReader):
         self.engine = engine
         self.on_damage = on_damage
         self.unreadable_tables = unreadable_tables
-        """The tables in which corruption hides rows (`census.py`).
+        """The tables in which corruption hides rows (`corruption_report.py`).
 
         Reads raise instead of reporting such rows missing.
         """

@@ -9,7 +9,7 @@ from itertools import repeat
 from operator import itemgetter
 from typing import Final, overload
 
-from raftkv_core.commands.records import HAS_ATTRIBUTES, KEY_LENGTH, RECORD_HEAD, check_head
+from raftkv_core.commands.row_encoding import HAS_ATTRIBUTES, KEY_LENGTH, RECORD_HEAD, check_head
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Record

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_KEY,
     NO_CHANGE,

@@ -14,7 +14,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final, NamedTuple
 
-from raftkv_core.commands.records import CHANGE_DELETE, KEY_PREFIX, KEYS_END
+from raftkv_core.commands.row_encoding import CHANGE_DELETE, KEY_PREFIX, KEYS_END
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before

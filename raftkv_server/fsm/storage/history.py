@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     NO_CHANGE,
     RECORD_HEAD,
     change_key,
@@ -19,11 +19,11 @@ from raftkv_core.errors import Compacted, Refused, StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.values import History, Version
 from raftkv_server._util.point_in_time import find_point_in_time
-from raftkv_server.fsm.sizes import is_key_too_long
+from raftkv_server.fsm.revision_times import TIMES_FORMAT, read_times, time_of
+from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import scan_changes
 from raftkv_server.fsm.storage.compaction import total_before
 from raftkv_server.fsm.storage.meta import read_meta, read_state
-from raftkv_server.fsm.times import TIMES_FORMAT, read_times, time_of
 
 __all__ = ["history_room", "read_history", "revision_at"]
 

@@ -18,7 +18,7 @@ import xxhash
 
 from raftkv_core.commands.cluster_settings import DEFAULTS, SETTINGS_ADDED
 from raftkv_core.commands.operations import Base, Op, format_of
-from raftkv_core.commands.records import ROW_OVERHEAD, check_head
+from raftkv_core.commands.row_encoding import ROW_OVERHEAD, check_head
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT
@@ -37,7 +37,7 @@ LABEL_KEY: Final = b"backup"
 """Key of a backup's timestamps, present only in backups: see `labels`."""
 TIMES_START: Final = b"time"
 TIMES_END: Final = b"timf"
-"""The range of the rows with the times of changes: see `fsm/times.py`. `AuxRows` writes and counts all rows
+"""The range of the rows with the times of changes: see `fsm/revision_times.py`. `AuxRows` writes and counts all rows
 from here on."""
 USAGE_KEY: Final = b"usage"
 QUOTAS_START: Final = b"usage/"
@@ -90,7 +90,7 @@ class State:
     open the store, because it could not execute later commands. From 5 on, it also selects the rules of some older
     operations."""
     sizes: int = 0
-    """Bit mask of the raised key and value size limits (`fsm/sizes.py`), stored as the row's flags."""
+    """Bit mask of the raised key and value size limits (`fsm/size_limits.py`), stored as the row's flags."""
 
     @property
     def position(self) -> Position:
@@ -142,7 +142,7 @@ _FORMAT_1_STATE, _FORMAT_1_FIELDS = _row({"format_version", "lease_grace_ms", "t
 
 
 class MoveState(NamedTuple):
-    """Progress of a migration from another store (`commands/typed/moves.py`)."""
+    """Progress of a migration from another store (`commands/typed/migration.py`)."""
 
     source: str
     phase: Literal["copying", "following", "ended"]

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final, cast
 
 from raftkv_core.commands.principal import user_of
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_HEAD,
     CHANGE_KEY,
@@ -36,7 +36,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import COMMAND_KEYS_MAX, FORMAT, KEY_BYTES_MAX
 from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
-from raftkv_server.fsm.sizes import is_key_too_long
+from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
 from raftkv_server.fsm.storage.columns import Columns
 from raftkv_server.fsm.storage.compaction import Get

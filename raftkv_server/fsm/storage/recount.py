@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Final
 
-from raftkv_core.commands.records import ROW_OVERHEAD, row_hash, rows_hash, table_key
+from raftkv_core.commands.row_encoding import ROW_OVERHEAD, row_hash, rows_hash, table_key
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, TIMES_START, USERS_KEY, State
 
 __all__ = ["COUNTED_TABLES", "Recount"]

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from raftkv_core.commands.records import (
+from raftkv_core.commands.row_encoding import (
     CHANGE_DELETE,
     CHANGE_KEY,
     CHANGE_PUT,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from raftkv_core.commands.records import KEY_LENGTH, KEY_PREFIX, RECORD_HEAD, user_key
+from raftkv_core.commands.row_encoding import KEY_LENGTH, KEY_PREFIX, RECORD_HEAD, user_key
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.quotas import range_of, value_start
 

@@ -31,19 +31,19 @@ from raftkv_server.node.assembly.repair import RepairParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.status import make_status
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.closed_time import OfflineLeaseClock
-from raftkv_server.node.damage.triage import Triage
-from raftkv_server.node.faults import Fatal
-from raftkv_server.node.machine import NodeMachine
-from raftkv_server.node.server import NodeServer, Services
+from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.fsm_adapter import NodeMachine
+from raftkv_server.node.ipc_server import NodeServer, Services
+from raftkv_server.node.offline_lease_clock import OfflineLeaseClock
+from raftkv_server.node.plugin_errors import Fatal
+from raftkv_server.node.status_exchange import describe, report_health
 from raftkv_server.node.storage.space import queue_bytes_max
 from raftkv_server.node.storage.sync_times import sync_totals
 from raftkv_server.node.store import LocalStore
-from raftkv_server.node.survey import describe, report_health
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.slow_writes import SlowWrites, WaitTotals
-from raftkv_server.rates.waivers import Waivers
-from raftkv_server.reads.leader import LeaderTimer
+from raftkv_server.rates.exemptions import Waivers
+from raftkv_server.reads.leader_loss import LeaderTimer
 
 __all__ = ["Assembly"]
 

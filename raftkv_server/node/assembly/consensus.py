@@ -23,11 +23,12 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.values import Outcome
 from raftkv_server.node.assembly.state import StateParts
-from raftkv_server.node.damage.copies import query_health
-from raftkv_server.node.faults import Blame
+from raftkv_server.node.corruption.peer_rpc import query_health
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.join import find_member
-from raftkv_server.node.storage.checks import (
+from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.status_exchange import member_ids
+from raftkv_server.node.storage.log_consistency import (
     check_core_log,
     check_engine,
     check_log,
@@ -37,7 +38,6 @@ from raftkv_server.node.storage.checks import (
 from raftkv_server.node.storage.log_retention import log_budget
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.node.storage.sync_times import log_slow_sync
-from raftkv_server.node.survey import member_ids
 from raftkv_server.wal import DurableLog
 
 __all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
@@ -154,7 +154,7 @@ class ConsensusParts:
     def queryable_ids(self) -> list[str]:
         """Return the other voters whose release supports peer requests for corruption checks and repair.
 
-        `damage/copies.py` defines these requests.
+        `corruption/peer_rpc.py` defines these requests.
         """
         return [] if self.stopping else [each for each in self.voter_ids() if self._is_queryable(each)]
 

@@ -22,9 +22,9 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
-from raftkv_server.auth.checks import MakeChecks, NoChecks
+from raftkv_server.auth.write_checks import MakeChecks, NoChecks
 from raftkv_server.node.environment import SystemClock, SystemNetwork, one_thread
-from raftkv_server.node.storage.notes_file import NotesFile
+from raftkv_server.node.storage.consensus_metadata import NotesFile
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal import Disk, RealDisk, SyncExecutor, ThreadExecutor

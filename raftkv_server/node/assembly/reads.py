@@ -11,10 +11,10 @@ from raftkv_core.interfaces.consensus import (
 )
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.state import StateParts
-from raftkv_server.node.damage.copies import query_digests
+from raftkv_server.node.corruption.peer_rpc import query_digests
+from raftkv_server.node.fsm_adapter import NodeMachine
 from raftkv_server.node.health.facts import Sample
 from raftkv_server.node.health.monitor import HealthMonitor
-from raftkv_server.node.machine import NodeMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.lag import LagMonitor

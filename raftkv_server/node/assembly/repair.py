@@ -1,4 +1,4 @@
-"""Builds the components that detect and repair corruption, locally and for other members; see `damage/DESIGN.md`."""
+"""Builds the components that detect and repair corruption, locally and for other members; see `corruption/DESIGN.md`."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from raftkv_server.node.assembly.consensus import ConsensusParts, Spawn
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.damage.bad_rows import NamedRows, can_read
-from raftkv_server.node.damage.copies import MemberService, query_rows
-from raftkv_server.node.damage.repair import Repair
-from raftkv_server.node.damage.scrubber import Scrubber
-from raftkv_server.node.damage.write_gate import WriteGate
-from raftkv_server.node.machine import NodeMachine
+from raftkv_server.node.corruption.bad_rows import NamedRows, can_read
+from raftkv_server.node.corruption.peer_rpc import MemberService, query_rows
+from raftkv_server.node.corruption.repair import Repair
+from raftkv_server.node.corruption.scrubber import Scrubber
+from raftkv_server.node.corruption.write_gate import WriteGate
+from raftkv_server.node.fsm_adapter import NodeMachine
 
 __all__ = ["RepairParts"]
 

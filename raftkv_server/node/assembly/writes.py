@@ -14,16 +14,16 @@ from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.quotas import QuotaMonitor
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.admission import Admission
-from raftkv_server.node.writes.advertising import Advertiser
 from raftkv_server.node.writes.batches import Batch, FutureSink
-from raftkv_server.node.writes.formats import can_raise_format, check_format
+from raftkv_server.node.writes.client_urls import Advertiser
+from raftkv_server.node.writes.delete_gate import RemovalGate
+from raftkv_server.node.writes.format_gate import can_raise_format, check_format
 from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.removal_gate import RemovalGate
-from raftkv_server.node.writes.revokes import RevokeGate
+from raftkv_server.node.writes.revision_times import Timekeeper
+from raftkv_server.node.writes.revoke_format_gate import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
 from raftkv_server.node.writes.size_gate import SizeGate
-from raftkv_server.node.writes.timekeeper import Timekeeper
 from raftkv_server.node.writes.token_expiry import TokenExpirer
 
 __all__ = ["WriteParts"]

@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftkv_core.values import Change, ChangesPage
-from raftkv_server.reads.feed import bytes_of
-from raftkv_server.reads.ranges import KeyRange
+from raftkv_server.reads.watch_feed import bytes_of
+from raftkv_server.reads.watch_range_index import KeyRange
 
 __all__ = ["ReadChange", "fast_path_pages"]
 

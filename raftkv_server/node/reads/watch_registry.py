@@ -21,8 +21,8 @@ from typing import Final, Protocol
 
 from raftkv_core.values import ChangesPage
 from raftkv_server.node.reads.watch_fast_path import ReadChange, fast_path_pages
-from raftkv_server.reads.ranges import KeyRange, Ranges
-from raftkv_server.reads.spans import RevisionSpan, RevisionSpans, spans_of
+from raftkv_server.reads.changed_revisions import RevisionSpan, RevisionSpans, spans_of
+from raftkv_server.reads.watch_range_index import KeyRange, Ranges
 
 __all__ = ["WatchRegistry", "Watcher"]
 

@@ -22,10 +22,10 @@ from raftkv_core.interfaces.consensus import Position
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
 from raftkv_server._util.paced_writer import PacedWriter
-from raftkv_server.fsm.sizes import held_by
+from raftkv_server.fsm.size_limits import held_by
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install, read_rows
 from raftkv_server.fsm.storage.checksums import CheckedStorage
-from raftkv_server.node.faults import Blame
+from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.wal.segments import is_full
 

@@ -3,7 +3,7 @@
 A commit that fails after its commands were acknowledged stops the node, so space must be checked in advance. A member
 reports through the log when it crosses its threshold. While any member is low on space, every node refuses writes
 that grow the store. `compact` is still accepted, and so are deletes within the budget that each voter reports
-(`removal_space.py`). The leader then compacts all history but that of the last seconds, because deleted records are
+(`delete_space.py`). The leader then compacts all history but that of the last seconds, because deleted records are
 kept as history, and free their space only then.
 
 A member that is down cannot withdraw its report of low space, so the leader does that after a while. The same report
@@ -27,12 +27,12 @@ from raftkv_core.interfaces.consensus import MemberStatus
 from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import COMMAND_BYTES_MAX, FORMATS_REPORTED
 from raftkv_core.values import Finding
-from raftkv_server.fsm.sizes import encode_for_report, held_by
+from raftkv_server.fsm.size_limits import encode_for_report, held_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.removal_space import budget_of, encode_budget, reported_budget, without_budget
+from raftkv_server.node.storage.delete_space import budget_of, encode_budget, reported_budget, without_budget
 from raftkv_server.node.storage.snapshot_file import SnapshotFile
-from raftkv_server.node.writes.own_commands import OwnCommands, Propose
+from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
 from raftkv_server.wal import DurableLog
 
 __all__ = ["Reserves", "SpaceMonitor", "commit_bytes_max", "low_bytes_of", "queue_bytes_max"]

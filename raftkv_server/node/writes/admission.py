@@ -32,19 +32,19 @@ from raftkv_core.commands.typed.cluster import FinishUpgrade
 from raftkv_core.commands.typed.leases import LeaseKeepalive, LeaseRevoke
 from raftkv_core.errors import InvalidRequest, NoSpace, NotApplied, Refused, RequestError
 from raftkv_server.fsm.apply import SEALED
-from raftkv_server.fsm.parts import is_put_then_delete
-from raftkv_server.fsm.sizes import LONG_KEYS, largest_value, required_sizes
+from raftkv_server.fsm.parsed_command import is_put_then_delete
+from raftkv_server.fsm.size_limits import LONG_KEYS, largest_value, required_sizes
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.damage.write_gate import WriteGate
+from raftkv_server.node.corruption.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.costly import CostEstimator, cost_of_bytes
+from raftkv_server.node.writes.delete_gate import RemovalGate
+from raftkv_server.node.writes.idempotency_lookup import recall
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.node.writes.recall import recall
-from raftkv_server.node.writes.removal_gate import RemovalGate
-from raftkv_server.node.writes.revokes import RevokeGate
+from raftkv_server.node.writes.revoke_format_gate import RevokeGate
 from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
+from raftkv_server.node.writes.txn_throttle import CostEstimator, cost_of_bytes
 
 __all__ = ["Admission"]
 

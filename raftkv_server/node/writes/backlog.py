@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.costly import CostlyQueue
+from raftkv_server.node.writes.txn_throttle import CostlyQueue
 
 __all__ = ["Backlog"]
 

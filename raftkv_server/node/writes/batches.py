@@ -77,7 +77,7 @@ class Batch(Struct, eq=False):
     bytes: int = 0
     """The size of the commands in a log entry, computed from `commands`."""
     cost: int = 0
-    """The rows that the batch's only command may examine, if `costly.py` throttles it; otherwise 0."""
+    """The rows that the batch's only command may examine, if `txn_throttle.py` throttles it; otherwise 0."""
     growth: Callable[[], int] | None = None
     """Returns by how much `cost` may have grown since it was set."""
     queued_at: float = inf

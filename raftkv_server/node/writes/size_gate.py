@@ -1,4 +1,4 @@
-"""Raises the store's limits before its first long key or large value (`fsm/sizes.py`).
+"""Raises the store's limits before its first long key or large value (`fsm/size_limits.py`).
 
 Storage is chosen for each node, so each member reports what it can hold (`node/storage/space.py`). Unless all
 members, including those that are down, can hold the key or value, the command is refused. Once the limits are raised,
@@ -20,10 +20,10 @@ from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.limits import KEY_BYTES_MAX
 from raftkv_core.values import Status
-from raftkv_server.fsm.sizes import LARGE_VALUES, LONG_KEYS, describe, reported
+from raftkv_server.fsm.size_limits import LARGE_VALUES, LONG_KEYS, describe, reported
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.batches import Batch
-from raftkv_server.node.writes.formats import check_reports
+from raftkv_server.node.writes.format_gate import check_reports
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["SizeGate", "has_short_key"]

@@ -3,7 +3,7 @@
 DATA/identity.json    cluster id, node id, engines, format version
 DATA/lock             held while a node runs; contains the pid of the holder
 DATA/faulty           the reason, if this node's data once differed from the other members'
-DATA/damaged/         the store, while the node repairs it (`node/damage/files.py`)
+DATA/damaged/         the store, while the node repairs it (`node/corruption/repair_files.py`)
 DATA/unrestored       exists until `raftkv restore` has loaded the cluster's initial data
 DATA/joining          exists while the node asks to join a cluster
 DATA/beginning        left by `raftkv begin`, until the node has bootstrapped a cluster

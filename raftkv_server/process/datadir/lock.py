@@ -18,7 +18,7 @@ from raftkv_core._util.files import make_folder
 from raftkv_core.errors import DataDirectoryError, DirectoryLocked
 from raftkv_server.process.datadir.layout import Layout
 from raftkv_server.process.datadir.pid_files import read_pid, write_pid
-from raftkv_server.process.owners import Owner, other_owner
+from raftkv_server.process.file_ownership import Owner, other_owner
 
 __all__ = ["LOCK_FD", "DirectoryLock"]
 

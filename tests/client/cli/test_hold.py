@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
+from raftkv_client.cli.locks import child_process as cli_running
 from raftkv_client.cli.locks import lease as cli_lease
-from raftkv_client.cli.locks import running as cli_running
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
 from raftkv_client.steps.leases import Hold, clock

@@ -139,7 +139,7 @@ def test_a_host_that_nobody_could_look_up_is_named(
     assert b"nothing answers at http://node1..lan:8080" in result.stderr
     assert b"127.0.0.1" not in result.stderr
     for default in ("DEFAULT_URL", "MANAGEMENT_URL"):
-        monkeypatch.setattr(f"raftkv_client.cli.asking.{default}", url)
+        monkeypatch.setattr(f"raftkv_client.cli.connection_options.{default}", url)
     assert example in run_here(*words, "--url", url, environ={}).stderr
 
 
@@ -324,7 +324,7 @@ def test_nothing_answers(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert result.returncode == ExitCode.NOT_APPLIED
     assert b"check that it runs" in result.stderr
     assert b":8180" not in result.stderr
-    monkeypatch.setattr("raftkv_client.cli.asking.DEFAULT_URL", "http://127.0.0.1:1")
+    monkeypatch.setattr("raftkv_client.cli.connection_options.DEFAULT_URL", "http://127.0.0.1:1")
     result = run_here("put", "a", "1", "--url", "http://127.0.0.1:1", environ={})
     shown = re.search(r"`raftkv ([^`]*--url) http://\S+`", result.stderr.decode())
     assert shown

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from raftkv_client.cli.cluster import join_progress
 from raftkv_client.cli.cluster import members as members_module
-from raftkv_client.cli.cluster import newcomer
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus
 from raftkv_server.cli import main
@@ -140,9 +140,9 @@ def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
             raise failures.pop()
         cluster.pop()
 
-    for module in (members_module, newcomer):
+    for module in (members_module, join_progress):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=lambda _seconds: None))
-    monkeypatch.setattr(newcomer, "_POLL_INTERVAL_S", 0.001)
+    monkeypatch.setattr(join_progress, "_POLL_INTERVAL_S", 0.001)
     served.store.add_member, served.store.statuses = add, statuses
     result = run("add", "node4", "d:8088")
     assert (result.returncode, result.stdout) == (0, "node4 is a member\n"), result.stderr

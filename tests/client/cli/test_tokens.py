@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_client import Client, Forbidden
-from raftkv_client.cli.cluster.rules import team_rules, warning_for
+from raftkv_client.cli.cluster.permission_patterns import team_rules, warning_for
 from raftkv_core import commands
 from raftkv_server.cli.errors import ExitCode
 from raftkv_testing.deployment import Deployment

@@ -19,7 +19,7 @@ from raftkv_core.commands.entries import (
     encode_entry,
     entry_header_bytes,
 )
-from raftkv_core.commands.records import decode_change
+from raftkv_core.commands.row_encoding import decode_change
 from raftkv_core.commands.typed.leases import LeaseEnd
 from raftkv_core.commands.typed.transactions import WideTxn
 from raftkv_core.errors import MachineFault

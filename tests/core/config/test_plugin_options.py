@@ -16,7 +16,7 @@ from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ServicePlugin
 from raftkv_ops.init import options
 from raftkv_server.cli.config_text import render, show
-from raftkv_server.node.shared_options import shared_options
+from raftkv_server.node.config_checksums import shared_options
 from raftkv_testing.registry import registry_of
 from tests.support.commands import run_here
 from tools.docs.check import ROOT

@@ -21,7 +21,7 @@ from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLE
 from raftkv_server.fsm.storage.meta import _ROWS, DIGEST_MASK, STATE_KEY
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members
-from raftkv_server.node.storage.revisions import moment
+from raftkv_server.node.storage.restore_revision import moment
 
 EXPECTED = {"restored", "refused"}
 CHUNKS_MAX = 2_000

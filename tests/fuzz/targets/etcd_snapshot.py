@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from raftkv_transport_etcd.moving.bolt import Bolt
-from raftkv_transport_etcd.moving.snapshot import Snapshot
-from raftkv_transport_etcd.moving.users import plan_users
+from raftkv_transport_etcd.migration.bolt import Bolt
+from raftkv_transport_etcd.migration.snapshot import Snapshot
+from raftkv_transport_etcd.migration.users import plan_users
 
 from raftkv_core.errors import StreamInvalid
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Mapping
 
 import msgpack
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings

@@ -13,8 +13,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from raftkv_consensus_sidecar_grpc.boundary import FsmService
 from raftkv_consensus_sidecar_grpc.frames import CallFailed, FrameSocket
+from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 
 from raftkv_core import commands

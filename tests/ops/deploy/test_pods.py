@@ -12,7 +12,7 @@ import yaml
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy import pods
-from raftkv_ops.init.cluster import Cluster
+from raftkv_ops.init.cluster_directory import Cluster
 from tests.ops.init.folders import contents, init
 
 pytestmark = [pytest.mark.sidecar, pytest.mark.long]

@@ -6,8 +6,8 @@ import pytest
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.secret_history import SecretHistory
-from raftkv_ops.init.cluster import Choices, Cluster
-from raftkv_ops.init.draft import Draft
+from raftkv_ops.init.cluster_directory import Choices, Cluster
+from raftkv_ops.init.staged_files import Draft
 
 OLD, NEW, NAME = b"the-leaked-token\n", b"the-new-token\n", "admin.token"
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.init.hosts import parse_hosts
+from raftkv_ops.init.host_names import parse_hosts
 from tests.ops.init.folders import configuration, contents
 from tests.support.commands import said_here
 

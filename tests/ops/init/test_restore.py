@@ -85,7 +85,7 @@ def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
     packed = Path(__file__).parents[3] / "plugins/transport_etcd/tests/snapshots/etcd-3.7.db.xz"
     (snapshot := tmp_path / "snapshot.db").write_bytes(lzma.decompress(packed.read_bytes()))
     assert "raftkv etcd convert" in said_here("init", tmp_path / "c", "--hosts", HOSTS, "--restore", snapshot).stderr
-    with mock.patch("raftkv_transport_etcd.moving.check.Findings.confirm"):
+    with mock.patch("raftkv_transport_etcd.migration.preflight.Findings.confirm"):
         init(tmp_path / "c", "--restore", snapshot, "--hosts", HOSTS)
     assert b"app/large" in dict(read_records([(tmp_path / "c/restore.backup").read_bytes()], b""))
     assert "raftkv etcd convert" in said_here("restore", snapshot, "-c", tmp_path / "c/node1/raftkv.toml").stderr

@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from raftkv_backup import api
 
-from raftkv_client.cli.cluster.folder_remedies import use_folder
-from raftkv_ops.deploy.differences import describe_changes
-from raftkv_ops.init.cluster import Cluster
+from raftkv_client.cli.cluster.doctor_remedies import use_folder
+from raftkv_ops.deploy.config_diff import describe_changes
+from raftkv_ops.init.cluster_directory import Cluster
 from tests.ops.init.folders import contents, init
 from tests.support.admin_env import read_admin_env
 from tests.support.commands import said_here

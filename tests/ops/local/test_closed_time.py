@@ -11,7 +11,7 @@ import pytest
 from raftkv_client import Client, NoSpace
 from raftkv_client.connections import attempts, local
 from raftkv_core import system
-from raftkv_server.node import closed_time
+from raftkv_server.node import offline_lease_clock
 from raftkv_server.node.environment import SystemClock
 
 HOUR_S, DAY_S = 3_600, 86_400
@@ -38,9 +38,11 @@ def pass_time(db, monkeypatch):
 
 def change_note(tmp_path, **changes):
     [file] = tmp_path.rglob("clock")
-    names = ("history_id", "index", "term", *closed_time._Reading._fields)
-    note = dict(zip(names, closed_time._NOTE.unpack(file.read_bytes()), strict=True))
-    file.write_bytes(closed_time._NOTE.pack(*(changes.get(name, lambda old: old)(note[name]) for name in names)))
+    names = ("history_id", "index", "term", *offline_lease_clock._Reading._fields)
+    note = dict(zip(names, offline_lease_clock._NOTE.unpack(file.read_bytes()), strict=True))
+    file.write_bytes(
+        offline_lease_clock._NOTE.pack(*(changes.get(name, lambda old: old)(note[name]) for name in names))
+    )
 
 
 def hours_left(db, key):

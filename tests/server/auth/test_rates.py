@@ -11,13 +11,13 @@ from raftkv_core import commands as c
 from raftkv_core.commands import Operator, Status, Target
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Overloaded
 from raftkv_core.interfaces.transport import Store
-from raftkv_server.auth import Access, RateLimited, limited
-from raftkv_server.fsm.keys import wide
+from raftkv_server.auth import Access, RateLimited, authorized_store
+from raftkv_server.fsm.keys import range_txn
 from raftkv_server.locks import HolderInfo
 from raftkv_server.rates import allowance, meter, metered_store
+from raftkv_server.rates.exemptions import BURST, Waivers
 from raftkv_server.rates.ledger import SILENT_S, Ledger
-from raftkv_server.rates.tally import Tally
-from raftkv_server.rates.waivers import BURST, Waivers
+from raftkv_server.rates.prefix_usage import Tally
 from tests.server.auth.sign_ins import Table, later
 
 
@@ -279,7 +279,7 @@ async def test_a_refused_watch_adds_no_debt(teams):
 
 async def test_a_refused_transaction_pays_for_its_ranges(teams, monkeypatch):
     """It has examined their rows, up to the most that a transaction may."""
-    for module in (wide, metered_store):
+    for module in (range_txn, metered_store):
         monkeypatch.setattr(module, "WIDE_EXAMINED_ROWS_MAX", 30)
     teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(50)], [b""] * 50)))
     await limit(teams, reads=20)
@@ -450,7 +450,7 @@ async def test_top_shows_all_users_only_to_an_admin(teams):
 
 async def test_top_stays_small_with_many_callers_and_prefixes(teams, monkeypatch):
     """Those that do not fit are summed, not lost."""
-    monkeypatch.setattr(limited, "ADDRESSES_MAX", 120)
+    monkeypatch.setattr(authorized_store, "ADDRESSES_MAX", 120)
     door = teams.access.door()
     stores = [door.enter(address=f"192.0.2.{number}") for number in range(200)]
     await asyncio.gather(*(store.propose(c.put(b"%d/a" % number, b"")) for number, store in enumerate(stores)))

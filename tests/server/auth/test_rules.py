@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv_core import commands
-from raftkv_core.commands.rules import Rules, check_rules, rule_for
+from raftkv_core.commands.permissions import Rules, check_rules, rule_for
 from raftkv_core.errors import InvalidRequest
-from raftkv_server.auth.required_rights import key_of_put
+from raftkv_server.auth.required_permissions import key_of_put
 
 KEYS = sorted(
     b"".join(parts) for size in range(4) for parts in product([b"\0", b"a", b"b", b"c", b"\xff"], repeat=size)

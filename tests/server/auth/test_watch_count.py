@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftkv_server.rates import watch_count
-from raftkv_server.rates.tally import Tally
+from raftkv_server.rates.prefix_usage import Tally
 
 
 class Counts(dict):

@@ -9,11 +9,11 @@ import pytest
 from raftkv_core import commands as c
 from raftkv_core.errors import StreamInvalid, Unavailable
 from raftkv_server.backups import BackupGap, Follower, merge_backup, verify_backup
-from raftkv_server.backups import follower as follower_module
+from raftkv_server.backups import incremental as follower_module
+from raftkv_server.fsm.revision_times import time_of
 from raftkv_server.fsm.snapshots import increment_pages
-from raftkv_server.fsm.snapshots.labels import read_label
+from raftkv_server.fsm.snapshots.backup_timestamps import read_label
 from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.times import time_of
 from raftkv_server.node.storage.backup import read_members
 from raftkv_server.reads.backups import open_backup
 from tests.server.backups.following import DrivenStore, promised, take_full, take_increment

@@ -9,8 +9,8 @@ import pytest
 import uvloop
 
 from raftkv_server.frontend.accepting import Acceptor
+from raftkv_server.frontend.connection_fairness import Activity, Shares
 from raftkv_server.frontend.listener_settings import ListenerSettings
-from raftkv_server.frontend.shares import Activity, Shares
 
 OPENING_TURNS = 8
 """More turns of the loop than a connection needs to open."""

@@ -23,7 +23,7 @@ from raftkv_core.commands.principal import as_principal, encode_principal
 from raftkv_core.config import load_config
 from raftkv_core.errors import OutcomeUnknown, PluginError, RequestError, Unavailable
 from raftkv_server.auth import Administration
-from raftkv_server.frontend import check_rules
+from raftkv_server.frontend import write_check_rules
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks import Claims, HolderInfo
@@ -92,7 +92,7 @@ class Worker:
 
 @pytest.fixture(autouse=True)
 def short_trust(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(check_rules, "TRUST_S", 0.05)
+    monkeypatch.setattr(write_check_rules, "TRUST_S", 0.05)
 
 
 BAD = op_put(b"flags/a", b"bad")
@@ -312,22 +312,22 @@ class TestRules:
     @on_a_loop
     async def test_a_trusted_copy_spares_the_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """So the delete of a rule waits for all copies, like its put."""
-        monkeypatch.setattr(check_rules, "TRUST_S", 3_600.0)
+        monkeypatch.setattr(write_check_rules, "TRUST_S", 3_600.0)
         worker = Worker()
         await worker.applies(put(b"flags/a", b"1"))
         worker.store.reset()
         for key in (b"flags/a", b"other"):
             await worker.applies(put(key, b"2"))
         assert [what for what, _options in worker.store.asked] == ["propose", "propose"]
-        monkeypatch.setattr(check_rules.CheckRules, "spread", spread := AsyncMock())
+        monkeypatch.setattr(write_check_rules.CheckRules, "spread", spread := AsyncMock())
         await Worker(worker.store).applies(commands.delete(b"", b""))
         spread.assert_awaited_once()
 
     @on_a_loop
     async def test_rules_are_read_in_pages(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The last one counts too."""
-        monkeypatch.setattr(check_rules, "_PAGE_KEYS", 2)
-        monkeypatch.setattr(check_rules, "QUICK_ROWS", 2)
+        monkeypatch.setattr(write_check_rules, "_PAGE_KEYS", 2)
+        monkeypatch.setattr(write_check_rules, "QUICK_ROWS", 2)
         worker = Worker()
         for prefix in (b"f", b"x", b"y", b"z"):
             worker.store.put(b"rules/" + prefix, b"no")

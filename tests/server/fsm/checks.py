@@ -10,7 +10,7 @@ import pytest
 import xxhash
 
 from raftkv_core.commands import Outcome, Status
-from raftkv_core.commands.records import decode_record, user_key
+from raftkv_core.commands.row_encoding import decode_record, user_key
 from raftkv_core.errors import Compacted, InvalidRequest
 from raftkv_core.interfaces.storage import TABLES, ReadTransaction
 from raftkv_server.fsm.quotas import read_quotas

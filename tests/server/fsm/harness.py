@@ -23,7 +23,7 @@ from raftkv_server.fsm import leases as leases_module
 from raftkv_server.fsm import quotas as quotas_module
 from raftkv_server.fsm import state as state_module
 from raftkv_server.fsm.keys import bulk_put as together_module
-from raftkv_server.fsm.keys import wide as wide_module
+from raftkv_server.fsm.keys import range_txn as wide_module
 from raftkv_server.fsm.keys import writer
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.fsm.state import AppliedEntry, StateMachine

@@ -1,7 +1,7 @@
 """The data model as plainly as it can be written: every version of every key is kept for ever.
 
 The state machine is compared with this after every step. The two share only the numbers of operations and statuses:
-rows are packed again from the table in `records.py`, so a change of format shows.
+rows are packed again from the table in `row_encoding.py`, so a change of format shows.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
-from raftkv_core.commands.records import decode_change
+from raftkv_core.commands.row_encoding import decode_change
 from raftkv_server.fsm import apply, operations
 from tests.server.fsm.checks import Pending, dump, logical
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome, Status
-from raftkv_core.commands.records import encode_record
+from raftkv_core.commands.row_encoding import encode_record
 from tests.server.fsm.checks import Pending
 from tests.server.fsm.harness import Node, small_bounds
 

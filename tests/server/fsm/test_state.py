@@ -11,7 +11,7 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core import commands
 from raftkv_core.commands import Status
-from raftkv_core.commands.records import table_key
+from raftkv_core.commands.row_encoding import table_key
 from raftkv_core.errors import Compacted, MachineFault, StorageError, StorageFull
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
 from raftkv_server.fsm.context import Check

@@ -17,14 +17,14 @@ from raftkv_core.commands.decode import decode_command
 from raftkv_core.config import Config, Selected
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member, Position, SurvivingLog
-from raftkv_server.fsm.storage.census import Census
+from raftkv_server.fsm.storage.corruption_report import Census
 from raftkv_server.fsm.storage.scrub import Scrub
-from raftkv_server.node.damage.copies import TIMEOUT_S, Readability
-from raftkv_server.node.damage.files import LOST, RepairFiles
-from raftkv_server.node.damage.repair import Repair
-from raftkv_server.node.damage.scrubber import DAY_S, Scrubber
-from raftkv_server.node.damage.stand_in import PlaceholderMachine
-from raftkv_server.node.damage.write_gate import WriteGate
+from raftkv_server.node.corruption.peer_rpc import TIMEOUT_S, Readability
+from raftkv_server.node.corruption.placeholder_fsm import PlaceholderMachine
+from raftkv_server.node.corruption.repair import Repair
+from raftkv_server.node.corruption.repair_files import LOST, RepairFiles
+from raftkv_server.node.corruption.scrubber import DAY_S, Scrubber
+from raftkv_server.node.corruption.write_gate import WriteGate
 from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.process.datadir import Layout
 

@@ -12,25 +12,25 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.commands import MovedKey, Status
-from raftkv_core.commands.records import user_key
+from raftkv_core.commands.row_encoding import user_key
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.base import Growth, Sender
 from raftkv_core.commands.typed.cluster import AdminOperation
 from raftkv_core.commands.typed.keys import Add, KeyWrite
-from raftkv_core.commands.typed.moves import Move, MoveCopy
+from raftkv_core.commands.typed.migration import Move, MoveCopy
 from raftkv_core.config import LimitSettings, SecuritySettings
 from raftkv_core.errors import InvalidRequest, NoSpace, RequestError
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_server.auth import Access, Forbidden
 from raftkv_server.auth.callers import Caller, Validity
-from raftkv_server.auth.required_rights import check_command, key_of_put
+from raftkv_server.auth.required_permissions import check_command, key_of_put
 from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm import operations
 from raftkv_server.fsm.leases import lease_key
-from raftkv_server.fsm.parts import Command
-from raftkv_server.fsm.sizes import LONG_KEYS
+from raftkv_server.fsm.parsed_command import Command
+from raftkv_server.fsm.size_limits import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.user_records import User
 from raftkv_server.rates.costs import cost_of

@@ -25,8 +25,8 @@ from raftkv_server.frontend.prometheus import encode_metrics, node_metrics
 from raftkv_server.node.findings import Findings as NodeFindings
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.status import exposed_listeners
+from raftkv_server.node.status_exchange import describe
 from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
-from raftkv_server.node.survey import describe
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.incidents import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor

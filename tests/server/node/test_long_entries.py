@@ -23,7 +23,7 @@ DELETE = commands.txn([], [commands.op_delete_range(b"many/", b"many0")])
 
 @pytest.fixture(autouse=True)
 def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv_server.fsm.keys.wide.STEP_ROWS", 20)
+    monkeypatch.setattr("raftkv_server.fsm.keys.range_txn.STEP_ROWS", 20)
 
 
 def test_engines_see_it_applied_and_wait_for_room(run: Run, tmp_path: Path, tape: Tape) -> None:
@@ -142,7 +142,7 @@ def test_clients_see_one_change(run: Run, connected: Any) -> None:
 
 def test_changes_are_listed_for_watches_in_steps(run, connected, monkeypatch):
     """Listing 50,000 at once blocks the event loop, which also sends the heartbeats of `pysyncobj`."""
-    monkeypatch.setattr("raftkv_server.node.machine.LISTED_PER_STEP", 100)
+    monkeypatch.setattr("raftkv_server.node.fsm_adapter.LISTED_PER_STEP", 100)
 
     async def work():
         async with connected() as (node, store):

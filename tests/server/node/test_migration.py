@@ -19,8 +19,8 @@ from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked,
 from raftkv_core.generations import Generations
 from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.registry import Registry
-from raftkv_server.cli.offline import migration
-from raftkv_server.cli.offline.migration import SealedNode, migrate
+from raftkv_server.cli.offline import engine_migration
+from raftkv_server.cli.offline.engine_migration import SealedNode, migrate
 from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
 from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.runtime import NodeRuntime
@@ -133,11 +133,11 @@ def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) ->
 
 CRASHES = {
     "before": (DataDirectory, "begin_migration"),
-    "store": (migration, "_continue_epoch"),
-    "in the store": (migration, "continue_after_seal"),
+    "store": (engine_migration, "_continue_epoch"),
+    "in the store": (engine_migration, "continue_after_seal"),
     "folders": (DataDirectory, "clear_engine"),
     "in the folders": (DataDirectory, "clear_engine"),
-    "cluster": (migration, "begin_engine"),
+    "cluster": (engine_migration, "begin_engine"),
     "the end": (DataDirectory, "end_migration"),
     "in the end": (DataDirectory, "_write_identity"),
     "after the end": (datadir.directory, "sync"),
@@ -260,10 +260,10 @@ def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> Non
     members = [Member("node1", "127.0.0.1:1"), Member("node2", "127.0.0.1:2")]
     found = SealedNode("node1", "raftkv", "pysyncobj", Position(9, 2), 5, 5, "0" * 16, members, "a" * 32, "b" * 32)
     with pytest.raises(ConfigError, match="'solo' supports one node, but the cluster has 2 members"):
-        migration._plan(found, config, "solo", Registry.discover())
+        engine_migration._plan(found, config, "solo", Registry.discover())
     alone = SealedNode("node1", "raftkv", "solo", Position(9, 2), 5, 5, "0" * 16, members[1:], "a" * 32, "b" * 32)
     with pytest.raises(DataDirectoryError, match="node1 is not a member"):
-        migration._plan(alone, config, "solo", Registry.discover())
+        engine_migration._plan(alone, config, "solo", Registry.discover())
 
 
 @pytest.mark.sidecar

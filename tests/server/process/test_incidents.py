@@ -16,7 +16,7 @@ from raftkv_server.process.incidents import INCIDENTS_FD, WINDOW_S, IncidentPipe
 LOGS = """
 import logging
 from raftkv_core.config import LoggingSettings
-from raftkv_server.process.observability import configure_logging, get_logger
+from raftkv_server.process.structured_logging import configure_logging, get_logger
 
 configure_logging(LoggingSettings(level="error"), process="http")
 get_logger("raftkv.node").warning("the disk is slow", check="stalls", reason="2 s")

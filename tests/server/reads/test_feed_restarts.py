@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv_core.errors import Overloaded, Unavailable
-from raftkv_server.reads.feed import Feed
+from raftkv_server.reads.watch_feed import Feed
 
 
 @pytest.mark.parametrize("error", [Unavailable("not yet", code="revision_not_reached"), Overloaded("too many")])
@@ -29,7 +29,7 @@ def test_a_watch_waits_for_a_restarted_node_but_not_for_ever(error: Exception, m
         assert await anext(old) == ([], 3)
         with pytest.raises(type(error)):
             await anext(new)
-        monkeypatch.setattr("raftkv_server.reads.feed.STARTING_S", 0)
+        monkeypatch.setattr("raftkv_server.reads.watch_feed.STARTING_S", 0)
         with pytest.raises(type(error)):
             await anext(old)
 

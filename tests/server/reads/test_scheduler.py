@@ -20,7 +20,7 @@ from raftkv_core.errors import NotApplied, Overloaded, StorageError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction, StorageReader
 from raftkv_core.registry import Registry
-from raftkv_server.auth.checks import NoChecks
+from raftkv_server.auth.write_checks import NoChecks
 from raftkv_server.frontend.worker import SharedReader, SharedStore, SocketStore
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads

@@ -18,10 +18,10 @@ from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_server.frontend.connections import TIME_SLICE_S
 from raftkv_transport_etcd.calls.json_mapping import PART_BYTES, document_of, message_of, parts_of
 from raftkv_transport_etcd.connections.exchange import Exchange
-from raftkv_transport_etcd.connections.heads import Fields
-from raftkv_transport_etcd.counters import CallCounters
-from raftkv_transport_etcd.failures import Failure, GrpcStatus
+from raftkv_transport_etcd.connections.headers import Fields
+from raftkv_transport_etcd.error_mapping import Failure, GrpcStatus
 from raftkv_transport_etcd.generated.etcd_pb2 import RangeResponse
+from raftkv_transport_etcd.grpc_metrics import CallCounters
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Gateway", "answer_document"]

@@ -10,9 +10,9 @@ from google.protobuf.message import DecodeError, Message
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.limits import COMMAND_BYTES_MAX
 from raftkv_transport_etcd.connections.exchange import Exchange
-from raftkv_transport_etcd.connections.heads import Fields
-from raftkv_transport_etcd.counters import RECEIVED_BYTES, SENT_BYTES, CallCounters
-from raftkv_transport_etcd.failures import Failure, printable
+from raftkv_transport_etcd.connections.headers import Fields
+from raftkv_transport_etcd.error_mapping import Failure, printable
+from raftkv_transport_etcd.grpc_metrics import RECEIVED_BYTES, SENT_BYTES, CallCounters
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT
 
 __all__ = ["Grpc"]

@@ -12,10 +12,10 @@ from raftkv_transport_etcd.calls.grpc import Grpc
 from raftkv_transport_etcd.calls.monitoring import monitoring_routes
 from raftkv_transport_etcd.calls.routes import BaseRoute, Codec, ServerStreamRoute, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
-from raftkv_transport_etcd.connections.heads import Head
-from raftkv_transport_etcd.counters import CALL_COUNTERS, CallCounters
+from raftkv_transport_etcd.connections.headers import Head
+from raftkv_transport_etcd.grpc_metrics import CALL_COUNTERS, CallCounters
 from raftkv_transport_etcd.services.methods import remedy_for
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Unary
 
 __all__ = ["Router"]

@@ -16,11 +16,11 @@ from raftkv_core.values import LeaderState
 from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
 from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.connections import slow_requests
-from raftkv_transport_etcd.calls.delays import delay
+from raftkv_transport_etcd.calls.rate_limit_delay import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
-from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
-from raftkv_transport_etcd.counters import CallCounters
-from raftkv_transport_etcd.failures import Failure, failure_of
+from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Head
+from raftkv_transport_etcd.error_mapping import Failure, failure_of
+from raftkv_transport_etcd.grpc_metrics import CallCounters
 from raftkv_transport_etcd.services.rpc_types import LongRange, RequestT, ServerStreaming, Streaming, Unary
 
 __all__ = ["BaseRoute", "Codec", "ServerStreamRoute", "StreamRoute", "UnaryRoute"]

@@ -25,7 +25,7 @@ from raftkv_server.frontend.connections import (
 )
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.connections.frames import PREFACE
-from raftkv_transport_etcd.counters import GRPC_COUNTS
+from raftkv_transport_etcd.grpc_metrics import GRPC_COUNTS
 from raftkv_transport_etcd.plugin import EtcdSettings
 
 __all__ = ["ClientSocket", "HttpVersion", "Worker"]

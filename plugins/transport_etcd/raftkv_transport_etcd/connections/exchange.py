@@ -18,8 +18,8 @@ from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
 from raftkv_server.auth import SignInPending
 from raftkv_server.frontend.connections import CROWDED, node_stopping
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
-from raftkv_transport_etcd.connections.heads import Fields, Head
-from raftkv_transport_etcd.counters import CallCounters
+from raftkv_transport_etcd.connections.headers import Fields, Head
+from raftkv_transport_etcd.grpc_metrics import CallCounters
 
 __all__ = ["AHEAD_BYTES", "BODY_BYTES_MAX", "SMALL_BYTES", "Exchange", "Route"]
 

@@ -13,7 +13,7 @@ from typing import Final
 from hpack import Decoder, HPACKError, OversizedHeaderListError
 
 from raftkv_transport_etcd.connections.frames import Code, ProtocolViolation
-from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head, head_of
+from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Head, head_of
 
 __all__ = ["HeaderBlocks"]
 

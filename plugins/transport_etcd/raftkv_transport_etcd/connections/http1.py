@@ -12,7 +12,7 @@ import httptools
 from raftkv_server.frontend.connections import head_without_upgrade
 from raftkv_transport_etcd.connections.client_socket import ClientSocket
 from raftkv_transport_etcd.connections.exchange import AHEAD_BYTES, BODY_BYTES_MAX, Exchange, Route
-from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Fields, Head, head_of
+from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Fields, Head, head_of
 
 __all__ = ["Http1"]
 

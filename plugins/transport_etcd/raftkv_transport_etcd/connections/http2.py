@@ -36,7 +36,7 @@ from raftkv_transport_etcd.connections.frames import (
     unpadded,
 )
 from raftkv_transport_etcd.connections.header_blocks import HeaderBlocks
-from raftkv_transport_etcd.connections.heads import HEAD_BYTES_MAX, Head
+from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Head
 from raftkv_transport_etcd.connections.http2_streams import REWARDED_BYTES, Sender, Stream
 
 __all__ = ["CREDIT_MAX", "STREAMS_MAX", "Http2"]

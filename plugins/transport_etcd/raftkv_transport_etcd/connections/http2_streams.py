@@ -24,7 +24,7 @@ from raftkv_transport_etcd.connections.frames import (
     data_frames,
     frame,
 )
-from raftkv_transport_etcd.connections.heads import Fields, Head
+from raftkv_transport_etcd.connections.headers import Fields, Head
 
 __all__ = ["REWARDED_BYTES", "Sender", "Stream"]
 

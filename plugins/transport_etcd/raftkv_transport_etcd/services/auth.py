@@ -11,7 +11,7 @@ from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
 from raftkv_server.frontend.connections import SafeLogger
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.users import ROOT_USER
 
 __all__ = ["Auth"]

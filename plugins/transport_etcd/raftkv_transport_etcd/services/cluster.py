@@ -12,7 +12,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.paging import Pages
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.node import Node, id_of
+from raftkv_transport_etcd.services.response_header import Node, id_of
 
 __all__ = ["CLUSTER_VERSION", "VERSION", "Cluster", "quota_of"]
 

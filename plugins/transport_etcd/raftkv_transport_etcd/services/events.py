@@ -12,10 +12,10 @@ from typing import Final, NamedTuple
 
 from raftkv_core.values import Change, Record
 from raftkv_server.frontend.requests import Pacer
-from raftkv_transport_etcd.connections.heads import varint
+from raftkv_transport_etcd.connections.headers import varint
 from raftkv_transport_etcd.generated.etcd_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
-from raftkv_transport_etcd.services.node import FIRST_KEY
-from raftkv_transport_etcd.services.rows import key_value
+from raftkv_transport_etcd.services.range_options import key_value
+from raftkv_transport_etcd.services.response_header import FIRST_KEY
 
 __all__ = ["EventOptions", "Events"]
 

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv_core.errors import InvalidRequest, Overloaded, RaftkvError
 from raftkv_server.frontend.worker import liveness_failure
 from raftkv_transport_etcd.generated.etcd_pb2 import HealthCheckRequest, HealthCheckResponse
-from raftkv_transport_etcd.services.node import FIRST_KEY, Node
+from raftkv_transport_etcd.services.response_header import FIRST_KEY, Node
 
 __all__ = ["LIVE_CHECKS", "READY_CHECKS", "Health"]
 

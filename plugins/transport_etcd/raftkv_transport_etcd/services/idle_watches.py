@@ -14,7 +14,7 @@ from raftkv_core.errors import Compacted, RequestError, StorageError
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchResponse
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.watch_groups import SEND_COST, Watch
 
 __all__ = ["IdleWatches"]

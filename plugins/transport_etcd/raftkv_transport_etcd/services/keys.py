@@ -16,9 +16,9 @@ from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import build_from, only_reads
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services import transactions
-from raftkv_transport_etcd.services.node import FIRST_KEY, Node
-from raftkv_transport_etcd.services.rows import add_rows, decoded, fill, is_one_key, key_value
-from raftkv_transport_etcd.services.short_bounds import is_long, shortened
+from raftkv_transport_etcd.services.long_range_bounds import is_long, shortened
+from raftkv_transport_etcd.services.range_options import add_rows, decoded, fill, is_one_key, key_value
+from raftkv_transport_etcd.services.response_header import FIRST_KEY, Node
 
 __all__ = ["Keys"]
 
@@ -78,7 +78,7 @@ class Keys:
         return await self._response_to(request, outcome.payload, outcome.revision)
 
     async def _with_short_bounds(self, store: Store, request: pb.TxnRequest) -> pb.TxnResponse | None:
-        """Execute a transaction after shortening its overlong range bounds (see `short_bounds.py`).
+        """Execute a transaction after shortening its overlong range bounds (see `long_range_bounds.py`).
 
         Returns None if that is impossible. Nothing has changed then, and the original request must be proposed.
         """

@@ -14,8 +14,8 @@ from raftkv_core.limits import LEASE_TTL_MS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore, RateLimited
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.renewals import Renewals
+from raftkv_transport_etcd.services.keepalive_batching import Renewals
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["Leases"]

@@ -24,8 +24,8 @@ from raftkv_server.frontend.paging import QUICK_ROWS
 from raftkv_server.locks import CLAIMS_MAX, listed_claims, put_and_list
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.services.leases import Leases
-from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.rows import key_value, span_of
+from raftkv_transport_etcd.services.range_options import key_value, span_of
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["Locks"]

@@ -15,9 +15,9 @@ from raftkv_transport_etcd.services.health import Health
 from raftkv_transport_etcd.services.keys import Keys
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.locks import Locks
-from raftkv_transport_etcd.services.move import MOVE, move
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.migration import MOVE, move
 from raftkv_transport_etcd.services.ranges import Ranges
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary
 from raftkv_transport_etcd.services.snapshot import snapshot
 from raftkv_transport_etcd.services.users import Users

@@ -16,13 +16,13 @@ from typing import Final
 
 from raftkv_core.errors import InvalidRequest, NotApplied, OutcomeUnknown
 from raftkv_core.interfaces.transport import Store
-from raftkv_transport_etcd.connections.heads import varint
+from raftkv_transport_etcd.connections.headers import varint
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.range_options import add_rows, check_range, fill, is_one_key
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.row_encoding import encode_rows
-from raftkv_transport_etcd.services.rows import add_rows, check_range, fill, is_one_key
 from raftkv_transport_etcd.services.rpc_types import LongRange
-from raftkv_transport_etcd.services.selection import Selection, SortMemory
+from raftkv_transport_etcd.services.sorted_ranges import Selection, SortMemory
 
 __all__ = ["Ranges"]
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftkv_server.frontend.paging import Columns
-from raftkv_transport_etcd.services.rows import Row
+from raftkv_transport_etcd.services.range_options import Row
 
 __all__ = ["encode_rows"]
 

@@ -11,7 +11,7 @@ from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_core.limits import WIDE_PARTS_MAX
 from raftkv_core.values import Outcome, Status, raise_for_status
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.rows import (
+from raftkv_transport_etcd.services.range_options import (
     add_rows,
     check_range,
     decoded,

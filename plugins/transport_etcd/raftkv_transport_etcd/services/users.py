@@ -17,7 +17,7 @@ from raftkv_core.commands import ROOT_ROLE, Permission
 from raftkv_core.errors import InvalidRequest, Refused
 from raftkv_server.auth import Administration, Authenticator, LimitedStore, VisibleRoles
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 
 __all__ = ["ROOT_USER", "Users"]
 

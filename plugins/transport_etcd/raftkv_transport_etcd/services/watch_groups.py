@@ -20,7 +20,7 @@ from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_transport_etcd.generated.etcd_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv_transport_etcd.services.events import EventOptions, Events
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 
 __all__ = ["SEND_COST", "Watch", "WatchGroups"]

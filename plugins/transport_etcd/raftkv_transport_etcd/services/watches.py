@@ -13,11 +13,11 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.idle_watches import IdleWatches
-from raftkv_transport_etcd.services.node import Node
-from raftkv_transport_etcd.services.progress import Progress
-from raftkv_transport_etcd.services.rows import span_of
+from raftkv_transport_etcd.services.range_options import span_of
+from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call
 from raftkv_transport_etcd.services.watch_groups import Watch, WatchGroups
+from raftkv_transport_etcd.services.watch_progress import Progress
 
 __all__ = ["Watches"]
 

@@ -18,10 +18,10 @@ from raftkv_transport_etcd.calls.router import Router
 from raftkv_transport_etcd.connections.client_socket import ClientSocket, Worker
 from raftkv_transport_etcd.connections.http1 import Http1
 from raftkv_transport_etcd.connections.http2 import Http2
-from raftkv_transport_etcd.counters import CALL_COUNTERS
+from raftkv_transport_etcd.grpc_metrics import CALL_COUNTERS
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.methods import methods_of
-from raftkv_transport_etcd.services.node import Node
+from raftkv_transport_etcd.services.response_header import Node
 
 __all__ = ["EtcdTransport"]
 

@@ -19,7 +19,7 @@ from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_server.auth import Authenticator, LimitedStore, Unauthorized
-from raftkv_transport_http_falcon.api.description import Right
+from raftkv_transport_http_falcon.api.route_decorators import Right
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, CONNECTION, SUBJECT, Scope
 from raftkv_transport_http_falcon.connections.request_log import USER
 from raftkv_transport_http_falcon.problems import Problem

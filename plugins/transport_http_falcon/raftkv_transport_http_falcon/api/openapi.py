@@ -11,12 +11,12 @@ import msgspec
 from falcon.asgi import Response
 
 import raftkv_core
-from raftkv_transport_http_falcon.api.description import ANY_REQUEST, ERRORS, Answer, Operation, reports
-from raftkv_transport_http_falcon.api.messages.answers import JSON, OCTETS
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.responses import JSON, OCTETS
 from raftkv_transport_http_falcon.api.messages.schemas import Problem, Status
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.route_decorators import ANY_REQUEST, ERRORS, Answer, Operation, reports
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
 
 __all__ = ["ManagementOpenapiResource", "OpenapiResource", "document"]

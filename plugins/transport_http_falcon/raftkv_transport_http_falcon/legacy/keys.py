@@ -14,11 +14,11 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_server.auth import Forbidden, RateLimited, Unauthorized
-from raftkv_transport_http_falcon.api.description import Operation, text
-from raftkv_transport_http_falcon.api.messages.answers import MSGPACK, TEXT
-from raftkv_transport_http_falcon.api.messages.documents import decode_msgpack
+from raftkv_transport_http_falcon.api.handler_context import Resource
+from raftkv_transport_http_falcon.api.messages.request_bodies import decode_msgpack
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import MSGPACK, TEXT
+from raftkv_transport_http_falcon.api.route_decorators import Operation, text
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["NOT_FOUND", "GetResource", "InsertResource", "not_found"]

@@ -11,7 +11,7 @@ from falcon.asgi import Response
 from raftkv_core.errors import InvalidRequest, RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from raftkv_transport_http_falcon.api.description import Answer, Operation, reports, text, with_description
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.management.cluster import (
     ADD_S,
     CHANGE_S,
@@ -21,9 +21,9 @@ from raftkv_transport_http_falcon.api.management.cluster import (
     take_address,
 )
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import JSON, TEXT
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import JSON, TEXT
+from raftkv_transport_http_falcon.api.route_decorators import Answer, Operation, reports, text, with_description
 
 __all__ = ["HealthResource", "JoinResource", "RemoveResource", "StatusResource", "method_not_allowed"]
 

@@ -17,9 +17,9 @@ import falcon.asgi
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access, RateLimited, SignInPending
 from raftkv_transport_http_falcon.api.access_control import AccessControl
-from raftkv_transport_http_falcon.api.messages.answers import Response
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.messages.responses import Response
 from raftkv_transport_http_falcon.connections.exchange import REFUSAL, Exchange
 from raftkv_transport_http_falcon.problems import Problem
 from raftkv_transport_http_falcon.serving.asgi import Lifespan, serve_exchange

@@ -14,7 +14,7 @@ from falcon.routing import map_http_methods
 from raftkv_core import hookspecs
 from raftkv_core.config import Config
 from raftkv_core.registry import Registry
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings

@@ -11,8 +11,8 @@ import msgspec
 from raftkv_core.errors import RequestError, StorageDamaged, StorageError
 from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.connections import SafeLogger
-from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.responses import Response
 from raftkv_transport_http_falcon.connections.exchange import internal_error
 from raftkv_transport_http_falcon.connections.request_log import FAILURE
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, Problem, from_error, title_of

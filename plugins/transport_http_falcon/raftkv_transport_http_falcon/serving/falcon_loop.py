@@ -20,8 +20,8 @@ from raftkv_core.errors import RequestError
 from raftkv_server.auth import LimitedStore, RateLimited, SignInPending
 from raftkv_transport_http_falcon.api.keyspace.bulk_import import ImportResource
 from raftkv_transport_http_falcon.api.keyspace.kv import KeyResource
-from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.responses import Response
 from raftkv_transport_http_falcon.connections.exchange import REFUSAL, SAFE, WRITES, Scope
 from raftkv_transport_http_falcon.connections.request_log import CLIENT_CLOSED, FAILURE
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY

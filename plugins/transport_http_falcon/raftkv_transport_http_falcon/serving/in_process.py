@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftkv_core.config import Config
 from raftkv_core.interfaces.transport import InProcessTransport, Store
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.connections.connection import ServerConnection
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.metrics import Counters

@@ -14,8 +14,8 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.registry import PluginEntryPoint, Registry, reason_of
 from raftkv_server.frontend.worker import node_registry
 from raftkv_transport_http_falcon import hookspecs
-from raftkv_transport_http_falcon.api.description import Answer, Operation
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
+from raftkv_transport_http_falcon.api.route_decorators import Answer, Operation
 from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute
 from raftkv_transport_http_falcon.serving.routes import Route, Router

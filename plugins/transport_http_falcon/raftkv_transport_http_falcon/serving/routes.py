@@ -17,7 +17,7 @@ from raftkv_core.errors import RequestError
 from raftkv_server.auth import SignInPending
 from raftkv_transport_http_falcon.api import openapi
 from raftkv_transport_http_falcon.api.access_control import AccessControl
-from raftkv_transport_http_falcon.api.description import Operation, Responder, Right, operation_of
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.keyspace import (
     bulk_import,
     counters,
@@ -35,17 +35,17 @@ from raftkv_transport_http_falcon.api.keyspace import (
     watch,
 )
 from raftkv_transport_http_falcon.api.management import cluster, maintenance, monitoring, users
-from raftkv_transport_http_falcon.api.messages.answers import MSGPACK, wants_msgpack
 from raftkv_transport_http_falcon.api.messages.parameters import Limits
 from raftkv_transport_http_falcon.api.messages.requests import Request, decode_key
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.messages.responses import MSGPACK, wants_msgpack
+from raftkv_transport_http_falcon.api.route_decorators import Operation, Responder, Right, operation_of
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
 from raftkv_transport_http_falcon.problems import Problem, from_error
-from raftkv_transport_http_falcon.serving.files import FilesResource, RedirectResource
-from raftkv_transport_http_falcon.serving.succession import REFUSED_EPOCHS, check_epoch
+from raftkv_transport_http_falcon.serving.old_cluster_fencing import REFUSED_EPOCHS, check_epoch
+from raftkv_transport_http_falcon.serving.static_files import FilesResource, RedirectResource
 
 __all__ = ["ROUTES", "Handler", "Route", "Router", "route_labels"]
 

@@ -34,7 +34,7 @@ from raftkv_server.frontend.worker import (
     temporary_places,
     wait_for_node,
 )
-from raftkv_transport_http_falcon.api.service import Service
+from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Connect, Site
@@ -168,7 +168,7 @@ def _sockets_in_use(arbiter: Arbiter, count: int) -> list[Any]:
 
 
 class _Logger(Logger):  # type: ignore[misc]  # gunicorn is not typed
-    """A gunicorn logger that leaves formatting and output to `raftkv_server.process.observability`."""
+    """A gunicorn logger that leaves formatting and output to `raftkv_server.process.structured_logging`."""
 
     def setup(self, cfg: Any) -> None:
         super().setup(cfg)

@@ -20,8 +20,8 @@ from opentelemetry.sdk.trace import TracerProvider, export
 
 from raftkv_core import __version__
 from raftkv_core.errors import ConfigError
-from raftkv_transport_http_falcon.api.messages.answers import Response
 from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.responses import Response
 from raftkv_transport_http_falcon.connections.exchange import CONNECTION
 from raftkv_transport_http_falcon.connections.request_log import FAILURE, TRACE_ID, USER
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv_core.commands.records import encode_record
+from raftkv_core.commands.row_encoding import encode_record
 from raftkv_core.errors import StorageError
 from raftkv_core.values import Record
 from raftkv_server.fsm.storage.columns import Columns

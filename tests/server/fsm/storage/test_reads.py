@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv_core import commands
-from raftkv_core.commands.records import change_key
+from raftkv_core.commands.row_encoding import change_key
 from raftkv_core.errors import Compacted, InvalidRequest, StorageError
 from raftkv_core.interfaces.transport import Record
 from raftkv_server.fsm.storage import reads

@@ -74,8 +74,8 @@ def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
     """A client with several connections reads its own writes, and the changes that its watch has reported."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.keys import Keys
-    from raftkv_transport_etcd.services.node import Node
     from raftkv_transport_etcd.services.ranges import Ranges
+    from raftkv_transport_etcd.services.response_header import Node
 
     async def work():
         async with connected() as (node, store):
@@ -133,7 +133,7 @@ def test_a_compaction_holds_for_watches_and_stale_reads_once_it_is_answered(run,
     """A member of a cluster commits the compaction first, although its gets need no commit."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.keys import Keys
-    from raftkv_transport_etcd.services.node import Node
+    from raftkv_transport_etcd.services.response_header import Node
 
     async def work():
         async with connected() as (node, store):
@@ -156,7 +156,7 @@ def test_compaction_works_on_a_full_store(run, connected):
     """A store that refuses puts for lack of space accepts a compaction, and refuses its repeat as compacted."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.keys import Keys
-    from raftkv_transport_etcd.services.node import Node
+    from raftkv_transport_etcd.services.response_header import Node
 
     async def work():
         async with connected() as (node, store):

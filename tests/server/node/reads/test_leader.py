@@ -9,8 +9,8 @@ import pytest
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.values import LeaderState
-from raftkv_server.reads import leader
-from raftkv_server.reads.leader import LeaderTimer, Monitor
+from raftkv_server.reads import leader_loss
+from raftkv_server.reads.leader_loss import LeaderTimer, Monitor
 from tests.server.node.conftest import Run
 from tests.support.waiting import until
 
@@ -38,7 +38,7 @@ def test_only_a_lasting_loss_of_the_leader_cuts_a_node_off(
     roles: list[Any], states: list[LeaderState], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A start or a stop is no election, because the cluster may well have a leader."""
-    monkeypatch.setattr(leader, "CUT_OFF_S", 0.0)
+    monkeypatch.setattr(leader_loss, "CUT_OFF_S", 0.0)
     published: list[LeaderState] = []
 
     async def work() -> None:
@@ -55,7 +55,7 @@ def test_only_a_lasting_loss_of_the_leader_cuts_a_node_off(
 
 def test_waits_end_in_the_node_and_in_its_workers(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An idle worker hears of the loss without asking, and of the next leader too."""
-    monkeypatch.setattr(leader, "CUT_OFF_S", 0.0)
+    monkeypatch.setattr(leader_loss, "CUT_OFF_S", 0.0)
 
     async def wait(monitor: Monitor) -> None:
         with pytest.raises(Unavailable, match="no leader"), monitor.guard():

@@ -17,11 +17,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from raftkv_core import commands
-from raftkv_core.commands.typed.moves import MovedKey
+from raftkv_core.commands.typed.migration import MovedKey
 from raftkv_core.errors import Unavailable
-from raftkv_server.auth.checks import NoChecks
+from raftkv_server.auth.write_checks import NoChecks
 from raftkv_server.frontend import worker
-from raftkv_server.ipc.acknowledged import IndexReader
+from raftkv_server.ipc.acknowledged_index import IndexReader
 from raftkv_server.ipc.messages import Call
 from raftkv_server.locks import Claims, HolderInfo
 from raftkv_server.node.reads import buffered_reads
@@ -31,7 +31,7 @@ from raftkv_server.node.reads.buffered_reads import (
     RANGE_CHANGES_MAX,
 )
 from raftkv_server.node.storage import committer
-from raftkv_server.reads import feed, revision_notifier, scheduler
+from raftkv_server.reads import revision_notifier, scheduler, watch_feed
 from tests.support.waiting import until
 
 
@@ -78,7 +78,7 @@ class Bench:
 def bench(start_node: Any, layout: Any, monkeypatch: pytest.MonkeyPatch) -> Any:
     """`async with bench() as at`. A wait for the pause between commits would never end."""
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3_600.0)
-    monkeypatch.setattr(feed, "LINGER_S", 3_600.0)
+    monkeypatch.setattr(watch_feed, "LINGER_S", 3_600.0)
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 3_600.0)
     monkeypatch.setattr(revision_notifier, "LINGER_S", 3_600.0)  # its end is a message, which tests would count
 
@@ -214,7 +214,7 @@ def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any)
         async with bench() as at:
             store = await at.worker()
             await subscribe(store, b"a", b"b")
-            crowd = asyncio.gather(*(poll(store, 1) for _ in range(feed.EARLY_WATCHES_MAX + 1)))
+            crowd = asyncio.gather(*(poll(store, 1) for _ in range(watch_feed.EARLY_WATCHES_MAX + 1)))
             await store.propose(commands.put(b"a", b""))
             await until(lambda: at.node.parts.state.committer._watched)  # the worker asks for a commit
             at.node.parts.state.committer.make_visible(

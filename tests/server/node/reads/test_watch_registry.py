@@ -14,12 +14,12 @@ import pytest
 from raftkv_core import commands
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.transport import Change, Store
-from raftkv_server.auth.checks import NoChecks
+from raftkv_server.auth.write_checks import NoChecks
 from raftkv_server.frontend import worker
 from raftkv_server.node.reads import watch_fast_path as early
 from raftkv_server.process.datadir import Layout
-from raftkv_server.reads import feed
-from raftkv_server.reads.ranges import KeyRange
+from raftkv_server.reads import watch_feed
+from raftkv_server.reads.watch_range_index import KeyRange
 from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
@@ -58,8 +58,8 @@ def test_every_watch_gets_all_changes_of_its_range_once(
     run: Run, start_node: Any, layout: Layout, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     """In order, wherever it begins, however slow it is, and though its worker loses the node."""
-    monkeypatch.setattr(feed, "HELD_BYTES", 2_000)
-    monkeypatch.setattr(feed, "LINGER_S", 0.01)
+    monkeypatch.setattr(watch_feed, "HELD_BYTES", 2_000)
+    monkeypatch.setattr(watch_feed, "LINGER_S", 0.01)
     random = Random(seed)
 
     async def work() -> None:

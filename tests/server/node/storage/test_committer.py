@@ -19,10 +19,10 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_state
 from raftkv_server.node.environment import one_thread
-from raftkv_server.node.faults import Blame
+from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage import committer
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.process.observability import get_logger
+from raftkv_server.process.structured_logging import get_logger
 from tests.support.waiting import until
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]

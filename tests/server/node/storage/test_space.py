@@ -31,7 +31,7 @@ from raftkv_server.node.storage.space import (
     low_bytes_of,
     queue_bytes_max,
 )
-from raftkv_server.node.writes.formats import check_format
+from raftkv_server.node.writes.format_gate import check_format
 
 Virtual = Callable[[Any], Any]
 

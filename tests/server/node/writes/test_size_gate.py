@@ -14,7 +14,7 @@ from raftkv_core.commands import Status
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.errors import OutcomeUnknown, RequestError
 from raftkv_core.limits import FORMATS_REPORTED, LARGE_VALUE_BYTES_MAX, LONG_KEY_BYTES_MAX
-from raftkv_server.fsm.sizes import ALL_SIZES, LARGE_VALUES, LONG_KEYS, encode_for_report
+from raftkv_server.fsm.size_limits import ALL_SIZES, LARGE_VALUES, LONG_KEYS, encode_for_report
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.node.writes.size_gate import SizeGate, has_short_key

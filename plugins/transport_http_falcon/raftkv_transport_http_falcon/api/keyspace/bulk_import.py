@@ -27,13 +27,13 @@ from raftkv_core.errors import RequestError
 from raftkv_core.limits import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.auth import LimitedStore
-from raftkv_transport_http_falcon.api.description import document, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource, Service
 from raftkv_transport_http_falcon.api.keyspace.transactions import put_of_row
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import CONTENT_TYPE, NDJSON, respond
-from raftkv_transport_http_falcon.api.messages.documents import decode_json
+from raftkv_transport_http_falcon.api.messages.request_bodies import decode_json
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource, Service
+from raftkv_transport_http_falcon.api.messages.responses import CONTENT_TYPE, NDJSON, respond
+from raftkv_transport_http_falcon.api.route_decorators import document, writes
 from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY, StreamedBody, WholeBody
 from raftkv_transport_http_falcon.problems import Problem, from_error
 

@@ -9,10 +9,10 @@ from falcon.asgi import Response
 
 from raftkv_core import commands
 from raftkv_core.errors import OutcomeUnknown, RequestError
-from raftkv_transport_http_falcon.api.description import text, writes
-from raftkv_transport_http_falcon.api.messages.answers import TEXT
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import TEXT
+from raftkv_transport_http_falcon.api.route_decorators import text, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["CounterResource"]

@@ -20,13 +20,13 @@ from raftkv_core.errors import RequestError, StorageDamaged, StorageError
 from raftkv_core.interfaces.transport import Range, Record
 from raftkv_server.frontend import to_request_error
 from raftkv_server.frontend.paging import above, continued, read_newest, read_page
-from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, reads
-from raftkv_transport_http_falcon.api.messages.answers import NDJSON, read_headers, row_of
-from raftkv_transport_http_falcon.api.messages.large import in_parts
+from raftkv_transport_http_falcon.api.handler_context import Resource
+from raftkv_transport_http_falcon.api.messages.large_responses import in_parts
 from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import Request, read_options
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import NDJSON, read_headers, row_of
+from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, Answer, reads
 from raftkv_transport_http_falcon.connections.exchange import FINITE
 from raftkv_transport_http_falcon.problems import Problem, from_error
 

@@ -16,12 +16,12 @@ from falcon.asgi import Response
 from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.values import Change, Version, raise_for_status
-from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import change_row, respond, wants_msgpack
-from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import change_row, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.route_decorators import document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["HistoryResource", "RevisionResource"]

@@ -11,9 +11,11 @@ from raftkv_core import commands
 from raftkv_core.commands import Compare, Operation, Operator, Outcome, Target
 from raftkv_core.errors import OutcomeUnknown, RequestError, Unavailable
 from raftkv_core.interfaces.transport import ReadInfo, Record
-from raftkv_transport_http_falcon.api.description import CONDITIONS, READ_HEADERS, Answer, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease, read_ttl_ms
-from raftkv_transport_http_falcon.api.messages.answers import (
+from raftkv_transport_http_falcon.api.messages.parameters import READ, limits_of
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
+from raftkv_transport_http_falcon.api.messages.responses import (
     CONTENT_TYPE,
     CONTENT_TYPE_BYTES_MAX,
     OCTETS,
@@ -21,9 +23,7 @@ from raftkv_transport_http_falcon.api.messages.answers import (
     content_type_of,
     is_header_text,
 )
-from raftkv_transport_http_falcon.api.messages.parameters import READ, limits_of
-from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.route_decorators import CONDITIONS, READ_HEADERS, Answer, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["KeyResource"]

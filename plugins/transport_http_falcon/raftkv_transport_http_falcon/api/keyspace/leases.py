@@ -18,9 +18,12 @@ from raftkv_core.interfaces.transport import Lease, Store
 from raftkv_core.limits import COMMAND_KEYS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import build_from
-from raftkv_transport_http_falcon.api.description import READ_HEADERS, Answer, document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import (
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
+from raftkv_transport_http_falcon.api.messages.request_bodies import read_document
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request
+from raftkv_transport_http_falcon.api.messages.responses import (
     JSON,
     MSGPACK,
     key_row,
@@ -28,10 +31,7 @@ from raftkv_transport_http_falcon.api.messages.answers import (
     respond,
     wants_msgpack,
 )
-from raftkv_transport_http_falcon.api.messages.documents import read_document
-from raftkv_transport_http_falcon.api.messages.large import respond_with
-from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, Answer, document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["KeepaliveResource", "LeaseResource", "LeasesResource", "lease_id", "read_lease", "read_ttl_ms"]

@@ -13,10 +13,14 @@ from raftkv_core import commands
 from raftkv_core.errors import Refused
 from raftkv_core.limits import COMMAND_KEYS_MAX, KEY_BYTES_MAX
 from raftkv_server.frontend.paging import Row, above, continued, read_newest, read_page
-from raftkv_transport_http_falcon.api.description import READ_HEADERS, document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.folders import Folders
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import (
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
+from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
+from raftkv_transport_http_falcon.api.messages.ranges import read_range
+from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
+from raftkv_transport_http_falcon.api.messages.responses import (
     key_row,
     put_bytes,
     read_headers,
@@ -24,11 +28,7 @@ from raftkv_transport_http_falcon.api.messages.answers import (
     row_of,
     wants_msgpack,
 )
-from raftkv_transport_http_falcon.api.messages.large import respond_with
-from raftkv_transport_http_falcon.api.messages.parameters import RANGE, READ
-from raftkv_transport_http_falcon.api.messages.ranges import read_range
-from raftkv_transport_http_falcon.api.messages.requests import Query, Request, read_options
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.route_decorators import READ_HEADERS, document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["RangeResource"]

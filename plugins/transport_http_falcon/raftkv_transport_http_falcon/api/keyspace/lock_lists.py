@@ -14,14 +14,14 @@ from raftkv_core.interfaces.transport import Range
 from raftkv_server.frontend.paging import PIECE_BYTES, QUICK_ROWS, read_newest
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_server.locks import CLAIMS_MAX, claims_in, escape_name, name_of
-from raftkv_transport_http_falcon.api.description import document, reads, with_description
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.folders import Folders
 from raftkv_transport_http_falcon.api.keyspace.locks import ElectionResource, LockResource, SemaphoreResource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import respond
-from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import respond
+from raftkv_transport_http_falcon.api.route_decorators import document, reads, with_description
 
 __all__ = ["ElectionsResource", "LocksResource", "SemaphoresResource"]
 

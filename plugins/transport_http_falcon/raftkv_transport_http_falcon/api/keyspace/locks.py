@@ -19,13 +19,13 @@ from falcon.asgi import Response
 
 from raftkv_core.errors import RequestError
 from raftkv_server.locks import Claim, Held, HolderInfo, holding
-from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, reads, with_description, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease, read_ttl_ms
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import respond
-from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import respond
+from raftkv_transport_http_falcon.api.route_decorators import NO_CONTENT, document, reads, with_description, writes
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS, CONNECTION, LONG_POLL, STOPPING
 from raftkv_transport_http_falcon.problems import Problem
 

@@ -13,12 +13,12 @@ from falcon import HTTP_204
 from falcon.asgi import Response
 
 from raftkv_core import commands
-from raftkv_transport_http_falcon.api.description import NO_CONTENT, document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, put_bytes, respond, wants_msgpack
-from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.request_bodies import read_document
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK, put_bytes, respond, wants_msgpack
+from raftkv_transport_http_falcon.api.route_decorators import NO_CONTENT, document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["QuotasResource", "UsageResource"]

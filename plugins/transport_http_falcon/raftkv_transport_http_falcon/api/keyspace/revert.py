@@ -18,12 +18,12 @@ from raftkv_core.errors import Compacted
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import above_prefix
 from raftkv_server.frontend.revert import RevertPart, find_change, plan_revert, revert_command
-from raftkv_transport_http_falcon.api.description import document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import key_row, respond, row_of, wants_msgpack
-from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import key_row, respond, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.route_decorators import document, reads, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["RevertResource"]

@@ -13,13 +13,13 @@ from urllib.parse import quote, urlencode
 from falcon.asgi import Response
 
 from raftkv_server.frontend.paging import Row, continued
-from raftkv_transport_http_falcon.api.description import document, reads
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import put_bytes, row_of, wants_msgpack
-from raftkv_transport_http_falcon.api.messages.large import respond_with
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import put_bytes, row_of, wants_msgpack
+from raftkv_transport_http_falcon.api.route_decorators import document, reads
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["SearchResource"]

@@ -23,10 +23,14 @@ from raftkv_core.commands import Compare, LeaseIdGenerator, Operation, Operator,
 from raftkv_core.limits import TXN_OPERATIONS_MAX
 from raftkv_core.values import raise_for_status
 from raftkv_server.frontend.requests import only_reads
-from raftkv_transport_http_falcon.api.description import document, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.keyspace.leases import lease_id, read_lease
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import (
+from raftkv_transport_http_falcon.api.messages.large_responses import respond_with
+from raftkv_transport_http_falcon.api.messages.parameters import TTL_S_MAX
+from raftkv_transport_http_falcon.api.messages.request_bodies import read_document
+from raftkv_transport_http_falcon.api.messages.requests import Request
+from raftkv_transport_http_falcon.api.messages.responses import (
     CONTENT_TYPE,
     JSON,
     MSGPACK,
@@ -34,11 +38,7 @@ from raftkv_transport_http_falcon.api.messages.answers import (
     row_of,
     wants_msgpack,
 )
-from raftkv_transport_http_falcon.api.messages.documents import read_document
-from raftkv_transport_http_falcon.api.messages.large import respond_with
-from raftkv_transport_http_falcon.api.messages.parameters import TTL_S_MAX
-from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.route_decorators import document, writes
 from raftkv_transport_http_falcon.problems import Problem
 
 __all__ = ["CheckResource", "TransactionResource", "put_of_row"]

@@ -17,13 +17,13 @@ from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import NODE_ID_PATTERN
-from raftkv_transport_http_falcon.api.description import NO_CONTENT, Answer, document, manages, reports, writes
-from raftkv_transport_http_falcon.api.management.predecessors import Wait, is_observer, plan_join
+from raftkv_transport_http_falcon.api.handler_context import Resource
+from raftkv_transport_http_falcon.api.management.member_replacement import Wait, is_observer, plan_join
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond
-from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.request_bodies import read_document
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK, respond
+from raftkv_transport_http_falcon.api.route_decorators import NO_CONTENT, Answer, document, manages, reports, writes
 
 __all__ = [
     "ADD_S",

@@ -13,11 +13,11 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Status
 from raftkv_server.frontend import raise_for_status
 from raftkv_server.frontend.requests import open_backup
-from raftkv_transport_http_falcon.api.description import Answer, document, reads, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import OCTETS, respond
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import OCTETS, respond
+from raftkv_transport_http_falcon.api.route_decorators import Answer, document, reads, writes
 from raftkv_transport_http_falcon.connections.exchange import FINITE
 from raftkv_transport_http_falcon.problems import from_error
 

@@ -14,11 +14,11 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.frontend.prometheus import quota_metrics
 from raftkv_server.frontend.worker import liveness_failure
-from raftkv_transport_http_falcon.api.description import Answer, Operation, document, reports, text
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import TEXT, respond
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import TEXT, respond
+from raftkv_transport_http_falcon.api.route_decorators import Answer, Operation, document, reports, text
 from raftkv_transport_http_falcon.metrics import exposition
 
 __all__ = [

@@ -11,12 +11,12 @@ import msgspec
 from falcon.asgi import Response
 
 from raftkv_server.auth import Administration
-from raftkv_transport_http_falcon.api.description import document, reads, reports, writes
+from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.answers import JSON, MSGPACK, respond
-from raftkv_transport_http_falcon.api.messages.documents import read_document
+from raftkv_transport_http_falcon.api.messages.request_bodies import read_document
 from raftkv_transport_http_falcon.api.messages.requests import Query, Request
-from raftkv_transport_http_falcon.api.service import Resource
+from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK, respond
+from raftkv_transport_http_falcon.api.route_decorators import document, reads, reports, writes
 from raftkv_transport_http_falcon.connections.exchange import ADDRESS
 from raftkv_transport_http_falcon.problems import Problem
 

@@ -11,8 +11,8 @@ import msgspec
 
 from raftkv_core.interfaces.transport import Change, ChangesPage
 from raftkv_server.frontend.requests import is_small
-from raftkv_transport_http_falcon.api.messages.answers import change_row
-from raftkv_transport_http_falcon.api.messages.large import in_parts
+from raftkv_transport_http_falcon.api.messages.large_responses import in_parts
+from raftkv_transport_http_falcon.api.messages.responses import change_row
 
 __all__ = ["Events", "event", "resume_point"]
 

@@ -1,0 +1,353 @@
+"""Change members, one at a time, and transfer leadership. Any node takes the request; the leader executes it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final
+
+from raftkv_consensus_pysyncobj.membership import encode_members
+from raftkv_consensus_pysyncobj.messages import Answer, Change, Takeover
+from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
+from raftkv_consensus_pysyncobj.peer_transport import Link
+from raftkv_core.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable
+from raftkv_core.interfaces.consensus import EntryKind
+
+__all__ = ["ADD", "REMOVE", "TRANSFER", "ConfChanger"]
+
+ADD: Final = "add"
+REMOVE: Final = "remove"
+TRANSFER: Final = "transfer"
+MOVED: Final = "moved"
+"""Error code for a request that changed nothing because leadership has moved: retry at the new leader."""
+TRANSFER_TIMEOUT_S: Final = 5.0
+"""Limit for another member to take over. No entries are appended meanwhile, so writes wait this long at most."""
+RETRY_INTERVAL_S: Final = 0.3
+"""Interval before repeating a takeover request that had no effect."""
+CATCH_UP_ROUND_S: Final = 1.0
+"""A new member counts as caught up once it copies the leader's backlog within this time."""
+NEW_MEMBER_TIMEOUT_S: Final = 10.0
+"""Limit for connecting to a new member, whose address may be wrong. Other changes may proceed meanwhile."""
+RESPONSE_MARGIN_S: Final = 0.2
+"""Part of a change's timeout that is reserved for the leader's response to travel back."""
+
+
+class ConfChanger:
+    """Forwards membership changes to the leader, or makes them as the leader."""
+
+    def __init__(self, engine: RaftNode) -> None:
+        self._engine = engine
+        self._changing = False
+
+    # ---------------------------------------------------------------- requests from this node
+
+    async def request(self, what: str, node_id: str, address: str, timeout_s: float) -> None:
+        """Add or remove a member, or transfer leadership, through the leader.
+
+        For a transfer, `node_id` "" means any member.
+        """
+        engine = self._engine
+        deadline = engine.deadline(timeout_s)
+        while True:
+            leader = await engine.find_leader(deadline)
+            if leader != engine.me:
+                answer = await self._forward(leader, what, node_id, address, deadline)
+            elif await self._transfer_before_removal(what, node_id, deadline):
+                continue
+            else:
+                await self._change_as_leader(what, node_id, address, deadline)
+                return
+            if answer.code != MOVED:
+                _raise_for_error(answer)
+                return
+            await engine.context.clock.sleep(RETRY_INTERVAL_S)  # this node may not know the new leader yet
+
+    async def _forward(self, leader: str, what: str, node_id: str, address: str, deadline: float) -> Answer:
+        engine = self._engine
+        left_s = deadline - engine.context.clock.monotonic()
+        left_ms = max(1, int(max(left_s / 2, left_s - RESPONSE_MARGIN_S) * 1_000))
+        answer = await engine.call(leader, lambda number: Change(number, what, node_id, address, left_ms), deadline)
+        if answer is None:
+            raise OutcomeUnknown(
+                f"the leader, {leader}, did not answer; list the members to see if the change was made"
+            )
+        return answer
+
+    async def _transfer_before_removal(self, what: str, node_id: str, deadline: float) -> bool:
+        """Transfer leadership if the leader itself is to be removed, so that its successor removes it."""
+        engine = self._engine
+        if what != REMOVE or node_id != engine.me or len(engine.membership.latest) == 1:
+            return False
+        try:
+            await self.transfer(None, deadline - engine.context.clock.monotonic())
+        except OutcomeUnknown as error:  # leadership may still move; the member is not removed
+            raise Unavailable(f"{engine.me} was not removed: no other member took over in time") from error
+        return True
+
+    async def serve(self, peer: str, change: Change) -> None:
+        """Handle a membership or transfer request from a peer that believes this node is the leader."""
+        refused, code = "", ""
+        deadline = self._engine.deadline(change.timeout_ms / 1_000)
+        try:
+            if not self._engine.leads or await self._transfer_before_removal(change.what, change.node_id, deadline):
+                raise Unavailable(f"{self._engine.me} is no longer the leader; retry", code=MOVED)
+            await self._change_as_leader(change.what, change.node_id, change.address, deadline)
+        except RequestError as error:
+            refused, code = str(error), error.code
+        self._engine.send(peer, Answer(change.id, 0, 0, refused, code))
+
+    # ---------------------------------------------------------------- the leader
+
+    async def _change_as_leader(self, what: str, node_id: str, address: str, deadline: float) -> None:
+        if what == TRANSFER:
+            await self.transfer(node_id or None, deadline - self._engine.context.clock.monotonic())
+            return
+        await self._wait_until_settled(deadline)
+        members = self._engine.membership.latest
+        if what == ADD:
+            await self._add(node_id, address, deadline)
+            return
+        with self._exclusive():
+            if node_id not in members:
+                raise InvalidRequest(
+                    f"{node_id} is not a member; the members are {', '.join(members)}", code="no_such_member"
+                )
+            if len(members) == 1:
+                raise InvalidRequest("the last member cannot be removed", code="last_member")
+            left = {other: at for other, at in members.items() if other != node_id}
+            await self._commit(left, self._engine.membership.directories, deadline)
+
+    @contextmanager
+    def _exclusive(self) -> Iterator[None]:
+        """Refuse a second membership change while one is running."""
+        if self._changing:
+            raise _busy_error()
+        self._changing = True
+        try:
+            yield
+        finally:
+            self._changing = False
+
+    async def _add(self, node_id: str, address: str, deadline: float) -> None:
+        """Let a new member catch up, by snapshot and then by log, before it counts as a member."""
+        engine = self._engine
+        members = engine.membership.latest
+        if node_id == engine.me:
+            if address not in (members.get(node_id), *engine.addresses(node_id)):
+                raise _address_error(node_id, engine.addresses(node_id)[0])
+            return
+        if node_id in members:
+            await self._check_member(node_id, address, deadline)
+            return
+        if self._changing or node_id in engine.adding:
+            raise _busy_error()
+        raft, term = engine.raft, engine.raft.term
+        link = engine.peers.link(node_id, address)
+        engine.adding[node_id] = address
+        raft.add_learner(node_id)
+        engine.report_alone()
+        raft.set_connected(node_id, link.connected)
+        try:
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
+                raise Unavailable(f"{node_id} at {address} is unreachable: {link.refusal or 'no answer'}; retry")
+            await self._check_override(link)
+            with self._exclusive():
+                while True:
+                    began = engine.context.clock.monotonic()
+                    caught_up = await self._wait_for_catch_up(
+                        link, partial(self._has_index, node_id, raft.commit, term), deadline
+                    )
+                    if not caught_up or not engine.leads_in(term):
+                        raise Unavailable(
+                            f"{node_id} at {address} did not catch up in time; {link.refusal or 'retry'}"
+                        )
+                    if engine.context.clock.monotonic() - began <= CATCH_UP_ROUND_S:
+                        break
+                directories = {**engine.membership.directories, node_id: link.directory_id}
+                await self._commit({**engine.membership.latest, node_id: address}, directories, deadline)
+        finally:
+            engine.adding.pop(node_id, None)
+            raft.drop_learner(node_id)
+            engine.report_alone()
+            if node_id not in engine.membership.latest:
+                engine.peers.drop(node_id)
+
+    async def _check_override(self, link: Link) -> None:
+        """Reject a new member if `cluster.members` overrides its address with one at which it cannot be reached."""
+        configured = self._engine.dial_addresses.configured.get(link.node_id, link.address)
+        if configured == link.address:
+            return
+        try:
+            connection = await self._engine.peers.connect(link.node_id, configured, "ask")
+        except (*CONNECTION_ERRORS, PeerError) as error:
+            raise _override_error(link.node_id, configured) from error
+        connection.close()
+        if connection.directory_id != link.directory_id:
+            raise _override_error(link.node_id, configured)
+
+    async def _wait_for_catch_up(self, link: Link, has: Callable[[], bool], deadline: float) -> bool:
+        """Wait until the predicate `has` is true for a new member.
+
+        A member that disconnects gets time to reconnect.
+        """
+        engine = self._engine
+        while await engine.until(lambda: has() or not link.connected, deadline):
+            if has():
+                return True
+            if not await engine.until(lambda: link.connected, min(deadline, engine.deadline(NEW_MEMBER_TIMEOUT_S))):
+                break
+        return False
+
+    async def _check_member(self, node_id: str, address: str, deadline: float) -> None:
+        """Handle a request to add an existing member: succeed only if the same node responds at its address."""
+        engine = self._engine
+        link = engine.link(node_id)
+        is_there = address in (engine.membership.latest[node_id], *engine.addresses(node_id))
+        if is_there:
+            await engine.until(lambda: link.connected or link.lost_disk, deadline)
+            if link.connected:
+                return
+        if link.lost_disk:
+            raise InvalidRequest(link.refusal, code="member_exists")
+        if is_there:
+            raise Unavailable(f"{node_id} is a member already, but is unreachable: {link.refusal or 'no answer'}")
+        raise _address_error(node_id, link.address)
+
+    async def _wait_until_settled(self, deadline: float) -> None:
+        """Wait until the latest membership change and this leader's first entry are committed.
+
+        Until then, the next leader might have a different membership.
+        """
+        engine = self._engine
+        raft, term = engine.raft, engine.raft.term
+
+        def is_committed() -> bool:
+            return raft.commit >= max(engine.membership.index, raft.term_start)
+
+        await engine.until(lambda: not engine.leads_in(term) or is_committed(), deadline)
+        if not engine.leads_in(term) or not is_committed():
+            raise Unavailable("an earlier membership change or log entry is not committed yet; retry")
+
+    async def _commit(self, members: dict[str, str], directories: dict[str, str], deadline: float) -> None:
+        """Append a membership change once the previous change is committed, and wait until it is applied."""
+        await self._wait_until_settled(deadline)
+        engine = self._engine
+        term = engine.raft.term
+        position = engine.append(EntryKind.CONFIG, encode_members(members, directories))
+        await engine.until(
+            lambda: not engine.leads_in(term) or engine.machine.applied.index >= position.index, deadline
+        )
+        if engine.machine.applied.index < position.index:
+            raise OutcomeUnknown(
+                "the membership change was not confirmed in time; list the members to see if it was made"
+            )
+
+    async def transfer(self, node_id: str | None, timeout_s: float) -> None:
+        """Transfer leadership: wait until the target has the whole log, then tell it to campaign."""
+        engine = self._engine
+        others, term = engine.others(), engine.raft.term
+        if node_id == engine.me:
+            return
+        if node_id is not None and node_id not in others:
+            raise InvalidRequest(f"{node_id} is not a member", code="no_such_member")
+        if not others:
+            raise InvalidRequest("cannot transfer leadership: there is no other voting member", code="last_member")
+        deadline = engine.deadline(min(timeout_s, TRANSFER_TIMEOUT_S))
+        if node_id is not None:
+            await self._wait_for_successor(node_id, deadline)
+        if engine.transferring:
+            raise Unavailable("a leadership transfer is already in progress; retry")
+        asked: set[str] = set()
+        engine.transferring = True
+        try:
+            engine.rounds.give_up_lease()
+            while engine.leads_in(term) and engine.context.clock.monotonic() < deadline:
+                target = node_id or max(others, key=lambda peer: (peer not in asked, engine.raft.match(peer), peer))
+                await engine.until(partial(self._has_whole_log, target, term), deadline)
+                if engine.leads_in(term) and self._has_whole_log(target, term):
+                    engine.send(target, Takeover(term))
+                    asked.add(target)  # members that did not take over come last in the next try
+                    await engine.until(
+                        lambda: not engine.leads_in(term), min(deadline, engine.deadline(RETRY_INTERVAL_S))
+                    )
+            if not engine.leads_in(term):
+                await self._check_leader(node_id, deadline)
+                return
+            reason = f"{node_id or 'the other members'} did not take over in time; {engine.me} is still the leader"
+            if asked:  # a suspended member may still take over when it resumes
+                raise OutcomeUnknown(f"{reason}; list the members to see the result")
+            raise Unavailable(reason)
+        finally:
+            engine.transferring = False
+            engine.wake()
+
+    async def _wait_for_successor(self, node_id: str, deadline: float) -> None:
+        """Raise Unavailable unless a member responds and has the current log. Writes continue meanwhile."""
+        engine, raft = self._engine, self._engine.raft
+        term, last_index, last_round = raft.term, engine.log.last_index, raft.round
+
+        def is_ready() -> bool:
+            return raft.match(node_id) >= last_index and raft.followers[node_id].acked_round > last_round
+
+        engine.send_soon()
+        if not await engine.until(lambda: not engine.leads_in(term) or is_ready(), deadline):
+            raise Unavailable(
+                f"{node_id} did not take over in time (unreachable or behind); {engine.me} is still the leader"
+            )
+
+    async def _check_leader(self, node_id: str | None, deadline: float) -> None:
+        """After a leadership transfer, raise OutcomeUnknown unless the requested member leads.
+
+        If no member was requested, any other will do. The old leader may have lost its majority, which leaves no
+        leader.
+        """
+        engine = self._engine
+        raft = engine.raft
+        wanted = [node_id] if node_id else engine.others()
+        if await engine.until(lambda: bool(raft.election.leader), deadline) and raft.election.leader in wanted:
+            return
+        raise OutcomeUnknown(
+            f"{engine.me} stepped down, but {raft.election.leader or 'nobody'} leads now, not "
+            f"{node_id or 'another member'}"
+        )
+
+    def _has_index(self, target: str, index: int, term: int) -> bool:
+        """Whether `target` has the log up to `index`; also True once this node no longer leads in `term`."""
+        engine = self._engine
+        return not engine.leads_in(term) or engine.raft.match(target) >= index
+
+    def _has_whole_log(self, target: str, term: int) -> bool:
+        """Whether `target` has the whole log; also True once this node no longer leads in `term`."""
+        return self._has_index(target, self._engine.log.last_index, term)
+
+
+def _busy_error() -> Unavailable:
+    return Unavailable("another membership change is in progress; retry when it is done")
+
+
+def _override_error(node_id: str, configured: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"the leader's cluster.members has {node_id} at {configured}, where the new member is unreachable; give the "
+        "new member another id, or correct cluster.members on every node",
+        code="member_exists",
+    )
+
+
+def _address_error(node_id: str, address: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{node_id} is a member already, at {address}; give the new member another id, or remove {node_id} first",
+        code="member_exists",
+    )
+
+
+def _raise_for_error(answer: Answer) -> None:
+    """Raise the error contained in the leader's response, if any."""
+    if not answer.refused:
+        return
+    if answer.code == OutcomeUnknown.code:
+        raise OutcomeUnknown(answer.refused)
+    if answer.code in (Unavailable.code, ""):
+        raise Unavailable(answer.refused)
+    raise InvalidRequest(answer.refused, code=answer.code)

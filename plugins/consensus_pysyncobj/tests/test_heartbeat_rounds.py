@@ -1,0 +1,106 @@
+"""Which rounds a majority has answered, and how long that gives a lease."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from raftkv_consensus_pysyncobj.follower_progress import Follower
+from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
+from raftkv_consensus_pysyncobj.messages import Ack, Answer, ReadIndex
+from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
+from raftkv_consensus_pysyncobj.replication import ROUNDS_PER_SECOND
+
+from plugins.consensus_pysyncobj.tests.rig import Rig, on_rig
+
+LEASE_S = 0.27
+"""300 ms minus the clock drift of 10 %."""
+
+
+def leader_of(others: int) -> Any:
+    """A leader at 100 s, with one round that has just begun."""
+    voters = [Follower(f"node{number}", 1, 0.0, connected=True) for number in range(2, 2 + others)]
+    return SimpleNamespace(voters=voters, round=100 * ROUNDS_PER_SECOND, term=1)
+
+
+def test_round_is_confirmed_by_a_majority_including_the_leader() -> None:
+    """One other member of two is enough, and two of four. A single member agrees to each round at once."""
+    clock: Any = SimpleNamespace(boottime=lambda: 100.0)
+    for others, agreed in ((0, True), (2, True), (4, False)):
+        raft = leader_of(others)
+        for voter in raft.voters[:1]:
+            voter.acked_round = raft.round
+        rounds = Rounds(raft, clock, PySyncObjSettings())
+        assert (rounds.quorum_round() == raft.round) == agreed
+
+
+@on_rig
+async def test_acknowledgements_of_unsent_or_older_rounds_are_ignored(rig: Rig) -> None:
+    """An older answer does not replace a newer one either."""
+    term = await rig.lead()
+    newest = rig.engine.raft.round
+    await rig.hear("node2", Ack(term, newest + ROUNDS_PER_SECOND, False, 0), wait_s=0)
+    assert rig.engine.rounds.quorum_round() == 0
+    await rig.hear("node2", Ack(term, newest, False, 0), Ack(term, newest - 1, False, 0), wait_s=0)
+    assert rig.engine.rounds.quorum_round() == newest
+
+
+@on_rig
+async def test_simultaneous_rounds_get_distinct_numbers(rig: Rig) -> None:
+    """Each read waits for an answer to its own round, however quickly they follow each other."""
+    await rig.lead()
+    before = rig.engine.raft.round
+    rig.engine.replicator.begin_round()
+    rig.engine.replicator.begin_round()
+    assert rig.engine.raft.round >= before + 2
+
+
+def test_lease_starts_when_its_round_is_sent() -> None:
+    """It counts from the start of an answered round, however late the answer came. Giving it up holds for that
+    term."""
+    now = [100.0 + LEASE_S - 0.01]
+    clock: Any = SimpleNamespace(boottime=lambda: now[0])
+    raft = leader_of(2)
+    rounds = Rounds(raft, clock, PySyncObjSettings())
+    assert not rounds.has_lease()
+    raft.voters[1].acked_round = raft.round
+    assert rounds.has_lease()
+    now[0] += 0.02
+    assert not rounds.has_lease()
+    raft.round = raft.voters[1].acked_round = int(now[0] * ROUNDS_PER_SECOND)
+    assert rounds.has_lease()
+    rounds.give_up_lease()
+    assert not rounds.has_lease()
+    raft.term += 1
+    assert rounds.has_lease()
+
+
+def test_more_clock_drift_shortens_the_lease() -> None:
+    """Of the 300 ms before an election, `clock_drift_percent` is given up."""
+    clock: Any = SimpleNamespace(boottime=lambda: 100.2)
+    raft = leader_of(2)
+    raft.voters[0].acked_round = raft.round
+    assert Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=33)).has_lease()
+    assert not Rounds(raft, clock, PySyncObjSettings(clock_drift_percent=34)).has_lease()
+
+
+@on_rig
+async def test_read_request_of_a_voter_confirms_the_leader(rig: Rig) -> None:
+    """It needs no round if it names the leader's term. Release 0.1.6 names none."""
+    term = await rig.lead()
+    last = rig.engine.log.last_index
+    await rig.hear("node2", Ack(term, rig.engine.raft.round, True, last))
+    for other_term in (0, term - 1, term + 1):
+        await rig.hear("node2", ReadIndex(1, False, 1_000, other_term))
+        assert rig.to("node2", Answer) == []
+    await rig.hear("node2", ReadIndex(2, False, 1_000, term))
+    assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
+
+
+def test_leader_and_one_voter_are_a_majority_of_at_most_three() -> None:
+    """An observer never does."""
+    clock: Any = SimpleNamespace(boottime=lambda: 100.0)
+    for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):
+        rounds = Rounds(leader_of(others), clock, PySyncObjSettings())
+        assert rounds.is_majority_with("node2") == is_majority
+        assert not rounds.is_majority_with("observer")

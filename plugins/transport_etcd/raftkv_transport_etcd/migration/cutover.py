@@ -1,0 +1,189 @@
+"""The cutover: verifies that etcd and RaftKV have the same data, then makes RaftKV writable."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from itertools import zip_longest
+from typing import Final
+
+from raftkv_core import commands
+from raftkv_core.errors import RaftkvError
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.migration.connected_clients import Streams
+from raftkv_transport_etcd.migration.cutover_decision import Activity, Verdict, decide_cut
+from raftkv_transport_etcd.migration.etcd_client import ALL_KEYS, PATIENCE_S, CallFailed, Server
+from raftkv_transport_etcd.migration.event_stream import Revisions
+from raftkv_transport_etcd.migration.mirror import Follower
+from raftkv_transport_etcd.migration.preflight import say
+from raftkv_transport_etcd.migration.snapshot import moved_key
+from raftkv_transport_etcd.migration.users import quoted
+
+__all__ = ["compare", "cut_over", "find_renewals", "report_later_writes"]
+
+SETTLE_S: Final = 3.0
+"""How long in-flight writes and open streams may take to finish after etcd's clients are disconnected."""
+_PAGE_BYTES: Final = 4 << 20
+_PAGE_KEYS_MAX: Final = 2_000
+_WRITES_SHOWN: Final = 20
+_REMEDY: Final = (
+    "RaftKV stays read-only. Start over with a new cluster, and check etcd with `etcdctl endpoint hashkv`"
+)
+
+
+def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
+    """Compare all keys while replication continues, each page at RaftKV's current revision. Raises RaftkvError."""
+    start, limit, count = b"\0", 16, 0
+    while True:
+        follower.step(0)
+        page = {"key": start, "range_end": b"\0", "limit": limit, "revision": follower.revision}
+        try:
+            there, here = etcd.range(**page), raftkv.range(**page)
+        except CallFailed as error:
+            if not error.is_compacted:
+                raise
+            follower.step(0.1)
+            continue
+        for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
+            if ours != theirs:
+                key = min(each.key for each in (ours, theirs) if each)
+                raise RaftkvError(f"the stores differ at {quoted(key)}, at revision {page['revision']}. {_REMEDY}")
+        count += len(there.kvs)
+        if not there.more:
+            say(f"compared {count:,} keys: both stores agree")
+            return
+        start = there.kvs[-1].key + b"\0"
+        limit = max(1, min(2 * limit, _PAGE_KEYS_MAX, limit * _PAGE_BYTES // there.ByteSize()))
+
+
+def cut_over(
+    etcd: Server,
+    raftkv: Server,
+    follower: Follower,
+    sync_users: Callable[[], None],
+    quiet_s: float,
+    *,
+    ignores_streams: bool,
+) -> None:
+    """Copy the last changes and make RaftKV writable. Call this as soon as etcd's clients are disconnected.
+
+    Raises RaftkvError, and RaftKV then stays read-only.
+    """
+    _drain(etcd, follower, quiet_s, ignores_streams=ignores_streams)
+    follower.sync_leases(only_adds=True)
+    sync_users()
+    at = {**ALL_KEYS, "count_only": True, "revision": follower.revision}
+    if (there := etcd.range(**at).count) != (here := raftkv.range(**at).count):
+        raise RaftkvError(f"etcd has {there:,} keys at revision {follower.revision}, and RaftKV {here:,}. {_REMEDY}")
+    follower.propose([commands.move_end(follower.source, follower.revision)])
+
+
+def find_renewals(etcd: Server, wait_s: float) -> str:
+    """Wait `wait_s`, and return the ids of leases granted or renewed meanwhile, as text.
+
+    etcd reports TTLs in whole seconds, so a wait under one second finds none.
+    """
+    if wait_s < 1:
+        time.sleep(wait_s)
+        return ""
+    term, before = etcd.header().raft_term, etcd.read_leases(etcd.lease_ids())
+    time.sleep(wait_s)
+    renewed = [
+        f"{lease:x}"
+        for lease, now in etcd.read_leases(etcd.lease_ids()).items()
+        if lease not in before or max(1, before[lease].TTL + 1 - wait_s) <= now.TTL
+    ]
+    is_same_leader = etcd.header().raft_term == term  # a new leader renews all leases
+    return ", ".join(renewed[:_WRITES_SHOWN]) * is_same_leader
+
+
+def report_later_writes(etcd: Server, revision: int) -> None:
+    """Raise RaftkvError if a client has written to etcd after `revision`."""
+    writes = 0
+    for number, key in _later_writes(etcd, revision):
+        if (writes := writes + 1) <= _WRITES_SHOWN:
+            say(f"only in etcd: revision {number} changes {quoted(key)}")
+    if writes:
+        raise RaftkvError(
+            f"{writes:,} writes have reached etcd after the cutover at revision {revision}, and are not in RaftKV. "
+            f"Cut that client off; `etcdctl watch '' --prefix --rev {revision + 1}` shows them all"
+        )
+    say(f"no client has written to etcd after revision {revision}")
+
+
+def _later_writes(etcd: Server, revision: int) -> Iterator[tuple[int, bytes]]:
+    try:
+        yield from _client_writes(etcd, revision, etcd.header().revision)
+    except CallFailed as error:
+        if not error.is_compacted:
+            raise
+        say("etcd has compacted its history since the cutover, so only keys that still exist can be checked")
+        changed = etcd.range(**ALL_KEYS, keys_only=True, min_mod_revision=revision + 1).kvs
+        yield from ((each.mod_revision, each.key) for each in changed)
+
+
+def _drain(etcd: Server, follower: Follower, quiet_s: float, *, ignores_streams: bool) -> None:
+    """Replay etcd's revisions until etcd has no active client, or raise RaftkvError.
+
+    Later revisions are skipped: they only expire leases that disconnected clients could not renew.
+    """
+    cut, deadline = etcd.header().revision, time.monotonic() + SETTLE_S
+    streams = None if ignores_streams else Streams(etcd.members(), etcd.urls, etcd.credentials)
+    while True:
+        has_settled = time.monotonic() > deadline
+        follower.catch_up(cut)
+        follower.close()  # its watch would count as a client's
+        follower.sync_leases(only_adds=not cut)
+        activity = _observe(etcd, follower.revision, streams, quiet_s)
+        verdict = decide_cut(activity, has_settled=has_settled)
+        if verdict is Verdict.QUIET:
+            break
+        if verdict is not Verdict.SETTLING:
+            raise _refuse_cut(verdict, activity)
+        cut = activity.last_write
+    for line in streams.warnings() if streams else ():
+        say(line)
+
+
+def _observe(etcd: Server, copied_revision: int, streams: Streams | None, quiet_s: float) -> Activity:
+    renewed_leases = find_renewals(etcd, quiet_s)
+    open_streams = streams.find_open() if streams else ""  # before the writes, as a client may write and leave
+    writes = _client_writes(etcd, copied_revision, etcd.header().revision)
+    last_write = max((revision for revision, _key in writes), default=0)
+    return Activity(last_write, renewed_leases, open_streams)
+
+
+def _refuse_cut(verdict: Verdict, activity: Activity) -> RaftkvError:
+    override = ""
+    if verdict is Verdict.STILL_WRITTEN:
+        sign = "write to"
+    elif verdict is Verdict.STILL_RENEWED:
+        sign = f"renew the leases {activity.renewed_leases} in"
+    else:
+        sign = f"have watches or keep-alives ({activity.open_streams}) in"
+        override = ". If they are dead, as behind a firewall, or may stay at etcd, pass --ignore-streams"
+    return RaftkvError(
+        f"clients still {sign} etcd, so RaftKV stays read-only. To reopen etcd, undo your cut now: point the proxy "
+        "at etcd again, which has all data. Then find the clients that keep their connections or go around the "
+        f"proxy, like Patroni without use_proxies, and repeat this command{override}"
+    )
+
+
+def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and first key of each revision that was not caused by a lease's expiry or revocation."""
+    deadline = time.monotonic() + PATIENCE_S
+    while after < until:
+        with closing(Revisions(etcd, after, with_previous=True)) as watch:
+            while watch.is_open and after < until:
+                if time.monotonic() > deadline:
+                    raise RaftkvError(f"etcd does not send revision {after + 1}; check its members")
+                for after, events in watch.take(0.1):  # noqa: PLR1704 - a new watch resumes there
+                    deadline = time.monotonic() + PATIENCE_S
+                    if not _ends_lease(etcd, events):
+                        yield after, events[0].kv.key
+
+
+def _ends_lease(etcd: Server, events: list[pb.Event]) -> bool:
+    lease, *others = {each.prev_kv.lease if each.type == pb.Event.DELETE else 0 for each in events}
+    return bool(lease) and not others and etcd.read_leases([lease])[lease].TTL <= 0

@@ -1,0 +1,67 @@
+"""Detects whether etcd's clients use features that RaftKV rejects: the v2 API, and large transactions."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import SplitResult
+
+from raftkv_core.limits import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX
+from raftkv_transport_etcd.migration.credentials import Credentials
+from raftkv_transport_etcd.migration.probes import Page, read_page
+from raftkv_transport_etcd.migration.snapshot import Snapshot
+from raftkv_transport_etcd.migration.users import quoted
+
+__all__ = ["check_transactions", "check_v2_keys"]
+
+_KEYS_SHOWN: Final = 10
+_V2_REMEDY: Final = (
+    "They are not copied: RaftKV has no v2 API; switch their clients to v3 first (in Patroni, `etcd3` for `etcd`)"
+)
+
+
+def check_v2_keys(urls: Sequence[SplitResult], credentials: Credentials) -> list[str]:
+    """Return a warning if etcd has keys in its v2 store, which snapshots do not include."""
+    for url in urls:
+        keys = _list_v2_keys(read_page(url, "/v2/keys/", credentials))
+        if keys is None:
+            return [f"etcd serves the v2 API, whose keys this command cannot list. {_V2_REMEDY}"]
+        if keys:
+            more = f" and {len(keys) - _KEYS_SHOWN:,} more" if len(keys) > _KEYS_SHOWN else ""
+            return [f"etcd has keys of the v2 API, in {', '.join(keys[:_KEYS_SHOWN])}{more}. {_V2_REMEDY}"]
+    return []
+
+
+def _list_v2_keys(page: Page) -> list[str] | None:
+    """Return the quoted top-level v2 keys; None if the v2 API needs a login or the response is too long."""
+    if page.status != HTTPStatus.OK:
+        return None if page.status == HTTPStatus.UNAUTHORIZED else []
+    try:
+        return sorted(quoted(each["key"].encode()) for each in json.loads(page.text)["node"].get("nodes", ()))
+    except (ValueError, KeyError):
+        return None
+
+
+def check_transactions(snapshot: Snapshot, operations_max: int) -> Iterator[str]:
+    """Yield a warning for each RaftKV transaction limit that a revision in etcd's history exceeds.
+
+    Only puts are counted, because one range delete may have caused all the deletes.
+    """
+    longest = largest = (0, 0, b"")
+    for revision, keys in snapshot.changes(0):
+        if puts := [each for each in keys if each.value is not None]:
+            size_bytes = sum(len(each.key) + len(each.value or b"") for each in puts)
+            longest = max(longest, (len(puts), revision, puts[0].key))
+            largest = max(largest, (size_bytes, revision, puts[0].key))
+    setting = f", or raise transport.etcd.txn_operations_max (up to {TXN_OPERATIONS_MAX:,})"
+    for (amount, revision, key), limit, unit, remedy in (
+        (longest, operations_max, "keys", setting),
+        (largest, COMMAND_BYTES_MAX, "bytes", ""),
+    ):
+        if amount > limit:
+            yield (
+                f"the transaction of revision {revision} puts {amount:,} {unit}, beginning with {quoted(key)}, and "
+                f"RaftKV's limit is {limit:,}; let its client send smaller ones{remedy}"
+            )

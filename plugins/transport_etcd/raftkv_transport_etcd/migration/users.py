@@ -1,0 +1,161 @@
+"""Converts etcd's users and roles for migration, and reports where permissions would differ.
+
+RaftKV's data format versions before 9 have no roles. In such a store, each user is granted the permissions of its
+roles directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+import msgpack
+
+from raftkv_core import commands
+from raftkv_core.commands import ROOT_ROLE, RULES_MAX, MovedName, MovedRole, Permission, Rules, rule_for
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import VALUE_BYTES_MAX
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.migration.snapshot import Snapshot
+
+__all__ = ["Accept", "MovedUsers", "plan_users", "quoted"]
+
+Accept = Callable[[str], bool]
+"""A callback that gets the description of a difference, and returns whether the permission may be widened."""
+
+_ROOT: Final = ROOT_ROLE.encode()
+_USER_BYTES: Final = 196
+"""The stored size of a user's flags, password hash and login token."""
+
+
+class MovedUsers(NamedTuple):
+    names: Sequence[MovedName] = ()
+    roles: Sequence[MovedRole] = ()
+
+    def estimate_bytes(self) -> int:
+        """Estimate the stored size of these users and roles once every user has logged in."""
+        users = [(each.name, each.subject, each.read, each.write) for each in self.names]
+        roles = [(each.name, each.permissions, [each.name] * len(each.holders)) for each in self.roles]
+        return len(msgpack.packb([users, roles])) + _USER_BYTES * len(users)
+
+
+def quoted(text: bytes) -> str:
+    """Quote, escape and truncate a key or name for display."""
+    return repr(text[:80].decode(errors="backslashreplace")) + "…" * (len(text) > 80)
+
+
+def plan_users(snapshot: Snapshot, accept: Accept, *, with_subjects: bool, with_roles: bool) -> MovedUsers:
+    """Return the users and roles that can be migrated; none if etcd has authentication disabled.
+
+    With `with_subjects`, a client certificate authenticates the user named by its common name.
+    """
+    if not snapshot.has_auth:
+        return MovedUsers()
+    stored = {role.name: role.keyPermission for role in snapshot.roles()}
+    roles = _plan_roles(snapshot, accept) if with_roles else {}
+    holders: dict[bytes, list[str]] = {role: [] for role in roles}
+    names = []
+    for user in snapshot.users():
+        moved = _as_moved(user, with_subjects=with_subjects)
+        if not (with_roles or moved.admin):
+            permissions = [each for role in user.roles for each in stored.get(role, ())]
+            read, write = _plan_rules(quoted(user.name), permissions, accept)
+            moved = moved._replace(read=read, write=write)
+        held = [role for role in user.roles if role in roles]
+        if obstacle := _find_obstacle(moved, [roles[role] for role in held]):
+            accept(f"the user {quoted(user.name)} is left out: {obstacle}")
+            continue
+        if not (moved.password_hash or with_subjects):
+            accept(f"the user {quoted(user.name)} has no password, and cannot log in without --certificates")
+        names.append(moved)
+        for role in held:
+            holders[role].append(moved.name)
+    users = MovedUsers(names, [role._replace(holders=holders[name]) for name, role in roles.items()])
+    if users.estimate_bytes() > VALUE_BYTES_MAX:
+        accept("users, roles and logins need over 1 MiB, so the move or later logins will fail; remove some in etcd")
+    return users
+
+
+def _as_moved(user: pb.StoredUser, *, with_subjects: bool) -> MovedName:
+    name = user.name.decode(errors="replace")
+    # etcd 3.4 stores a password even for a `no_password` user, but never accepts it.
+    password_hash = "" if user.options.no_password else user.password.decode(errors="replace")
+    return MovedName(name, [], [], _ROOT in user.roles, name if with_subjects else "", password_hash)
+
+
+def _find_obstacle(user: MovedName, roles: list[MovedRole]) -> str:
+    """Return why a user cannot be migrated; "" if it can."""
+    if len(user.read) + len(user.write) + sum(len(role.permissions) for role in roles) > RULES_MAX:
+        return f"it would have more than {RULES_MAX} permissions"
+    try:
+        commands.move_names("check", [user], 0)
+    except InvalidRequest as error:
+        return str(error)
+    return ""
+
+
+def _plan_roles(snapshot: Snapshot, accept: Accept) -> dict[bytes, MovedRole]:
+    roles = {}
+    for role in snapshot.roles():
+        permissions = [] if role.name == _ROOT else _plan_permissions(role, accept)
+        moved = MovedRole(role.name.decode(errors="surrogateescape"), permissions)
+        try:
+            commands.role_add(moved.name, permissions)
+        except InvalidRequest as error:
+            accept(f"the role {quoted(role.name)} is left out: {error}")
+        else:
+            roles[role.name] = moved
+    return roles
+
+
+def _plan_permissions(role: pb.StoredRole, accept: Accept) -> list[Permission]:
+    """Convert a role's permissions with their exact ranges. Only write-only access must be widened, to read-write."""
+    effective = [*filter(_allows_something, role.keyPermission)]
+    readable = Rules([], [_permission(each) for each in effective if each.permType != pb.Permission.WRITE])
+    by_range: dict[tuple[bytes, bytes], Permission] = {}
+    for each in map(_permission, effective):
+        difference = f"the role {quoted(role.name)} may only write {each.describe()!r}, but could also read it here"
+        if not (readable.cover(*each.bounds()) or accept(difference)):
+            continue
+        if each.writes or (each.key, each.range_end) not in by_range:  # etcd can list a range twice
+            by_range[each.key, each.range_end] = each
+    return [*by_range.values()]
+
+
+def _plan_rules(user: str, permissions: list[pb.Permission], accept: Accept) -> tuple[list[str], list[str]]:
+    """Convert permissions to read and write patterns. Each is a key or a prefix; write access implies read."""
+    read: set[str] = set()
+    write: set[str] = set()
+    for each in sorted(filter(_allows_something, permissions), key=lambda each: each.permType == pb.Permission.WRITE):
+        start, end = _permission(each).bounds()
+        rules = _cover(start, end)
+        shown, verb = " and ".join(map(repr, rules)), "read" if each.permType == pb.Permission.READ else "write"
+        if Rules(rules).bounds != ([start] if end is None else [start, end]):
+            keys = f"from {quoted(start)} {'on' if end is None else f'to {quoted(end)}'}"
+            keys = quoted(start) if end == start + b"\0" else f"the keys {keys}"
+            if not accept(f"the user {user} may {verb} {keys}, but in RaftKV all of {shown}"):
+                continue
+        is_blind = each.permType == pb.Permission.WRITE and not Rules(read | write).cover(start, end)
+        if not is_blind or accept(f"the user {user} may only write {shown}, but could also read it here"):
+            (read if verb == "read" else write).update(rules)
+    return sorted(read - write), sorted(write)
+
+
+def _cover(start: bytes, end: bytes | None) -> list[str]:
+    """Return key patterns that cover a range: `a*` and `b*` for `a` to `c`, but usually a wider prefix."""
+    if end is not None and start and start[:-1] == end[:-1] and len(start) == len(end):
+        steps = [start[:-1] + bytes([last]) for last in range(start[-1], end[-1] + 1)]
+        if Rules(rules := [rule_for(*each) for each in pairwise(steps)]).bounds == [start, end]:
+            return rules
+    return [rule_for(start, end) or rule_for(start, start + b"\0\0")]
+
+
+def _permission(stored: pb.Permission) -> Permission:
+    return Permission(stored.key, stored.range_end, writes=stored.permType != pb.Permission.READ)
+
+
+def _allows_something(stored: pb.Permission) -> bool:
+    """Return whether a permission has any effect. etcd stores but ignores empty ranges and unknown types."""
+    is_known = stored.permType in (pb.Permission.READ, pb.Permission.WRITE, pb.Permission.READWRITE)
+    return is_known and not _permission(stored).is_empty()

@@ -1,0 +1,67 @@
+"""RaftKV's own method on etcd's port, through which `raftkv etcd move` proposes its commands."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from raftkv_core.commands import ROOT_ROLE, Op
+from raftkv_core.errors import InvalidRequest
+from raftkv_core.limits import ENTRY_COMMANDS_MAX, LARGE_VALUE_BYTES_MAX
+from raftkv_core.values import Status, raise_for_status
+from raftkv_server.auth import Administration, LimitedStore
+from raftkv_transport_etcd.generated import etcd_pb2 as pb
+from raftkv_transport_etcd.migration import MOVE, MOVE_OPERATIONS
+from raftkv_transport_etcd.services.response_header import FIRST_KEY, Node
+
+__all__ = ["MOVE", "move"]
+
+TIMEOUT_S: Final = 20.0
+_ROLES_FORMAT: Final = 9
+
+
+async def move(node: Node, txn_operations_max: int, store: LimitedStore, request: pb.MoveRequest) -> pb.MoveResponse:
+    """Apply migration commands in order, raising the first error. Without commands, return the migration status."""
+    store.require("admin")
+    if request.asks_members:
+        return pb.MoveResponse(silent_members=await _find_silent_members(store))
+    commands = request.commands
+    if not commands:
+        return await _describe(node, txn_operations_max, store)
+    if len(commands) > ENTRY_COMMANDS_MAX or any(each[1:2] not in MOVE_OPERATIONS for each in commands):
+        raise InvalidRequest(f"this method takes up to {ENTRY_COMMANDS_MAX} migration commands", code="malformed")
+    if request.is_preview:
+        await asyncio.gather(*(store.preview(each, timeout_s=TIMEOUT_S) for each in commands))
+        return pb.MoveResponse()
+    if len(commands) == 1 and commands[0][1] in (Op.MOVE_NAMES, Op.MOVE_ROLES):
+        _record, info = await store.get(FIRST_KEY)
+        await Administration(store).change(commands[0])  # clients log in at all members right afterwards
+        return pb.MoveResponse(header=node.header(info.revision))
+    outcomes = await asyncio.gather(*(store.propose(each, timeout_s=TIMEOUT_S) for each in commands))
+    for command, outcome in zip(commands, outcomes, strict=True):
+        has_overtaken = outcome.status == Status.FUTURE_REVISION  # a write check has delayed the one before it
+        last = raise_for_status(await store.propose(command, timeout_s=TIMEOUT_S) if has_overtaken else outcome)
+    return pb.MoveResponse(header=node.header(last.revision))
+
+
+async def _find_silent_members(store: LimitedStore) -> list[str]:
+    members, statuses = await store.members(), await store.statuses()
+    return sorted(each.node_id for each in members if not statuses.get(each.node_id))
+
+
+async def _describe(node: Node, txn_operations_max: int, store: LimitedStore) -> pb.MoveResponse:
+    _record, info = await store.get(FIRST_KEY)
+    known = await store.roles()
+    moved_users, moved_roles = await Administration(store).moved()
+    status, quotas = await store.status(), await store.quotas()
+    return pb.MoveResponse(
+        header=node.header(info.revision),
+        own_names=sorted(known.of_users.keys() - moved_users),
+        own_roles=sorted(known.permissions.keys() - moved_roles - {ROOT_ROLE}),
+        takes_roles=status["format"] >= _ROLES_FORMAT,
+        quotas=[{"prefix": each.prefix, "keys_max": each.keys_max, "bytes_max": each.bytes_max} for each in quotas],
+        has_write_checks=bool(status.get("write_checks")),
+        value_bytes_max=status.get("limits", {}).get("value_bytes", LARGE_VALUE_BYTES_MAX),
+        txn_operations_max=txn_operations_max,
+        **status["move"] or {},
+    )

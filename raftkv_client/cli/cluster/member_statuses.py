@@ -1,0 +1,206 @@
+"""Collects the members' statuses for `raftkv status` and `doctor`: over HTTP, or through a local socket."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, cast
+
+import typer
+
+from raftkv_client.cli.connection_options import CliClient, Connect, document
+from raftkv_client.connections.wire import NotSent, Response
+from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unauthorized, Unavailable
+from raftkv_client.health import Finding, Survey
+
+__all__ = ["ask_every_url", "ask_locally", "ask_node", "suggesting_config", "without_unused_ports"]
+
+Local = Callable[..., tuple[str, dict[str, Any], list[Any]]]
+"""Returns the first fields of a `Survey` from the node with this configuration. Only the server can do that, so it
+passes this function as the object of the command's context."""
+
+NO_LEADER: Final = "names_unconfirmed"
+"""The code with which a node without a leader refuses tokens."""
+
+
+def ask_locally(context: typer.Context, config: Path, **options: bool) -> Survey:
+    """Fetch all members' statuses through the local node's socket. Raises Unavailable if that node is not running."""
+    if context.obj is None:
+        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+    return Survey(*cast(Local, context.obj)(config, **options))
+
+
+@contextmanager
+def suggesting_config(command: str) -> Iterator[None]:
+    """Suggest --config, which needs no token, if nodes are unreachable or cannot verify tokens without a leader.
+
+    With several URLs, the last error is often that of a node that is down.
+    """
+    try:
+        yield
+    except Unavailable as error:
+        if error.code not in (NO_LEADER, "unreachable"):
+            raise
+        remedy = f"without a leader, run `raftkv {command} --config FILE` on a member's machine"
+        raise Unavailable(f"{error}; {remedy}", code=error.code) from error
+
+
+def ask_node(db: CliClient, *, needs_right: bool = False) -> Survey:
+    """Fetch all members' statuses through one node.
+
+    If the node is too old for that, or the user lacks the `metrics` permission and `needs_right` is not set, the
+    result has only that node's status and the member list.
+    """
+    try:
+        found = db.ask("GET", "/v1/cluster?statuses=true", read=document)
+    except RequestError as error:
+        if error.code != "not_found" and (needs_right or not isinstance(error, Forbidden)):
+            raise
+        status, members = (db.ask("GET", path, read=document) for path in ("/v1/status", "/v1/members"))
+        return Survey(status["node_id"], {status["node_id"]: status}, members["members"], has_asked_all=False)
+    for status in found["statuses"].values():
+        if "members" in status:
+            status["members"] = without_unused_ports(db, status["members"])
+    return Survey(found["asked"], found["statuses"], without_unused_ports(db, found["members"]))
+
+
+def without_unused_ports(db: CliClient, members: list[Any]) -> list[Any]:
+    """Return `members` for display. For a `file:` store the address becomes "-", as nothing listens on it."""
+    return [{**member, "address": "-"} for member in members] if db.is_local else members
+
+
+def ask_every_url(connect: Connect) -> tuple[Survey, list[Finding]]:
+    """Fetch the status at each URL, then all members' statuses through the healthiest node.
+
+    Also returns findings about the URLs. If no node returns a status, raises an error, preferably that of a node that
+    responded.
+    """
+    answers = _statuses_by_url(connect)
+    statuses = {url: answer for url, answer in answers.items() if not isinstance(answer, ClientError)}
+    errors = {url: answer for url, answer in answers.items() if isinstance(answer, ClientError)}
+    findings = [_url_finding(url, error, _why_not_ready(connect, url, error)) for url, error in errors.items()]
+    if not statuses:
+        if not any(_has_no_leader(error) for error in errors.values()):
+            error = min(errors.values(), key=lambda each: isinstance(each, Unavailable))
+            if isinstance(error, Unavailable) and len(errors) > 1:
+                raise Unavailable(f"all {len(errors)} URLs fail; {error}", code=error.code) from error
+            raise error
+        summary = "no node that answers has a leader: writes and default reads fail, and tokens cannot be checked"
+        remedy = (
+            "Start the nodes that are down, and give them a few seconds to elect a leader. To see more without a "
+            "token, run this on a member's machine"
+        )
+        quorum = Finding("quorum", "critical", None, summary, remedy, "raftkv doctor --config FILE")
+        return Survey("", {}, []), [quorum, *findings]
+    histories = Counter(status.get("history_id") for status in statuses.values())
+    given_up = {status.get("succeeds") for status in statuses.values()} - {None, ""}
+
+    def rank(url: str) -> tuple[bool, int, bool, bool, bool]:
+        status = statuses[url]
+        return (
+            status.get("history_id") not in given_up,
+            histories[status.get("history_id")],
+            bool(status["leader"]),
+            "older_members" in status,
+            not status.get("impaired"),  # such a member may blame the others for its own links
+        )
+
+    best = max(statuses, key=rank)
+    try:
+        with connect(url=best) as db:
+            survey = ask_node(db, needs_right=True)
+    except Unavailable as error:  # the node has just failed, so use its earlier status
+        findings.append(_url_finding(best, error))
+        own = statuses[best]
+        survey = Survey(own["node_id"], {own["node_id"]: own}, own["members"], has_asked_all=False)
+    merged = dict(survey.statuses)
+    for url, status in statuses.items():
+        if stranger := _check_membership(url, status, survey):
+            findings.append(stranger)
+        elif not merged.get(status["node_id"]):
+            merged[status["node_id"]] = status
+    return survey._replace(statuses=merged), findings
+
+
+def _statuses_by_url(connect: Connect) -> dict[str, dict[str, Any] | ClientError]:
+    """Request the status from all URLs concurrently, without retries."""
+    found: dict[str, dict[str, Any] | ClientError] = {}
+
+    def ask(url: str) -> None:
+        try:
+            with connect(url=url) as db:
+                found[url] = _status_of(db.ask_once("GET", "/v1/status"))
+        except ClientError as error:
+            found[url] = error
+
+    urls = list(dict.fromkeys(connect().urls))
+    threads = [threading.Thread(target=ask, args=(url,), daemon=True) for url in urls]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return {url: found[url] for url in urls}
+
+
+def _status_of(answer: Response) -> dict[str, Any]:
+    with suppress(ValueError):
+        found = document(answer)
+        if isinstance(found, dict) and {"node_id", "leader"} <= found.keys():
+            return found
+    raise ClientError("the response is not the status of a RaftKV node")
+
+
+def _has_no_leader(error: ClientError) -> bool:
+    return isinstance(error, RequestError) and error.code == NO_LEADER
+
+
+def _why_not_ready(connect: Connect, url: str, error: ClientError) -> str:
+    """Return the reason from a leaderless node's unauthenticated `/health` route, or "" if there is none."""
+    if _has_no_leader(error):
+        with suppress(ClientError, ValueError, KeyError), connect(url=url) as db:
+            return str(json.loads(db.exchange_once("GET", "/health").body)["reason"])
+    return ""
+
+
+def _url_finding(url: str, error: ClientError, reason: str = "") -> Finding:
+    remedy = (
+        "Wait if that node is starting; otherwise start it, or repair its listener. If it is no longer a member, "
+        "take its URL out of RAFTKV_URL; `raftkv init FOLDER --remove HOST` does that in admin.env"
+    )
+    summary = str(error) if url in str(error) else f"{url}: {error}"
+    if _has_no_leader(error):
+        summary = f"the node at {url} has no contact with a leader, so it refuses tokens{reason and f' ({reason})'}"
+        remedy = "It serves again once it reaches a leader"
+    elif isinstance(error, Unauthorized):
+        remedy = (
+            "If the token was replaced, that node may still accept the old one: give all members the same token "
+            "file, as `raftkv deploy` does. Otherwise check that the URL belongs to this cluster"
+        )
+    elif isinstance(error, Unavailable) and isinstance(error.__cause__, NotSent):
+        summary = f"nothing answers at {url} ({error.__cause__})"
+    return Finding("url", "warning", None, summary, remedy)
+
+
+def _check_membership(url: str, status: dict[str, Any], survey: Survey) -> Finding | None:
+    """Return a finding unless the node at `url` is a member of the surveyed cluster."""
+    node_id, history_id = status["node_id"], status.get("history_id")
+    if history_id and history_id == survey.own.get("succeeds"):
+        state = "takes writes" if status["leader"] else "runs"
+        summary = (
+            f"{node_id} at {url} {state} in the cluster that was abandoned when that of {survey.asked} was recovered"
+        )
+        remedy = "Stop it, keep its data for the writes that only it has, and take its URL away from all clients"
+        return Finding("superseded", "critical", None, summary, remedy)
+    if history_id and history_id != survey.own.get("history_id"):
+        summary = f"{node_id} at {url} belongs to another cluster or epoch than {survey.asked}, with other data"
+        remedy = "Clients must not use both. Take the wrong URL out of RAFTKV_URL, or stop that node"
+        return Finding("url", "critical", None, summary, remedy)
+    if survey.members and all(member["node_id"] != node_id for member in survey.members):
+        remedy = "If it was removed, stop it and take its URL out of RAFTKV_URL. If it is new, add it"
+        command = f"raftkv members add {node_id} HOST:PORT"
+        return Finding("url", "warning", None, f"{node_id} at {url} is not a member", remedy, command)
+    return None

@@ -1,0 +1,360 @@
+"""Shared code of all commands that send requests to a node: connection options, the client, and error hints.
+
+@client_command
+def get(connect: Connect, key: Key) -> None:
+    with connect() as db:
+        entry = db.get(key)
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import partial, wraps
+from inspect import Parameter
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Concatenate, Final, ParamSpec, TypeVar
+
+import typer
+
+from raftkv_client import errors as client
+from raftkv_client import system
+from raftkv_client.cli.durations import duration_option
+from raftkv_client.cli.failures import reported
+from raftkv_client.cli.missing_store import IfMissing, choose_store
+from raftkv_client.cli.printing import printable
+from raftkv_client.client import Client
+from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
+from raftkv_client.connections.local import SERVE_IT, CannotOpen
+from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
+from raftkv_client.connections.wire import NotSent, Request, Response, document
+from raftkv_client.steps.bulk import in_parts
+from raftkv_client.steps.quotas import Quota, known_quotas
+from raftkv_client.transactions import Operation
+
+if TYPE_CHECKING:
+    from raftkv_client.connections.streamed_bodies import Transfer
+
+__all__ = [
+    "AlwaysJson",
+    "CliClient",
+    "Config",
+    "Connect",
+    "Json",
+    "JsonLines",
+    "Timeout",
+    "client_command",
+    "document",
+    "management_command",
+]
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+MANAGEMENT_URL: Final = "http://127.0.0.1:6000"
+MOVED_URL: Final = "http://127.0.0.1:6100"
+"""The management address after `raftkv up --http-port 8180`: suggested when the default address does not respond."""
+_OPEN_TIMEOUT_S: Final = 60.0
+"""The timeout for opening a `file:` store, unless the user gives a timeout: its server may have to start, on a
+busy machine.
+"""
+TIMEOUT_S: Final = 10.0
+SETTLE_S: Final = 1.0
+
+Timeout = Annotated[
+    float,
+    duration_option(
+        "--timeout",
+        "How long to keep retrying while the nodes are unavailable; if changed, also over a rate limit.",
+        minimum_s=0.001,
+    ),
+]
+Config = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        "-c",
+        help="Instead of --url and a token: the configuration file of a node that runs on this machine.",
+        show_default=False,
+    ),
+]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+JsonLines = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
+AlwaysJson = Annotated[bool, typer.Option("--json", help="Print JSON; this is always on.")]
+
+
+def _option(name: str, kind: Any, default: Any, variable: str | list[str], text: str) -> Parameter:
+    flag = f"--{name.replace('_', '-')}"
+    about = typer.Option(flag, envvar=variable, help=text, show_default=default is not None)
+    return Parameter(name, Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, about])
+
+
+_URL: Final = _option(
+    "url",
+    str,
+    DEFAULT_URL,
+    "RAFTKV_URL",
+    "HTTP address of a node, or of several, separated by commas; or file:FOLDER.",
+)
+_MANAGEMENT_URL: Final = _option(
+    "url", str, MANAGEMENT_URL, "RAFTKV_MANAGEMENT_URL", "Management address of a node, or of several."
+)
+_TOKEN: Final = _option("token_file", Path | None, None, "RAFTKV_TOKEN_FILE", "File that contains the bearer token.")
+_MANAGEMENT_TOKEN: Final = _option(
+    "token_file",
+    Path | None,
+    None,
+    ["RAFTKV_MANAGEMENT_TOKEN_FILE", "RAFTKV_TOKEN_FILE"],
+    "File that contains the token for the management address. The first variable that is set counts.",
+)
+_CA: Final = _option("ca_file", Path | None, None, "RAFTKV_CA_FILE", "CA certificates (PEM) to trust for https.")
+_TIMEOUT: Final = Parameter("timeout", Parameter.KEYWORD_ONLY, default=TIMEOUT_S, annotation=Timeout)
+
+
+def _with_options(
+    command: Callable[Concatenate[Connect, P], None], options: Sequence[Parameter]
+) -> Callable[P, None]:
+    """Wrap a command so that its `connect` parameter is built from command-line options such as `--url`.
+
+    Conflict errors are prefixed with the command's key, if it has one.
+    """
+    signature = inspect.signature(command, eval_str=True)
+
+    @wraps(command)
+    def run(*arguments: P.args, **given: P.kwargs) -> None:
+        where: dict[str, Any] = {option.name: given.pop(option.name, option.default) for option in options}
+        system.use_utf8()
+        with reported():
+            try:
+                command(partial(CliClient, **where), *arguments, **given)
+            except (client.Conflict, client.PreconditionFailed) as error:
+                if (key := given.get("key")) and repr(key) not in str(error):
+                    error.args = (f"{key!r}: {error}",)
+                raise
+
+    own = list(signature.parameters.values())[1:]
+    run.__signature__ = signature.replace(parameters=[*own, *options])  # type: ignore[attr-defined]
+    return run
+
+
+def client_command(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
+    """Decorator that gives a command `--url`, `--token-file`, `--ca-file` and `--timeout` for the client API."""
+    return _with_options(command, (_URL, _TOKEN, _CA, _TIMEOUT))
+
+
+def management_command(command: Callable[Concatenate[Connect, P], None]) -> Callable[P, None]:
+    """Decorator for commands that use the management listener, and have their own `--timeout`."""
+    return _with_options(command, (_MANAGEMENT_URL, _MANAGEMENT_TOKEN, _CA))
+
+
+class CliClient(Client):
+    """A `Client` for the command line. It fails fast if no node is reachable, and its errors suggest flags."""
+
+    def __init__(
+        self,
+        url: str,
+        token_file: Path | None,
+        ca_file: Path | None,
+        timeout: float = TIMEOUT_S,
+        example: str = "raftkv ls --url http://127.0.0.1:8180",
+        *,
+        if_missing: IfMissing = IfMissing.CREATE_AND_WARN,
+    ) -> None:
+        """Create the client.
+
+        `example` is a command with --url to suggest if no node is reachable. Raises InvalidRequest.
+        """
+        tokens, authorities = (str(file) if file else None for file in (token_file, ca_file))
+        timeout = min(ATTEMPT_MAX_S, timeout)
+        try:
+            chosen = choose_store(url, if_missing)
+            super().__init__(chosen, token_file=tokens, ca_file=authorities, timeout=timeout)
+        except (OSError, ValueError) as error:
+            raise client.InvalidRequest(str(error)) from error
+        if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
+            raise client.InvalidRequest(f"{url} would be private to this command; use file:FOLDER, or {SERVE_IT}")
+        self._operations.nodes.is_patient = timeout == TIMEOUT_S
+        self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
+        self._example, self._token_file = example, tokens
+        given = {"url": url, "token_file": tokens, "ca_file": authorities}
+        self.options = [
+            word
+            for name, text in given.items()
+            if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
+            for word in (f"--{name.replace('_', '-')}", text)
+        ]
+        """The options with which another command in this environment reaches the same cluster."""
+
+    @property
+    def urls(self) -> list[str]:
+        return [node.url for node in self._operations.nodes.all]
+
+    @property
+    def is_local(self) -> bool:
+        """Whether this is a `file:` store, which listens on no port."""
+        return self._operations.nodes.local is not None
+
+    def __enter__(self) -> CliClient:
+        """Connect to a node. Raises InvalidRequest or Unavailable if none accepts."""
+        nodes = self._operations.nodes
+        try:
+            self._pool.reach(nodes, _OPEN_TIMEOUT_S if nodes.local and nodes.is_patient else self._operations.timeout)
+        except CannotOpen as error:
+            raise client.Unavailable(str(error)) from error
+        except NotSent as error:
+            from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
+
+            if why := diagnose(nodes.current, error):
+                raise client.InvalidRequest(why) from error
+            where = " or ".join(self.urls)
+            is_chosen = where not in (DEFAULT_URL, MANAGEMENT_URL) or any(
+                os.environ.get(name) for name in ("RAFTKV_URL", "RAFTKV_MANAGEMENT_URL")
+            )
+            remedy = f"start one with `raftkv up`, or give another address: `{self._example}`"
+            raise client.Unavailable(
+                f"nothing answers at {where} ({error}); a node that is starting needs a few seconds. Otherwise "
+                + ("check that it runs, and that the address is right" if is_chosen else remedy)
+            ) from error
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        """Fence off timed-out writes so that none is applied later, close the client, and add a hint to any error."""
+        nodes = self._operations.nodes
+        if nodes.sequence_numbers.abandoned:
+            with suppress(client.RequestError):
+                self._pool.run(settle(nodes, SETTLE_S))
+        self.close()
+        error = raised[1]
+        if isinstance(error, client.RequestError) and (
+            better := _with_remedy(error, nodes.current.url, self._token_file)
+        ):
+            raise better from error
+
+    def exchange_token(self) -> None:
+        """Exchange a short-lived external token, such as a JWT, for a longer-lived RaftKV token, if the node
+        allows it.
+        """
+        nodes = self._operations.nodes
+        if not self._token_file or "Bearer rkv_" in nodes.current.head:
+            return
+        try:
+            nodes.send_token(self.ask("POST", "/v1/exchange", read=document)["token"])
+        except client.RequestError as error:
+            if error.code not in ("no_exchange", "not_found", "unauthorized"):
+                typer.echo(printable(f"raftkv: the token was not exchanged, and may expire early: {error}"), err=True)
+
+    def ask(
+        self,
+        method: str,
+        target: str,
+        body: bytes = b"",
+        headers: Mapping[str, str] | None = None,
+        *,
+        read: Callable[[Response], T],
+    ) -> T:
+        """Send a request that the client has no method for. It may be retried, so it must be idempotent."""
+        call = Call(Request(method, target, headers or {}, body), read, timeout=None)
+        return self._pool.run(attempts(self._operations.nodes, call, self._operations.timeout))
+
+    def write(
+        self,
+        method: str,
+        target: str,
+        body: bytes = b"",
+        headers: Mapping[str, str] | None = None,
+        *,
+        read: Callable[[Response], T],
+        only_reads: bool = False,
+    ) -> T:
+        """Send a write with retries, deduplicated by the idempotency key in `headers` or by a generated key.
+
+        A transaction that `only_reads` gets no key.
+        """
+        headers = headers or {}
+        is_sequenced = not only_reads and "idempotency-key" not in headers
+        call = Call(
+            Request(method, target, headers, body),
+            read,
+            timeout=None,
+            is_sequenced=is_sequenced,
+            only_reads=only_reads,
+        )
+        return self._pool.run(attempts(self._operations.nodes, call, self._operations.timeout))
+
+    def known_quotas(self) -> list[Quota]:
+        return self._pool.run(known_quotas(self._operations, timeout=None))
+
+    def execute(self, changes: Iterable[Operation], results: list[Any]) -> int:
+        """Execute `changes` in transactions like `Client.batch`, appending to `results` after each one.
+
+        Returns the last revision, or 0 without changes.
+        """
+        return self._pool.run(in_parts(self._operations, changes, results, None))
+
+    def transfer(
+        self, transfer: Transfer, target: str, headers: Mapping[str, str], read: Callable[[Response], T]
+    ) -> T:
+        """Stream a request or response body of any length.
+
+        The command's timeout is an idle timeout here. It is disabled for a rate-limited user, as the node sends
+        nothing while it throttles.
+        """
+        if self._token_file or os.environ.get(CERTIFICATE_FILE):
+            with suppress(client.RequestError, ValueError):
+                if "limits" in document(self.ask_once("GET", "/v1/whoami")):
+                    transfer.silence_s = ATTEMPT_MAX_S
+        call = Call(transfer.request(target, headers), read, timeout=None, waits=self._operations.timeout)
+        with closing(transfer):
+            return transfer.run(attempts(self._operations.nodes, call, self._operations.timeout))
+
+    def ask_once(self, method: str, target: str, body: bytes = b"") -> Response:
+        """Send a request with a JSON `body` to the current node, and raise an error response as an exception.
+
+        The request is retried only after a 401, if the token file has changed.
+        """
+        answer = self.exchange_once(method, target, body)
+        if answer.status >= 300:
+            error = client.error_of(answer.status, bytes(answer.body))
+            if method == "GET" and error.code == "foreign_answer" and not error.retryable:  # a read changes nothing
+                raise client.InvalidRequest(str(error), code=error.code)
+            raise error
+        return answer
+
+    def exchange_once(self, method: str, target: str, body: bytes = b"") -> Response:
+        """Like `ask_once`, but return error responses instead of raising them."""
+        node = self._operations.nodes.current
+        headers = {"content-type": "application/json"} if body else {}
+        call = Call(Request(method, target, headers, body), read=lambda _answer: None, timeout=None)
+        try:
+            while True:
+                head = node.head
+                answer = self._pool.exchange(node, call.request.encode(head), self._operations.timeout)
+                if answer.status != 401 or not self._operations.nodes.has_new_token(node, head):
+                    return answer
+        except OSError as error:
+            raise no_answer_error(node, error, call) from error
+
+
+Connect = Callable[..., CliClient]
+"""A function that makes the client. It takes `timeout`, `example` and `if_missing`."""
+
+
+def _with_remedy(error: client.RequestError, url: str, token_file: str | None) -> client.ClientError | None:
+    """Return a new error with a command-line hint, or None if there is no hint. Its class sets the exit code."""
+    if error.code == "wrong_address":
+        return client.InvalidRequest(str(error), code=error.code)
+    if error.code == "foreign_answer" and not error.retryable and error.outcome == "not_applied":
+        return client.ClientError(f"{url}: {error}")
+    if error.code == "not_found":
+        remedy = "give the right address with --url, or upgrade the node if it is older than this command"
+        return client.InvalidRequest(f"{url}: {error}; {remedy}", code=error.code)
+    if error.code == "compacted" and "backups" not in str(error):
+        return client.Compacted(f"{error}. Older data is only in backups", code=error.code)
+    if error.code == "unauthorized":
+        missing = f"{url}: {error}; pass a file with the token with --token-file"
+        refused = f"{url} refuses the token in {token_file}: {error}"
+        return client.Unauthorized(refused if token_file else missing, code=error.code)
+    return None

@@ -1,0 +1,98 @@
+"""Copies manual edits from a host back into the node's configuration folder, so that a deployment preserves them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.host import PLACES, Host
+from raftkv_ops.init.cluster_directory import CHAIN, CONFIGURATION, KEY, ROOT
+from raftkv_ops.init.options import ETC, Options, describe, differing, edit, is_founding, parse
+from raftkv_ops.init.shared_config import first_options, is_released
+from raftkv_ops.init.staged_files import Draft
+
+__all__ = ["adopt_edits", "choose_key"]
+
+
+def adopt_edits(draft: Draft, host: Host, generated: Options) -> None:
+    """Copy manual edits of a node's files on `host` into `draft`, the pending changes to the cluster folder.
+
+    `generated` holds the options that `init` sets for this node. Raises ConfigError if the folder has a conflicting
+    change.
+    """
+    _adopt_options(draft, host, generated)
+    for name, content in host.files.items():
+        path, recorded = f"{host.id}/{name}", host.recorded.get(name)
+        ours = draft.get(path)
+        if name == CONFIGURATION or content in (recorded, ours) or is_released(content):
+            continue
+        if recorded is None and ours and name in (CHAIN, ROOT) and _is_renewal(content, ours):
+            continue
+        if name == KEY and ours is None:
+            continue
+        where = f"{host.place}:{PLACES.get(name, ETC + name)}"
+        if ours != recorded:
+            raise ConfigError(
+                f"{where} differs from {draft.cluster.folder / path}, and may have been edited; nothing was changed. "
+                "Copy the right one over the other"
+            )
+        draft.changes[path] = content
+        draft.notes.append(f"{where} was edited, so it is copied to {path}")
+
+
+def choose_key(draft: Draft, host: Host) -> bytes:
+    """Return the private key for the node's certificate, from the host or the cluster folder.
+
+    Git tracks only the certificate, so the host may have the only copy. Raises ConfigError if neither has the key.
+    """
+    chain, ours = (draft.get(f"{host.id}/{name}") or b"" for name in (CHAIN, KEY))
+    with suppress(ValueError, TypeError):  # the check on the host names what is wrong
+        its = host.files.get(KEY, b"")
+        if load_pem_private_key(its, None).public_key() == x509.load_pem_x509_certificate(chain).public_key():
+            return its
+    if not ours:
+        raise ConfigError(
+            f"neither the folder nor {host.place} has the key of {host.id}/{CHAIN}; nothing was changed. Let the "
+            f"admin who made it deploy, or make new keys with `raftkv init {draft.cluster.argument('')} --renew`"
+        )
+    return ours
+
+
+def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
+    path, recorded = f"{host.id}/{CONFIGURATION}", host.recorded.get(CONFIGURATION, b"")
+    ours, text = draft.options(path), draft.get(path) or b""
+    founding = {key: value for key, value in ours.items() if is_founding(key)}
+    deployed = parse(recorded, host.place) or first_options(generated, host.options) | founding
+    edits = {key: value for key, value in differing(deployed, host.options).items() if value != ours.get(key)}
+    for key, value in edits.items():
+        if ours.get(key) != deployed.get(key):
+            raise ConfigError(
+                f"{host.place} has {describe(key, value)} from an edit there, but the folder has "
+                f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
+            )
+        draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")
+    lines = [line for line in host.files[CONFIGURATION].splitlines() if line.lstrip().startswith(b"#")]
+    comments = b"".join(b"\n" + line for line in lines if line not in text and line not in recorded)
+    draft.changes[path] = edit(text, edits) + (comments and comments + b"\n")
+
+
+def _is_renewal(old: bytes, new: bytes) -> bool:
+    """Return whether the PEM bundle `new` renews every certificate in `old`.
+
+    A renewal has the same issuer and public key, and does not expire earlier.
+    """
+    try:
+        before, after = map(x509.load_pem_x509_certificates, (old, new))
+    except ValueError:
+        return False
+    return all(
+        any(
+            (each.issuer, each.public_key()) == (former.issuer, former.public_key())
+            and each.not_valid_after_utc >= former.not_valid_after_utc
+            for each in after
+        )
+        for former in before
+    )

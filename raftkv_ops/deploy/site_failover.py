@@ -1,0 +1,294 @@
+"""Disaster failover: turns one zone's nodes into a new cluster after the voters elsewhere are lost.
+
+A normal deployment completes the failover.
+
+The node with the newest log is recovered. The zone's other hosts get new nodes, so their old data is preserved. Every
+step can be retried, because the chosen node is recorded on a majority of the zone's hosts before the choice takes
+effect.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, closing, suppress
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_ops.deploy.host import Host
+from raftkv_ops.deploy.machines import inspect_host, make_hosts, retire
+from raftkv_ops.deploy.rollout import CommandFailed, on_all, say, wait_until
+from raftkv_ops.deploy.site_failover_source import (
+    Choice,
+    Progress,
+    Records,
+    StoppedNode,
+    Verdict,
+    choose_data,
+    find_progress,
+    find_suspects,
+)
+from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.ca_loading import check_authority, trusted_authority
+from raftkv_ops.init.certificates import Authority
+from raftkv_ops.init.cluster_directory import Cluster, Files
+from raftkv_ops.init.existing_cluster import make_node, zone_of
+from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.steps import save
+from raftkv_server.cli.terminal import confirm_by_name
+
+__all__ = ["take_over"]
+
+_RECORDS: Final = "/var/lib/raftkv-take-overs"
+_WARNING: Final = """Later writes are lost. So are later locks, whose holders may still act, and later
+removals of tokens: remove those again.
+Nothing can stop a site that is only cut off. Make sure that it is down, or that no client reaches it."""
+
+
+def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, yes: bool) -> None:
+    """Recover one node of `zone` as the only voter, and rewrite the cluster folder to add the zone's other hosts.
+
+    Raises RaftkvError.
+    """
+    draft = Draft(cluster)
+    Machines(cluster).update(draft)
+    hosts, login = make_hosts(draft, user)
+    inside = [host for host in hosts if zone_of(draft, host.id) == zone]
+    if not (zone and inside):
+        zones = sorted({zone_of(draft, host.id) for host in hosts} - {""})
+        raise ConfigError(f"no node has node.zone = {zone!r}; the zones are: {', '.join(zones) or 'none'}")
+    with ExitStack() as stack:
+        for host in hosts:
+            stack.enter_context(closing(host.ssh))
+        asked_s = time.time()  # dead hosts keep the next line waiting long after live hosts have responded
+        on_all(lambda host: _lock_and_inspect(draft, host), hosts)
+        reached = [host for host in inside if not host.obstacle]
+        if 2 * len(reached) <= len(inside):
+            lost = "; ".join(f"{host.id}: {host.obstacle}" for host in inside if host.obstacle)
+            raise ConfigError(
+                f"nothing was changed: a take-over needs most hosts of {zone}. Forget those that are lost for good "
+                f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
+            )
+        records = _read_records(cluster, inside, reached)
+        is_only_this_zone = inside == hosts and cluster.choices.observers == []
+        progress, choice = find_progress(
+            records,
+            kept_nodes={*cluster.current} if is_only_this_zone else set(),
+            epochs_with_leader={host.status["history_id"] for host in reached if host.status.get("leader")},
+            recovered=_find_recovered(cluster, reached),
+        )
+        if choice:
+            say(f"{zone} has begun to take over with the data of {choice.node_id}; this finishes it")
+        else:
+            _refuse_live_cluster(cluster, hosts, reached)
+            _show_plan(zone, hosts, inside, asked_s)
+        say(_WARNING)
+        authority = None
+        if progress is not Progress.FOLDER_REWRITTEN:
+            authority = trusted_authority(cluster, None, None)
+            check_authority(cluster, authority)
+        if dry_run:
+            return
+        confirm_by_name(cluster.choices.name, yes=yes)
+        if not choice:
+            # the confirmation prompt may have taken long
+            on_all(Host.ask, [host for host in hosts if not host.obstacle])
+            _refuse_live_cluster(cluster, hosts, reached)
+            choice = _stop_and_choose(cluster, reached, records)
+            _host_of(choice, reached)  # raises before anything is recorded
+        on_all(lambda host: _record_choice(cluster, host, choice), reached)
+        if authority:
+            _rewrite_folder(cluster, authority, zone, inside, choice.node_id)
+        _recover(cluster, _host_of(choice, reached), choice.epoch, is_repeat=progress is Progress.FOLDER_REWRITTEN)
+    for host in hosts:
+        if host not in inside and not host.obstacle:
+            retire(cluster, host.id, Ssh(host.place, login))
+
+
+def _lock_and_inspect(draft: Draft, host: Host) -> None:
+    try:
+        with host.ssh.limiting_time():
+            host.ssh.lock()
+            inspect_host(draft, host)
+    except CommandFailed as error:
+        host.obstacle = f"it cannot be reached or read as root ({error})"
+
+
+def _read_records(cluster: Cluster, inside: Sequence[Host], reached: Sequence[Host]) -> Records:
+    choices = on_all(lambda host: _read_choice(cluster, host), reached)
+    return Records([*filter(None, choices)], hosts=len(inside), hosts_away=len(inside) - len(reached))
+
+
+def _find_recovered(cluster: Cluster, hosts: Sequence[Host]) -> list[Choice]:
+    """Return the nodes that an earlier failover has already recovered, which now run as a cluster of one.
+
+    Nodes that the cluster folder lists as voters are left out.
+    """
+    recovered = []
+    for host in hosts:
+        old_epoch = host.status.get("succeeds")
+        if old_epoch and len(host.status["members"]) == 1 and cluster.observes(host.id) is not False:
+            recovered.append(Choice(old_epoch, host.id))
+    return recovered
+
+
+def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Sequence[Host]) -> None:
+    """Raise ConfigError if the old cluster has a leader, or a quorum of its voters is reachable from here or from
+    the zone.
+    """
+    seen = [member for host in reached for member in host.status.get("members", ())]
+    voters = {each["node_id"] for each in seen if each["role"] not in ("observer", "learner")}
+    voters = voters or {host.id for host in hosts if not cluster.observes(host.id)}
+    answering = {each["node_id"] for each in seen if each["reachable"]} | {host.id for host in hosts if host.status}
+    if 2 * len(voters & answering) > len(voters) or any(host.status.get("leader") for host in hosts):
+        raise ConfigError(
+            f"nothing was changed, as a majority of the voters answers, or did so a moment ago. To move the votes "
+            f"without a loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
+        )
+
+
+def _show_plan(zone: str, hosts: Sequence[Host], inside: Sequence[Host], asked_s: float) -> None:
+    for host in hosts:
+        plan = "becomes a voter of a new cluster" if host in inside else "is abandoned"
+        say(f"{host.id} on {host.place}: {plan}{f'; {host.obstacle}' if host.obstacle else ''}")
+    if answers := [host.status for host in inside if host.status]:
+        reach = f"revision {max(each['revision'] for each in answers)}"
+        if behind_s := [each["behind_s"] for each in answers if each["behind_s"] is not None]:
+            moment = time.gmtime(asked_s - min(behind_s))
+            reach += f", and all that were acknowledged before {time.strftime('%Y-%m-%d %H:%M:%S UTC', moment)}"
+        say(f"{zone} has the writes up to {reach}.")
+
+
+def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records) -> Choice:
+    """Stop the standby zone's reachable nodes, and choose the node whose data seeds the new cluster.
+
+    Raises RaftkvError if no choice is safe.
+    """
+    were_stopped = not any(host.status for host in reached)
+    nodes = [*filter(None, on_all(_stop_and_survey, reached))]
+    suspects = find_suspects(records, nodes)
+    recovered = _start_suspects(cluster, [host for host in reached if host.id in suspects], records)
+    verdict, choices = choose_data(records, nodes, recovered)
+    if verdict is Verdict.RIVAL_CHOICES:
+        raise ConfigError(
+            f"earlier take-overs chose {' and '.join(each.node_id for each in choices)}, and one may be a cluster by "
+            "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
+            "with `raftkv init --remove`"
+        )
+    if verdict in (Verdict.EARLIER_CHOICE, Verdict.RECOVERED_ALONE):
+        return choices[0]
+    if verdict is Verdict.NO_COMMON_EPOCH:
+        raise RaftkvError(
+            "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
+        )
+    [choice] = choices
+    if were_stopped:  # the voters may be out of this command's reach, or of the folder
+        _refuse_returned_voters(cluster, _host_of(choice, reached))
+    say(f"{choice.node_id} has the newest data")
+    return choice
+
+
+def _stop_and_survey(host: Host) -> StoppedNode | None:
+    """Stop a node, and return the id of its Raft log with the last term and index.
+
+    Returns None if the node has no data, or cannot be read.
+    """
+    try:
+        host.control("stop")
+        found = _survey(host)
+    except CommandFailed as error:
+        say(error, f"{host.id} is left out: ")
+        return None
+    if not (found and found["history_id"]):
+        return None
+    return StoppedNode(found["node_id"], found["history_id"], found["log_term"], found["log_index"])
+
+
+def _start_and_ask(host: Host) -> None:
+    """Start a node, and read its status.
+
+    A failed start only leaves the status empty, as the node may still be recoverable.
+    """
+    with suppress(CommandFailed):
+        host.control("start")
+        wait_until(lambda: [host.ask()], lambda: bool(host.status.get("members")))
+
+
+def _refuse_returned_voters(cluster: Cluster, host: Host) -> None:
+    """Start a stopped node to check that the old voters are still down.
+
+    If they are back, leave it running and raise ConfigError.
+    """
+    _start_and_ask(host)
+    _refuse_live_cluster(cluster, [host], [host])
+    host.control("stop")
+
+
+def _start_suspects(cluster: Cluster, hosts: Sequence[Host], records: Records) -> Choice | None:
+    """Start the stopped node on each host, to learn whether an earlier failover attempt already recovered it.
+
+    If so, leaves that node running and returns the earlier attempt's recorded choice. Otherwise returns None.
+    """
+    for host in hosts:
+        if host.status:  # it was running, so `find_progress` has seen its status
+            continue
+        _start_and_ask(host)
+        for choice in _find_recovered(cluster, [host]):
+            if choice in records.choices:
+                return choice
+        host.control("stop")
+    return None
+
+
+def _survey(host: Host) -> dict[str, Any] | None:
+    """Return a stopped node's `raftkv recover` report, or None if the command completed an interrupted recovery
+    instead.
+    """
+    found: dict[str, Any] | None = json.loads(host.recover("--json"))
+    return found
+
+
+def _read_choice(cluster: Cluster, host: Host) -> Choice | None:
+    words = host.ssh.run(f"cat {_RECORDS}/{cluster.choices.id} 2>/dev/null || true").decode().split()
+    return Choice(*words) if words else None
+
+
+def _record_choice(cluster: Cluster, host: Host, choice: Choice) -> None:
+    host.write(f"{_RECORDS}/{cluster.choices.id}", f"{' '.join(choice)}\n".encode())
+
+
+def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
+    for host in reached:
+        if host.id == choice.node_id:
+            return host
+    raise ConfigError(
+        f"an earlier take-over chose {choice.node_id}, which may be a cluster by now, and cannot be reached. If it "
+        f"is lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the folder from before"
+    )
+
+
+def _rewrite_folder(cluster: Cluster, authority: Authority, zone: str, inside: Sequence[Host], chosen: str) -> None:
+    others = [host.place for host in inside if host.id != chosen]
+    cluster.remove([node_id for node_id in cluster.hosts if node_id != chosen])
+    cluster.choices = replace(cluster.choices, observers=[])
+    written: Files = {}
+    for place in others:
+        written |= make_node(cluster, authority, place, zone)[1]
+    save(cluster, written | cluster.record_choices("URL") | cluster.record_hosts(), [*cluster.hosts])
+
+
+def _recover(cluster: Cluster, host: Host, epoch: str, *, is_repeat: bool) -> None:
+    if host.ask().get("history_id", epoch) == epoch:
+        host.control("stop")
+        if (found := _survey(host)) and found["history_id"] == epoch:
+            if is_repeat:  # the folder has forgotten the old site, so only this node can tell whether it is back
+                _refuse_returned_voters(cluster, host)
+            done = json.loads(host.recover("--json", "--force-new-cluster", "--yes"))
+            say(f"{host.id} bootstraps the new cluster with the writes up to revision {done['revision']}")
+        host.control("start")
+    if not wait_until(lambda: [host.ask()], lambda: bool(host.status.get("ready"))):
+        raise RaftkvError(f"{host.id} was recovered, but {host.describe_trouble()}; read its log, and repeat this")

@@ -1,0 +1,168 @@
+"""Merges shared options and files into each node's files, preserving per-node edits.
+
+D/raftkv.toml        options for all nodes, beyond those that `init` sets; with the files that it names
+D/plugins/           wheels and one-file plugins
+D/hosts/node1.toml   the node's options as they were last written; what differs from them is an edit
+D/node1/.written     the same for its other files, as checksums
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from hashlib import sha256
+from typing import Final
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.backup_source import SERVICE
+from raftkv_ops.init.cluster_directory import CERTIFICATES, CONFIGURATION, Files, template
+from raftkv_ops.init.options import (
+    PLUGIN_FILES,
+    ZONE,
+    Options,
+    describe,
+    differing,
+    dump,
+    edit,
+    holds_secret,
+    is_founding,
+    is_local,
+    named_files,
+    parse,
+    reorder,
+)
+from raftkv_ops.init.staged_files import Draft
+
+__all__ = ["first_options", "is_released", "merge_files", "merge_options", "record_of", "shared_files"]
+
+_SERVICES: Final = ("service", "use")
+_RELEASED: Final = {
+    "c8d5d14b74a3ab9a",
+    "493a795084bf2b45",
+    "fea93f829a294a3b",
+    "fb1057b14109767c",
+    "a936305c2b7a3066",
+    "8bb4504a7c9114b4",
+}
+"""Checksums of the units, installers and other fixed files of releases 0.1.3 and 0.1.4, which kept no record."""
+
+
+def record_of(node_id: str) -> str:
+    return f"hosts/{node_id}.toml"
+
+
+def is_released(content: bytes) -> bool:
+    return _checksum(content) in _RELEASED
+
+
+def first_options(generated: Options, present: Options) -> Options:
+    """Reconstruct the options that an earlier release generated for a file that now contains `present`.
+
+    That release may predate backups or the audit log.
+    """
+    marks = [("security", "audit_file"), ("service", SERVICE, "target")]
+    later = {mark[0] for mark in marks if mark not in present}
+    return {key: value for key, value in generated.items() if key[0] not in later}
+
+
+def merge_options(
+    draft: Draft, texts: Mapping[str, bytes], generated: Mapping[str, Options], new: Collection[str], plugins_at: str
+) -> Files:
+    """Return each node's raftkv.toml, with the cluster's shared options merged in.
+
+    `texts` holds the current files, and `generated` the options that `init` sets, both by node id. A manual edit that
+    all nodes have, apart from the nodes in `new`, becomes a shared option. Raises ConfigError.
+    """
+    if draft.get(CONFIGURATION) is None:
+        draft.changes[CONFIGURATION] = template(CONFIGURATION).encode()
+    if is_released(draft.get(".gitignore") or b""):
+        draft.changes[".gitignore"] = template("gitignore").encode()
+    draft.changes |= draft.cluster.missing_environment()
+    present = {node_id: parse(text, f"{CONFIGURATION} of {node_id}") for node_id, text in texts.items()}
+    before = {each: draft.options(record_of(each)) or first_options(generated[each], present[each]) for each in texts}
+    edits = {node_id: differing(before[node_id], present[node_id]) for node_id in texts}
+    _share_common(draft, {node_id: own for node_id, own in edits.items() if node_id not in new})
+    shared, merged = _shared_options(draft, plugins_at), {}
+    for node_id, text in texts.items():
+        wanted = generated[node_id] | shared
+        options = wanted | edits[node_id]
+        for key in edits[node_id].keys() & {_SERVICES, PLUGIN_FILES}:  # a node's own list still gets new entries
+            added = [each for each in wanted.get(key, ()) if each not in before[node_id].get(key, ())]
+            options[key] = list(dict.fromkeys([*(options[key] or ()), *added])) or options[key]
+        draft.notes += [
+            f"{node_id} alone has {describe(*each)}"
+            for each in differing(wanted, options).items()
+            if not is_founding(each[0]) and each[0] != ZONE
+        ]
+        draft.notes += [
+            f"{'.'.join(key)} holds a secret, which .gitignore does not keep out of git"
+            for key, value in options.items()
+            if value and holds_secret(key, value)
+        ]
+        merged[node_id] = reorder(edit(text, differing(present[node_id], options)), shared)
+        draft.changes[record_of(node_id)], draft.nodes[node_id] = dump(wanted), options
+    return merged
+
+
+def shared_files(draft: Draft) -> Files:
+    """Return the files of which each node gets a copy, except certificates. Raises ConfigError."""
+    found = {name: content for name, content in draft.cluster.shared.items() if name not in CERTIFICATES}
+    for name in {*named_files(draft.options(CONFIGURATION)), *draft.plugins()} - {*CERTIFICATES, *found}:
+        if (content := draft.get(name)) is None:
+            raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} names {name}; put that file beside it")
+        found[name] = content
+    return dict(sorted(found.items()))
+
+
+def merge_files(draft: Draft, node_id: str, wanted: Files) -> None:
+    """Sync a node's folder to the `wanted` files, deleting obsolete files. Manually edited files are preserved."""
+    record = f"{node_id}/.written"
+    written = json.loads(draft.get(record) or b"{}")
+    for name in sorted({*written, *wanted}):
+        path = f"{node_id}/{name}"
+        content = draft.get(path)
+        if content is None or _checksum(content) in (written.get(name), *_RELEASED):
+            draft.changes[path] = wanted.get(name)
+        elif content != wanted.get(name):
+            draft.notes.append(f"{node_id} keeps its own {name}; delete {path} to get the cluster's")
+    draft.changes[record] = json.dumps({name: _checksum(each) for name, each in sorted(wanted.items())}).encode()
+
+
+def _shared_options(draft: Draft, plugins_at: str) -> Options:
+    shared, file = draft.options(CONFIGURATION), draft.cluster.folder / CONFIGURATION
+    for key, value in shared.items():
+        if key in (_SERVICES, PLUGIN_FILES) and not isinstance(value, list):
+            raise ConfigError(f"{file}: {'.'.join(key)} must be a list")
+        if is_local(key) and not key[-1].endswith("bind"):
+            raise ConfigError(f"{file}: nodes cannot share {'.'.join(key)}; set it in a node's own file")
+    files = [*shared.get(PLUGIN_FILES, ()), *(name for name in draft.plugins() if name.endswith(".py"))]
+    if files:
+        moved = (
+            plugins_at + name.removeprefix("plugins/") if name.startswith("plugins/") else name for name in files
+        )
+        shared[PLUGIN_FILES] = list(dict.fromkeys(moved))
+    if draft.cluster.choices.backup:
+        shared[_SERVICES] = list(dict.fromkeys([*shared.get(_SERVICES, ()), SERVICE]))
+    return shared
+
+
+def _share_common(draft: Draft, edits: Mapping[str, Options]) -> None:
+    """Move manual option edits that all nodes share into the shared raftkv.toml, so that later nodes get them."""
+    shared, common = draft.options(CONFIGURATION), {}
+    for key, value in next(iter(edits.values()), {}).items():
+        is_own = is_local(key) or key == ZONE  # a later node may be in another zone
+        if value is None or key in shared or is_own or any(own.get(key) != value for own in edits.values()):
+            continue
+        names = [name for name in named_files({key: value}) if name not in CERTIFICATES]
+        copies = {name: {draft.get(f"{node_id}/{name}") or draft.get(name) for node_id in edits} for name in names}
+        if all(
+            len(each) == 1 and None not in each and draft.get(name) in (None, *each) for name, each in copies.items()
+        ):
+            draft.changes |= {name: each.pop() for name, each in copies.items()}
+            draft.notes.append(f"all nodes have {describe(key, value)}, so it goes into the shared {CONFIGURATION}")
+            common[key] = value
+    draft.changes[CONFIGURATION] = edit(draft.get(CONFIGURATION) or b"", common)
+
+
+def _checksum(content: bytes) -> str:
+    return sha256(content).hexdigest()[:16]

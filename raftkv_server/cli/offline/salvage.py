@@ -1,0 +1,158 @@
+"""Extracts the readable keys from a corrupt store, and records those that are lost."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import resource
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from raftkv_core.commands.row_encoding import KEY_PREFIX, KEYS_END, decode_record, row_hash, user_key
+from raftkv_core.errors import StorageDamaged, StorageError
+from raftkv_core.interfaces.storage import StorageReader
+from raftkv_core.values import Record
+from raftkv_server.backups.meta_rows import meta_from
+from raftkv_server.fsm.snapshots.snapshot import read_rows
+from raftkv_server.fsm.storage.checksums import CheckedRead, has_checksum, verify_row
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, STATE_KEY, State, read_state
+from raftkv_server.fsm.storage.scrub import UNREADABLE
+from raftkv_server.node.storage.snapshot_file import chunks_of
+
+__all__ = ["Salvage"]
+
+PROBES: Final = 256
+"""Number of positions to probe for readable rows between two corrupt pages."""
+
+ItemT = TypeVar("ItemT")
+_Open = Callable[[], StorageReader]
+_Records = Iterator[tuple[bytes, Record]]
+
+
+class Salvage:
+    """Recovers keys from a corrupt store.
+
+    Iterate over `from_storage` or `from_file` once, then read the attributes.
+    """
+
+    def __init__(self) -> None:
+        self.state: State | None = None
+        """The store's state row; None if it cannot be read."""
+        self.keys = 0
+        self.bad_keys: list[bytes] = []
+        self.gaps: list[tuple[bytes, bytes]] = []
+        """The keys before and after each part that cannot be read; b"" for an end of the store."""
+        self._unchecked = 0
+        self._digest = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the recovered keys match the store's hash, which proves that none is missing."""
+        return self.state is not None and self.state.kv_digest == self._digest & DIGEST_MASK
+
+    @property
+    def doubtful_keys(self) -> int:
+        """The number of recovered keys that neither a row checksum nor the store's hash verifies."""
+        return 0 if self.is_complete else self._unchecked
+
+    def from_storage(self, open_engine: _Open) -> _Records:
+        """Yield the readable keys: scan each range from both ends up to the corruption, then probe in between."""
+        with suppress(StorageError):
+            (self.state,) = _in_child(open_engine, _read_state)
+        ranges: list[tuple[bytes, bytes | None]] = [(b"", None)]
+        while ranges:
+            start, end = ranges.pop()
+            for reverse in (False, True):
+                with suppress(StorageError):
+                    for key, record in self._decode(_in_child(open_engine, partial(_scan, start, end, reverse))):
+                        yield key, record
+                        start, end = (start, KEY_PREFIX + key) if reverse else (KEY_PREFIX + key + b"\0", end)
+                    break
+            else:
+                if middle := _find_readable(open_engine, start, end):
+                    ranges += (middle, end), (start, middle)
+                else:
+                    self.gaps.append((start[1:-1], user_key(end or b"")))
+
+    def from_file(self, path: Path) -> _Records:
+        """Yield the keys of a snapshot file, up to the first structural corruption."""
+        key = b""
+        try:
+            for table, rows in read_rows(chunks_of(path)):
+                if table == "kv":
+                    for key, record in self._decode(rows):
+                        yield key, record
+                elif table == "meta" and (state := dict(rows).get(STATE_KEY)):
+                    with suppress(StorageError, *UNREADABLE):
+                        self.state = meta_from({STATE_KEY: state}).state
+        except StorageError:
+            if self.state is None or self.keys + len(self.bad_keys) < self.state.keys:
+                self.gaps.append((key, b""))
+
+    def _decode(self, rows: Iterable[tuple[bytes, bytes]]) -> _Records:
+        for tkey, stored in rows:
+            key = user_key(tkey)
+            try:
+                record = decode_record(row := verify_row("kv", tkey, stored))
+            except (StorageError, *UNREADABLE):
+                self.bad_keys.append(key)
+                continue
+            self.keys += 1
+            self._unchecked += not has_checksum(stored)
+            self._digest += row_hash(key, row)
+            yield key, record
+
+
+def _read_state(engine: StorageReader) -> Iterator[State]:
+    with CheckedRead(engine.read()) as txn:
+        yield read_state(txn)
+
+
+def _scan(start: bytes, end: bytes | None, reverse: bool, engine: StorageReader) -> Iterator[tuple[bytes, bytes]]:
+    with engine.read() as txn:
+        yield from txn.scan("kv", start, end, reverse=reverse)
+
+
+def _find_readable(open_engine: _Open, start: bytes, end: bytes | None) -> bytes | None:
+    """Return the key of an intact row in a range, found by evenly spaced probes; None if there is none."""
+    bounds = start or KEY_PREFIX, end or KEYS_END
+    width = max(map(len, bounds)) + 2
+    low, high = (int.from_bytes(bound.ljust(width, b"\0"), "big") for bound in bounds)
+    for step in range(1, PROBES):
+        probe = (low + (high - low) * step // PROBES).to_bytes(width, "big")
+        with suppress(StorageError, *UNREADABLE):
+            for key, stored in _in_child(open_engine, partial(_scan, probe, end, False)):
+                decode_record(verify_row("kv", key, stored))
+                return key
+    return None
+
+
+def _in_child(open_engine: _Open, read: Callable[[StorageReader], Iterator[ItemT]]) -> Iterator[ItemT]:
+    """Yield the items that `read` produces from the store, running it in a child process.
+
+    A corrupt page may crash the storage engine. Raises StorageDamaged if the child fails.
+    """
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+
+    def send_all() -> None:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # the parent reports what is unreadable
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        for item in read(open_engine()):
+            sender.send(item)
+        sender.send(None)
+
+    child = context.Process(target=send_all)
+    child.start()
+    sender.close()
+    try:
+        yield from iter(receiver.recv, None)
+    except EOFError:
+        raise StorageDamaged("the rest of the store is unreadable") from None
+    finally:
+        child.kill()
+        child.join()
+        receiver.close()

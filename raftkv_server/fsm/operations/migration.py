@@ -1,0 +1,134 @@
+"""Handlers for a migration from another store: copy keys with their revisions, replay changes, set leases, finish."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from raftkv_core.commands.row_encoding import RECORD_HEAD, encode_record, row_hash, table_key
+from raftkv_core.commands.typed import cluster, leases, migration
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.values import Status
+from raftkv_server.fsm.context import ApplyContext
+from raftkv_server.fsm.keys.puts import remove_tombstone
+from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.storage.buffer import CommandRefused
+from raftkv_server.fsm.storage.compaction import HistoryBound
+from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState
+
+__all__ = ["conflicts_with_move", "current_move"]
+
+UNKNOWN_TTL_MS: Final = 60_000
+"""Provisional TTL of a migrated lease whose real TTL has not been sent yet."""
+
+
+def current_move(context: ApplyContext, command: migration.Move) -> MoveState:
+    """Return the state of the running migration. Raises CommandRefused if `command` does not belong to it."""
+    move = context.identity.move
+    if move is None or move.source != command.source:
+        raise CommandRefused(Status.INVALID, f"this store is not mirroring etcd {command.source}; use a new cluster")
+    if move.phase == "ended":
+        raise CommandRefused(Status.INVALID, "another run has ended the move, and the store takes writes")
+    return move
+
+
+@applies(migration.MoveCopy)
+def _copy(context: ApplyContext, copy: migration.MoveCopy) -> None:
+    state = context.state
+    if context.identity.move is None:
+        if state.keys or state.revision > copy.revision:
+            raise CommandRefused(
+                Status.INVALID, "cannot move from etcd into a store with keys or later revisions; use a new one"
+            )
+    elif (move := current_move(context, copy)).phase == "following" and copy.revision <= state.revision:
+        return
+    elif copy.revision < move.revision:
+        raise CommandRefused(Status.INVALID, f"etcd is already being copied at the later revision {move.revision}")
+    for each in copy.moved_keys():
+        _copy_key(context, each)
+    context.quotas.commit_usage()
+    state.revision = state.compacted = max(state.revision, copy.newest_change)
+    context.history_bound = HistoryBound(context.buffer.get, state)
+    move = MoveState(copy.source, "following" if copy.is_last else "copying", copy.revision)
+    context.set_identity(replace(context.identity, move=move))
+
+
+def _copy_key(context: ApplyContext, moved: migration.MovedKey) -> None:
+    """Write or delete a migrated key without adding to the history, as a restore would."""
+    state, key, tkey = context.state, moved.key, table_key(moved.key)
+    old, new = context.buffer.get("kv", tkey), None
+    context.keys.touch(0 if old is None else len(old))
+    if context.quotas.prefixes and (old, moved.value) != (None, None):
+        context.quotas.note(key, old, moved.value)
+    if old is not None and (old_lease := RECORD_HEAD.unpack_from(old)[5]):
+        context.leases.detach(old_lease, key)
+    if moved.value is not None:
+        if moved.lease:
+            _adopt_lease(context, moved.lease)
+            context.leases.attach(moved.lease, key)
+        remove_tombstone(context.buffer, tkey, state.compacted)
+        numbers = moved.create_revision, moved.mod_revision, moved.version, moved.lease
+        new = encode_record(*numbers, 0, moved.value, None)
+    for sign, row in ((-1, old), (1, new)):
+        if row is not None:
+            state.keys += sign
+            state.live_bytes += sign * (len(tkey) + len(row))
+            state.kv_digest = (state.kv_digest + sign * row_hash(key, row)) & DIGEST_MASK
+    context.buffer.put("kv", tkey, new)
+
+
+def _adopt_lease(context: ApplyContext, lease: int) -> None:
+    if lease and not context.leases.exists(lease):
+        context.leases.adopt(lease, UNKNOWN_TTL_MS, context.settings["tick_ms"])
+
+
+@applies(migration.MoveReplay)
+def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
+    if current_move(context, replay).phase == "copying" or replay.revision > context.keys.revision:
+        raise CommandRefused(Status.FUTURE_REVISION, f"cannot replay etcd: missing revision {replay.revision - 1}")
+    for each in replay.moved_keys() if replay.revision == context.keys.revision else ():
+        old = context.buffer.get("kv", tkey := table_key(each.key))
+        if each.value is None and old is not None:
+            context.keys.touch(len(old))
+            context.keys.remove(tkey, old)
+        elif each.value is not None and _revisions_after_put(old, context.keys.revision) == each[3:]:
+            _adopt_lease(context, each.lease)
+            context.keys.set(each.key, each.value, each.lease, None)
+        else:
+            raise CommandRefused(Status.INVALID, f"etcd revision {replay.revision} conflicts with the copied keys")
+
+
+@applies(migration.MoveLeases)
+def _move_leases(context: ApplyContext, move: migration.MoveLeases) -> None:
+    current_move(context, move)
+    for lease, ttl_ms in zip(move.leases, move.ttls_ms, strict=True):
+        if ttl_ms:
+            context.leases.adopt(lease, ttl_ms, context.settings["tick_ms"])
+        elif next(context.leases.keys(lease), None) is None:
+            context.leases.drop(lease)
+
+
+@applies(migration.MoveEnd)
+def _end_move(context: ApplyContext, end: migration.MoveEnd) -> None:
+    if context.identity.move == (ended := MoveState(end.source, "ended", end.revision)):
+        return
+    if current_move(context, end).phase == "copying" or end.revision != context.state.revision:
+        raise CommandRefused(Status.INVALID, f"cannot cut over: the store is not at revision {end.revision}")
+    context.state.lease_grace_ms = context.state.clock_ms
+    context.set_identity(replace(context.identity, move=ended))
+
+
+def conflicts_with_move(operation: TypedOperation) -> bool:
+    """Return whether an operation conflicts with a running migration by changing keys, leases or the revision."""
+    return not isinstance(operation, migration.Move) and (
+        isinstance(operation, leases.LeaseOperation | cluster.SkipRevisions)
+        or any(each.writes for each in operation.key_operations())
+    )
+
+
+def _revisions_after_put(old: bytes | None, revision: int) -> tuple[int, int, int]:
+    """Return the (create revision, mod revision, version) that a key has after a put at `revision`."""
+    if old is None:
+        return revision, revision, 1
+    _form, _flags, create, _mod, version, _lease, _sub = RECORD_HEAD.unpack_from(old)
+    return create, revision, version + 1

@@ -1,0 +1,89 @@
+"""Checks whether a command touches a corrupt row.
+
+Applying such a command fails, which would stop a node that has no other member to repair it. `write_gate.py` keeps
+such commands out of the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+import msgspec
+
+from raftkv_core.commands.row_encoding import KEYS_END, RECORD_HEAD, table_key
+from raftkv_core.commands.typed.base import TypedOperation
+from raftkv_core.commands.typed.leases import LeaseEnd
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_server.fsm.leases import Leases, lease_key
+from raftkv_server.fsm.storage.checksums import CheckedReader
+from raftkv_server.fsm.storage.scrub import UNREADABLE
+
+__all__ = ["NamedRows", "can_read", "rows_of"]
+
+READ_BYTES_MAX: Final = 32 << 20
+ROW_COST_BYTES: Final = 2 << 10
+"""Limits on the check, which runs on the event loop. A command that touches more data is rejected."""
+
+
+class NamedRows(msgspec.Struct, array_like=True):
+    """The keys, ranges and leases that applying a command may read, in any branch. Sent between members."""
+
+    keys: list[bytes] = []
+    ranges: list[tuple[bytes, bytes]] = []
+    """`keys` and `ranges` hold encoded storage keys."""
+    leases: list[int] = []
+    ended_lease: int = 0
+
+    def include(self, keys: Collection[bytes], leases: Leases) -> bool:
+        """Return whether the command touches any of these storage keys. Call it only after `can_read` has passed."""
+        leased = map(table_key, leases.keys(self.ended_lease)) if self.ended_lease else ()
+        return any(key in keys for key in (*self.keys, *leased)) or any(
+            start <= key < end for start, end in self.ranges for key in keys
+        )
+
+
+def rows_of(operation: TypedOperation) -> NamedRows:
+    """Return the storage rows that applying an operation may read."""
+    rows = NamedRows(leases=[*operation.named_leases()])
+    if isinstance(operation, LeaseEnd):
+        rows.ended_lease = operation.lease
+    for start, end in operation.ranges():
+        if end == start + b"\0":  # a scan would also touch the next page
+            rows.keys.append(table_key(start))
+        else:
+            rows.ranges.append((table_key(start), KEYS_END if end is None else table_key(end)))
+    return rows
+
+
+def can_read(reader: CheckedReader, leases: Leases, rows: NamedRows, *, may_scan: bool) -> bool:
+    """Return whether this member can read all of `rows` without hitting corruption.
+
+    Without `may_scan`, key ranges count as unreadable.
+    """
+    if (rows.ranges and not may_scan) or (rows.ended_lease and "lease_keys" in reader.unreadable_tables):
+        return False
+    left_bytes = READ_BYTES_MAX
+    try:
+        with reader.read() as txn:
+            txn.get_many("lease", [*map(lease_key, rows.leases)])
+            for key, record in _read_records(txn, rows):
+                if lease := RECORD_HEAD.unpack_from(record)[5]:  # a write takes the key out of its lease
+                    txn.get("lease", lease_key(lease))
+                    txn.get("lease_keys", lease_key(lease) + key[1:])
+                if (left_bytes := left_bytes - ROW_COST_BYTES - len(record)) < 0:
+                    return False
+        return not rows.ended_lease or leases.is_readable(rows.ended_lease)
+    except (StorageError, *UNREADABLE):
+        return False
+
+
+def _read_records(txn: ReadTransaction, rows: NamedRows) -> Iterator[tuple[bytes, bytes]]:
+    for key in rows.keys:
+        if (record := txn.get("kv", key)) is None:
+            txn.get("tombstones", key)  # a put removes it
+        else:
+            yield key, record
+    for start, end in rows.ranges:
+        yield from txn.scan("kv", start, end)

@@ -1,0 +1,284 @@
+"""Decides how a member handles a corrupt store, and rebuilds the store from a healthy member's snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.errors import RaftkvError, RequestError, StorageFull, Unavailable
+from raftkv_core.interfaces.consensus import Clock, Consensus, Machine, Position, SurvivingLog
+from raftkv_core.values import Finding
+from raftkv_server.fsm.snapshots.snapshot import read_header
+from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.corruption.peer_rpc import pull_snapshot
+from raftkv_server.node.corruption.placeholder_fsm import PlaceholderMachine
+from raftkv_server.node.corruption.scrubber import DAY_S, Scrubber
+from raftkv_server.node.corruption.triage import REPLACE, Triage, last_resort
+from raftkv_server.node.status_exchange import Status, member_ids, query_peer_statuses
+from raftkv_server.reads.status import ScrubStatus
+
+__all__ = ["Repair"]
+
+POLL_INTERVAL_S: Final = 0.5
+RETRY_INTERVAL_S_MAX: Final = 30.0
+PATIENCE_S: Final = 10.0
+"""Maximum wait for a snapshot source before the corrupt store is put back, and for the log to reach a snapshot."""
+TRANSFER_TIMEOUT_S: Final = 2.0
+
+_CHECK_DISK: Final = "Check its disk with `dmesg` and `smartctl`"
+
+
+@dataclass
+class Repair:
+    """Drives the repair of a corrupt store, both before and after it is quarantined (`Triage.is_repairing`)."""
+
+    config: Config
+    engine: Consensus
+    machine: Machine
+    triage: Triage
+    scrubber: Scrubber
+    audit: AuditLog
+    set_faulty: Callable[[str], None]
+    """Makes the node refuse requests for this reason; "" clears it."""
+    lacking_bytes: Callable[[], int]
+    """Returns how much more free space the disk needs for a second store."""
+    clock: Clock
+    now_s: Callable[[], float]
+    random: random.Random
+    logger: Any
+
+    def __post_init__(self) -> None:
+        self._files = self.triage.files
+        self._set_aside_for = self._files.read_damage() if self.triage.is_repairing else ""
+        self._repaired_s = self._files.read_repair_time()
+        self._state, self._plan = "", ""
+        self._found = asyncio.Event()
+        self.scrubber.on_damage = self._found.set
+        self._installing = asyncio.Lock()
+        self._stand_in: PlaceholderMachine
+        if self.damage:
+            self._announce("waiting", "looking for an intact member to repair from", is_faulty=True)
+
+    @property
+    def damage(self) -> str:
+        return self._set_aside_for or self.scrubber.damage
+
+    def status(self) -> ScrubStatus:
+        """Return the state of the integrity scan and of any repair, for the field `scrub` of the node's status."""
+        repaired_s = None if self._repaired_s is None else int(self._repaired_s)
+        return {**self.scrubber.status(), "damage": self.damage, "repair": self._state, "repaired_s": repaired_s}
+
+    def findings(self) -> Iterator[Finding]:
+        if self.damage:
+            yield Finding("damage", "critical", self._describe_damage(), f"{_CHECK_DISK}; {self._plan}".rstrip("; "))
+        elif self._repaired_s is not None:
+            summary = "the node's store was damaged, and was repaired from another member"
+            remedy = f"{_CHECK_DISK}. To clear this finding, remove {self._files.repaired_file}"
+            yield Finding("disk", "warning" if self._repaired_today() else "note", summary, remedy)
+
+    def poll(self) -> None:
+        """Check whether the operator has deleted the marker file of the last repair."""
+        if self._repaired_s is not None:
+            self._repaired_s = self._files.read_repair_time()
+
+    def machine_for(self, log: SurvivingLog | None) -> Machine:
+        """Return the placeholder state machine used during a repair. Raises StorageDamaged without a log."""
+        if log is None or log.base is None or not log.begun:
+            raise self.triage.refusal(self.damage)
+        self._stand_in = PlaceholderMachine(self.machine, log, self._install)
+        return self._stand_in
+
+    async def run(self) -> Callable[[], None]:
+        """Run until a repair step needs the node's components restarted.
+
+        Returns a function to call while they are closed.
+        """
+        if self.triage.is_repairing:
+            return await self._refill()
+        while True:
+            await self._found.wait()
+            self._found.clear()
+            while self.damage:
+                others, miscount = await self._survey(), self.scrubber.miscount
+                is_bug = bool(miscount) and miscount in (
+                    each.get("scrub", {}).get("miscount") for each in others.values()
+                )
+                if await self._decide(others, is_bug=is_bug):
+                    return partial(self._files.set_aside, self.damage)
+                self.scrubber.keep_store(is_bug=is_bug)
+                await self.clock.sleep(POLL_INTERVAL_S)
+            self._announce("", "", is_faulty=False)
+
+    # ---------------------------------------------------------------- with the damaged store
+
+    async def _decide(self, others: Mapping[str, Status], *, is_bug: bool) -> bool:
+        """Return whether to start replacing the corrupt store with another member's data.
+
+        `others` holds the other members' statuses. If the repair does not start, this node refuses client requests,
+        but only while another member can serve them.
+        """
+        if not self.damage:
+            return False
+        if not self.config.node.self_repair:
+            self._announce("blocked", f"node.self_repair is off: turn it on, or {REPLACE}", is_faulty=False)
+            return False
+        if is_bug:
+            plan = (
+                "another member recomputes the same digests, which points to a bug: report it. Nothing is overwritten"
+            )
+            self._announce("blocked", plan, is_faulty=False)
+            return False
+        if not (sources := _sources(others)):
+            plan = _why_no_source(others, self.damage)
+        elif (lacking := self.lacking_bytes()) > 0:
+            plan = f"repair starts once the disk has {lacking:,} more bytes for a snapshot"
+        elif not (plan := self._repeat_repair_refusal()):
+            return True
+        serving = [name for name in (*sources, *_older(others)) if others[name]["ready"]]
+        self._announce("blocked", plan, is_faulty=bool(serving))
+        if serving and self.engine.status().role == "leader":
+            with suppress(RequestError):  # the next round tries again
+                await self.engine.transfer_leadership(serving[0], TRANSFER_TIMEOUT_S)
+        return False
+
+    def _repaired_today(self) -> bool:
+        return self._repaired_s is not None and abs(self.now_s() - self._repaired_s) < DAY_S
+
+    def _repeat_repair_refusal(self) -> str:
+        if not self._repaired_today():
+            return ""
+        return f"last repaired less than a day ago: {REPLACE}, or remove {self._files.repaired_file} to repair again"
+
+    # ---------------------------------------------------------------- with an empty store
+
+    async def _refill(self) -> Callable[[], None]:
+        pause_s, give_up_at = POLL_INTERVAL_S, self.clock.monotonic() + PATIENCE_S
+        while self._files.is_set_aside:
+            if why := self._repeat_repair_refusal():
+                self._announce("blocked", why, is_faulty=True)
+            elif not (sources := _sources(others := await self._survey())):
+                self._announce("waiting", _why_no_source(others, self.damage), is_faulty=True)
+            else:
+                if await self._claim_repair_slot(others):
+                    if await self._copy_from(self.random.choice(sources)):
+                        break
+                    pause_s = min(2 * pause_s, RETRY_INTERVAL_S_MAX)
+                give_up_at = self.clock.monotonic() + PATIENCE_S
+            if self.clock.monotonic() > give_up_at and not (self.triage.is_unusable or self._installing.locked()):
+                break
+            await self.clock.sleep(pause_s * self.random.random())
+        return self._finish
+
+    async def _claim_repair_slot(self, others: Mapping[str, Status]) -> bool:
+        """Return whether this member may fetch a snapshot now, as only one repairs at a time.
+
+        It announces its intent before checking the others, so of two racing members at least one sees the other.
+        """
+        if not _is_any_copying(others):
+            self._announce("copying", "repairing the store from another member", is_faulty=True)
+            if not _is_any_copying(await self._survey()):
+                return True
+        self._announce("waiting", "repair starts when another member has finished its repair", is_faulty=True)
+        return False
+
+    async def _copy_from(self, source: str) -> bool:
+        try:
+            async with aclosing(pull_snapshot(self.engine, source)) as chunks:
+                first = await anext(chunks, b"")
+                await self._wait_for_log(read_header(first).position)
+                await self._install(_prepend(first, chunks))
+        except (RaftkvError, OSError) as error:
+            self._announce("waiting", f"retrying, as the snapshot from {source} failed: {error}", is_faulty=True)
+        return not self._files.is_set_aside
+
+    async def _wait_for_log(self, label: Position) -> None:
+        deadline = self.clock.monotonic() + PATIENCE_S
+        while not self._stand_in.continues(label):
+            if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
+                raise Unavailable("this member's log does not line up with the snapshot yet")
+            await self.clock.sleep(POLL_INTERVAL_S / 10)
+
+    async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
+        if why := self._repeat_repair_refusal():
+            raise StorageFull(why)  # after this error, leaders wait before they send the next snapshot
+        async with self._installing:
+            position = await self.machine.restore(chunks)
+            if self._files.is_set_aside:
+                self.audit.write({"event": "repair", "damage": self.damage, "copy_index": position.index})
+                self._files.accept_copy()
+                self.logger.warning("the store was repaired from another member", index=position.index)
+        return position
+
+    def _finish(self) -> None:
+        if self._files.is_set_aside:
+            self.logger.warning("no repair is possible now, so the node uses its damaged store again")
+            self._files.put_back()
+
+    # ---------------------------------------------------------------- with either
+
+    async def _survey(self) -> dict[str, Status]:
+        """Fetch the other members' statuses.
+
+        If the member list was lost with the corrupt store, use the configured members, the leader and the connected
+        peers.
+        """
+        members = member_ids(self.engine)
+        leader = filter(None, [self.engine.status().leader])
+        known = members or [*self.config.cluster.members, *leader, *self.engine.connected_peers()]
+        return await query_peer_statuses(self.engine, sorted({*known} - {self.config.node.id}))
+
+    def _describe_damage(self) -> str:
+        return f"the store in {self._files.store} is damaged ({self.damage})"
+
+    def _announce(self, state: str, plan: str, *, is_faulty: bool) -> None:
+        if state and (state != self._state or (state == "waiting" and plan != self._plan)):
+            self.logger.warning("repair", state=state, damage=self.damage, plan=plan)
+        self._state, self._plan = state, plan
+        self.set_faulty(f"{self._describe_damage()}; {plan}" if is_faulty else "")
+
+
+def _sources(others: Mapping[str, Status]) -> list[str]:
+    """Return the members that can supply a repair: they have data and passed their last integrity scan.
+
+    A member qualifies even if it knows no leader.
+    """
+    return [
+        name
+        for name, status in others.items()
+        if status.get("scrub", {}).get("passes")
+        and status["history_id"]
+        and not (status["scrub"]["damage"] or status["figures"]["digests"]["faulty"])
+    ]
+
+
+def _older(others: Mapping[str, Status]) -> list[str]:
+    return [name for name, status in others.items() if status and "scrub" not in status]
+
+
+def _why_no_source(others: Mapping[str, Status], damage: str) -> str:
+    """Explain why no member can supply a snapshot.
+
+    A restore loses writes, so it is advised only if no responding member may be intact.
+    """
+    for name, status in others.items():
+        if (scrub := status.get("scrub")) and status["history_id"] and not (scrub["passes"] or scrub["damage"]):
+            return f"repair starts once {name} has passed its scrub"
+    if older := _older(others):
+        return f"older releases cannot serve a repair: upgrade {older[0]}, or {REPLACE}"
+    return f"no other member is known to be intact. Start those that are down. If none is, {last_resort(damage)}"
+
+
+def _is_any_copying(others: Mapping[str, Status]) -> bool:
+    return any(status.get("scrub", {}).get("repair") == "copying" for status in others.values())
+
+
+async def _prepend(first: bytes, rest: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    yield first
+    async for chunk in rest:
+        yield chunk

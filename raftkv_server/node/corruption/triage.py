@@ -1,0 +1,165 @@
+"""Decides whether a node failed because its store is corrupt. Its state survives in-process restarts."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any, Final
+
+from raftkv_core.config import Config
+from raftkv_core.config.checks import capabilities
+from raftkv_core.errors import MachineFault, RaftkvError, StorageDamaged, StorageError, StorageFull, StreamNeeded
+from raftkv_core.generations import OtherEngine
+from raftkv_core.interfaces.consensus import Consensus
+from raftkv_core.registry import Registry
+from raftkv_server.fsm.storage.scrub import UNREADABLE, find_damage
+from raftkv_server.node.corruption.crashes import read_crashes
+from raftkv_server.node.corruption.repair_files import LOST, RepairFiles
+from raftkv_server.node.plugin_errors import Blame
+from raftkv_server.node.storage.log_consistency import StoreLost
+from raftkv_server.node.storage.snapshot_file import make_storage
+from raftkv_server.process.datadir import DataDirectory
+
+__all__ = ["CRASHED", "REPLACE", "Triage", "last_resort"]
+
+REPLACE: Final = (
+    "replace this node by one with a new id and an empty directory (`raftkv members replace`; with node.auto_join, "
+    "the empty directory is enough)"
+)
+_RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
+CRASHED: Final = "reading it has crashed the node twice"
+_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
+"""Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve."""
+FAILURES_MAX: Final = 2
+"""The number of failures after which the store counts as unusable.
+
+The first failure only restarts the node, which replays its log and so reads the same rows again.
+"""
+
+
+def last_resort(damage: str) -> str:
+    """Return the remedy for a store that no other member can repair."""
+    if damage == LOST:
+        return f"stop the node and put its lost folder back in place of the new one, or {_RESTORE}"
+    return f"{_RESTORE}; without a backup, stop the node and export what is readable (`raftkv salvage`)"
+
+
+class Triage:
+    """Diagnoses node failures, and quarantines a corrupt store for repair.
+
+    Call `before_start` and `after_failure` while the node's components are closed.
+    """
+
+    def __init__(self, config: Config, registry: Registry, data: DataDirectory, logger: Any) -> None:
+        self._config = config
+        self._registry = registry
+        self._data = data
+        self._logger = logger
+        self._offered = capabilities(config, registry)
+        self.files = RepairFiles(data, is_durable="durable" in self._offered)
+        self.met = ""
+        """Corruption that a read in this process has hit since the last scrub began. Any thread may set it."""
+        self.is_repairing = False
+        """Whether the corrupt store is quarantined, and the node runs on an empty store."""
+        self.is_unusable = False
+        """Whether the node cannot run on the quarantined store, so that putting it back is pointless."""
+        self.scans_crash = False
+        """Whether a full scan of the store would crash this process."""
+        self.has_old_entries = False
+        """Whether an earlier process has logged more than the first entry, which a bootstrap writes."""
+        self._failures = 0
+
+    def note(self, error: StorageDamaged) -> None:
+        self.met = str(error)
+
+    def before_start(self) -> None:
+        """Resume an unfinished repair of the store, or begin a repair if storage has crashed the process.
+
+        Raises StorageDamaged if a repair is needed but impossible.
+        """
+        if self.files.has_unrecorded_repair:
+            self.files.record_repair()
+            self.scans_crash, self._failures = False, 0
+        self.met, self.is_repairing = "", self.files.is_set_aside
+        package = Blame.of(self._registry.storage(self._config.storage.name), self._registry, self._logger).package
+        if self.is_repairing:
+            self.files.clear_store()
+            return
+        self.is_unusable = False
+        if len(crashes := read_crashes(self._data.crashes_file, package)) >= FAILURES_MAX:
+            self._data.crashes_file.write_bytes(b"")
+            self.scans_crash = True
+            if any(_OPTIONAL_READERS.isdisjoint(files) for files in crashes):
+                self._quarantine_store(CRASHED)
+
+    def after_failure(self, error: BaseException | None) -> bool:
+        """Return whether to restart, because corruption caused the failure.
+
+        `error` is None if its type is unknown. Raises StorageDamaged if no repair is possible.
+        """
+        if self.is_repairing:
+            if isinstance(error, StorageDamaged) and self.files.is_set_aside:
+                self.files.put_back()
+            return False
+        if self.repairs_loss(error):
+            self._quarantine_store(LOST)
+            return True
+        if not (damage := self._find_cause(error)):
+            return False
+        self._failures += 1
+        if self._failures < FAILURES_MAX:
+            self._logger.warning("the store seems damaged, so the node tries once more", damage=damage)
+        else:
+            self._quarantine_store(damage)
+        return True
+
+    def repairs_loss(self, error: BaseException | None) -> bool:
+        """Return whether the error means that the store is lost and can be restored from another member.
+
+        Even a complete log lacks the data that a cluster was restored from. A new member that never had that data
+        must get it from the backup instead.
+        """
+        data = self._data
+        had_store = self.has_old_entries and bool(data.identity.cluster_id) and not data.unrestored_file.exists()
+        return (
+            isinstance(error, StoreLost) or (isinstance(error, StreamNeeded) and had_store)
+        ) and self._can_repair()
+
+    def refusal(self, damage: str) -> StorageDamaged:
+        """Build the error, with a remedy, for a node that cannot repair the corruption described by `damage`."""
+        remedy = f"If another node is intact, {REPLACE}. Otherwise" if "replicated" in self._offered else "To go on,"
+        return StorageDamaged(f"the store in {self.files.store} is damaged: {damage}. {remedy} {last_resort(damage)}")
+
+    def _can_repair(self) -> bool:
+        engine = self._registry.load(self._registry.consensus(self._config.consensus.name))
+        can_ask = getattr(engine, "ask_member", Consensus.ask_member) is not Consensus.ask_member
+        return can_ask and self._config.node.self_repair
+
+    def _quarantine_store(self, damage: str) -> None:
+        if not self._can_repair():
+            raise self.refusal(damage)
+        self.files.set_aside(damage)
+        self._failures, self.is_repairing, self.is_unusable = 0, True, True
+
+    def _find_cause(self, error: BaseException | None) -> str:
+        if isinstance(error, (OtherEngine, StorageFull)):
+            return ""
+        if isinstance(error, StorageDamaged):
+            return str(error)
+        if error is None:
+            return self.met
+        if isinstance(error, (MachineFault, StorageError, AssertionError, *UNREADABLE)):
+            return self.met or (CRASHED if self.scans_crash else self._scrub())
+        return ""
+
+    def _scrub(self) -> str:
+        """Scan the store for corruption after an unexplained error.
+
+        A corrupt row without a checksum can cause any error.
+        """
+        try:
+            storage, _snapshot_file = make_storage(self._config, self._registry, self._data, self._logger)
+            with closing(storage), storage.read() as txn:
+                return find_damage(txn)
+        except (RaftkvError, OSError) as error:
+            self._logger.debug("the store could not be checked", reason=str(error))
+            return ""

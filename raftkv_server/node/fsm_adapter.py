@@ -1,0 +1,447 @@
+"""Connects the consensus engine to the state machine, its commits and the waiting clients.
+
+Applying an entry delivers its outcomes to the callers (`Proposer`), starts commits (`Committer`) and notifies the
+parts of the node that it may concern (`on_applied`). After `fatal` nothing is applied any more, and so nothing is
+acknowledged.
+
+A wide transaction is applied in steps, between which the event loop runs, so that heartbeats stay on time. The
+consensus engine does not notice: it sees that entry and later ones as applied. Until they really are, `room` (the
+capacity for more entries) is zero.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from concurrent.futures import Executor
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from raftkv_core.errors import IdentityMismatch, RaftkvError
+from raftkv_core.interfaces.consensus import Entry, Position, Role, Snapshot
+from raftkv_core.interfaces.storage import ReadTransaction, Restore, Storage
+from raftkv_server.fsm.keys.range_txn import Steps
+from raftkv_server.fsm.size_limits import StorageTooSmall
+from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
+from raftkv_server.node.plugin_errors import Blame, Fatal
+from raftkv_server.node.reads.watch_registry import WatchRegistry
+from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.snapshot_receiver import SnapshotReceiver
+from raftkv_server.node.writes.proposer import Proposer
+
+__all__ = ["BeginSnapshot", "NodeMachine"]
+
+LISTED_PER_STEP: Final = 2_000
+"""How many changes of a long entry are listed for the watches in one event loop iteration."""
+
+BeginSnapshot = Callable[[Callable[[], ReadTransaction]], Awaitable[Snapshot]]
+"""Pins the read transaction that the given function opens. Raises StorageError."""
+
+
+class NodeMachine:
+    """The state machine as the consensus engine sees it. Implements `raftkv_core.interfaces.consensus.Machine`."""
+
+    def __init__(
+        self,
+        machine: StateMachine,
+        storage: Storage,
+        committer: Committer,
+        proposer: Proposer,
+        watched: WatchRegistry,
+        *,
+        begin_snapshot: BeginSnapshot,
+        incoming: SnapshotReceiver,
+        thread: Callable[[str], Executor],
+        on_epoch: Callable[[bytes, bytes], None],
+        on_role: Callable[[Role, int, str | None], None],
+        fatal: Fatal,
+        blame: Blame,
+    ) -> None:
+        """Create the adapter between the consensus engine and the state machine.
+
+        `on_epoch(cluster_id, history_id)` must durably record the ids of the cluster and of its Raft log (epoch). It
+        is called before any entry of that log is committed to storage. `thread(name)` must return an executor with
+        one thread.
+        """
+        self._machine = machine
+        self._storage = storage
+        self._committer = committer
+        self._proposer = proposer
+        self._watched = watched
+        self._begin_snapshot = begin_snapshot
+        self._incoming = incoming
+        self._thread = thread
+        self._on_epoch = on_epoch
+        self._on_role = on_role
+        self._fatal = fatal
+        self._blame = blame
+        self._dead = False
+        self.applied = machine.applied
+        """The last entry that was applied or is in the backlog."""
+        self._backlog: deque[Callable[[], None]] = deque()
+        """Calls queued behind an entry that is applied in steps, starting with the call that delivered that entry."""
+        self._working: asyncio.Task[None] | None = None
+        """Works through the backlog."""
+        self._storage_waiters = 0
+        self._waiting_since = self._waited_s = 0.0
+        self._paused_at_revision = 0
+        """The revision up to which watchers have been notified."""
+        self._history_id = machine.history_id
+        self._restoring = asyncio.Lock()
+        self._redo: list[Callable[[], object]] | None = None
+        """Changes made to the old store while a snapshot replaces it, to be repeated on the new one; otherwise
+        None."""
+        self.on_applied: list[Callable[[], None]] = []
+        """Called after entries that may have changed more than keys, and once `committer.check_at_bytes` have been
+        logged."""
+        self._non_key_commands = self._digest_index = 0
+        self.role: tuple[Role, int, str | None] = ("starting", 0, None)
+        self.leader_changes = 0
+        self._listed_changes: list[tuple[int, bytes]] = []
+        """The changes above `_paused_at_revision`, once `_list_changes` has finished."""
+        self.is_alone = False
+        self.on_acknowledged: Callable[[int], None] = lambda _index: None
+        """Called with the applied index before results are sent, while this node commits without peers; then once
+        with 0.
+        """
+        proposer.applied((), machine.applied)
+        proposer.set_history(machine.history_id)
+
+    # ---------------------------------------------------------------- apply
+
+    @property
+    def durable(self) -> Position:
+        return self._machine.durable
+
+    @property
+    def cluster_id(self) -> bytes:
+        return self._machine.cluster_id
+
+    @property
+    def history_id(self) -> bytes:
+        return self._machine.history_id
+
+    @property
+    def room(self) -> int:
+        return self._committer.room if self._working is None else 0
+
+    async def wait_for_room(self) -> None:
+        await self._backlog_done()
+        await self._wait_for_storage()
+
+    @property
+    def storage_wait_s(self) -> float:
+        """Seconds for which applying has waited for storage since the start, including a current wait."""
+        current_s = asyncio.get_running_loop().time() - self._waiting_since if self._storage_waiters else 0.0
+        return self._waited_s + current_s
+
+    async def _wait_for_storage(self) -> None:
+        now = asyncio.get_running_loop().time
+        if not self._storage_waiters:
+            self._waiting_since = now()
+        self._storage_waiters += 1
+        try:
+            await self._committer.wait_for_room()
+        finally:
+            self._storage_waiters -= 1
+            if not self._storage_waiters:
+                self._waited_s += now() - self._waiting_since
+
+    def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        if self._working is None:
+            self._apply(prev_index, entries)
+        elif entries and not self._dead:
+            self._backlog.append(partial(self._apply, prev_index, entries))
+            self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
+
+    def _apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
+        if self._dead:
+            return
+        machine, committer, watched = self._machine, self._committer, self._watched
+        revision = machine.state.revision
+        try:
+            results = machine.apply(prev_index, entries, may_pause=True)
+            if self._redo is not None:
+                done = [entry for entry in entries if entry.index <= machine.applied.index]
+                self._redo.append(partial(machine.apply, prev_index, done))
+            if machine.history_id != self._history_id:
+                self._record_epoch()
+        except Exception as error:  # noqa: BLE001 - reported or raised again
+            self._fail(error)
+            return
+        if self.is_alone:
+            self.on_acknowledged(machine.applied.index)
+        self._proposer.applied(results, machine.applied)
+        if machine.steps is not None:
+            self._pause(prev_index, entries, revision)
+            return
+        self.applied = max(self.applied, machine.applied)
+        if watched.ranges and machine.state.revision != revision:
+            watched.changed(revision, machine.changed_since, machine.change)
+        committer.applied(sum([len(entry.data) for entry in entries]))
+        if (
+            machine.non_key_commands != self._non_key_commands
+            or machine.digest_index != self._digest_index
+            or committer.logged_bytes >= committer.check_at_bytes
+        ):
+            self._notify()
+
+    def _fail(self, error: Exception) -> None:
+        self._committer.halt(f"failed to apply a log entry: {error}")
+        if not isinstance(error, (RaftkvError, OSError)) and not self._blame.touches(error):
+            raise error
+        self.fatal(self._blame.reason(error, "apply"), error)
+
+    def advance(self, index: int, term: int) -> None:
+        if self._dead:
+            return
+        if index > self.applied.index:
+            self.applied = Position(index, term)
+        if self._working is None:
+            self._advance(index, term)
+        else:
+            self._backlog.append(partial(self._advance, index, term))
+
+    def _advance(self, index: int, term: int) -> None:
+        self._machine.advance(index, term)
+        if self._redo is not None:
+            self._redo.append(partial(self._machine.advance, index, term))
+        self._proposer.applied((), self._machine.applied)
+        self._committer.applied(0)
+
+    # ---------------------------------------------------------------- entries that take long
+
+    def _pause(self, prev_index: int, entries: Sequence[Entry], revision: int) -> None:
+        self._paused_at_revision, self._listed_changes = revision, []
+        self._backlog.appendleft(partial(self._apply, prev_index, entries))
+        self.applied = max(self.applied, Position(entries[-1].index, entries[-1].term))
+        if self._working is None:
+            self._working = asyncio.get_running_loop().create_task(self._work())
+
+    async def _work(self) -> None:
+        try:
+            while self._backlog and not self._dead:
+                if self._machine.steps is not None:
+                    self._resume()
+                elif self._committer.room:
+                    self._backlog.popleft()()
+                else:
+                    await self._wait_for_storage()
+                await asyncio.sleep(0)
+        except Exception as error:  # noqa: BLE001 - nobody else would report it
+            self._committer.halt(f"failed to apply a log entry: {error}")
+            self.fatal(self._blame.reason(error, "apply"), error)
+        finally:
+            self._working = None
+
+    def _resume(self) -> None:
+        machine = self._machine
+        if (applied := machine.resume(self._list_changes)) is None:
+            return
+        listed, self._listed_changes = self._listed_changes, []
+        if self.is_alone:
+            self.on_acknowledged(machine.applied.index)
+        self._proposer.applied((applied,), machine.applied)
+        if self._watched.ranges:
+            if machine.revision != self._paused_at_revision:
+                self._watched.changed(
+                    self._paused_at_revision, lambda after: listed or machine.changed_since(after), machine.change
+                )
+            self._committer.commit_soon()  # a commit for earlier changes could not begin during the pause
+        self._committer.applied(0)
+
+    def _list_changes(self) -> Steps[None]:
+        """List a paused entry's changes for the watches. In one step, a large delete would delay heartbeats."""
+        if not self._watched.ranges:
+            return
+        changes = []
+        for change in self._machine.newest_changes(self._paused_at_revision):
+            changes.append(change)
+            if len(changes) % LISTED_PER_STEP == 0:
+                yield
+        self._listed_changes = changes[::-1]
+
+    async def _backlog_done(self) -> None:
+        while self._working is not None:
+            await asyncio.wait([self._working])
+
+    # ---------------------------------------------------------------- after entries
+
+    def _notify(self) -> None:
+        self._non_key_commands, self._digest_index = self._machine.non_key_commands, self._machine.digest_index
+        for listener in self.on_applied:
+            listener()
+
+    def _record_epoch(self) -> None:
+        self._on_epoch(self._machine.cluster_id, self._machine.history_id)
+        self._history_id = self._machine.history_id
+        self._proposer.set_history(self._history_id)
+
+    async def make_durable(self, index: int) -> None:
+        await self._committer.make_durable(index)
+
+    # ---------------------------------------------------------------- snapshots
+
+    async def snapshot(self, begin: BeginSnapshot | None = None) -> Snapshot:
+        """Open a consistent snapshot of the store for streaming.
+
+        Without `begin`, it counts as a transfer to a member.
+
+        Its position is at least the index applied at the time of the call.
+        """
+        label = self.applied
+        await self._committer.make_durable(label.index)
+        snapshot = await (begin or self._begin_snapshot)(self._storage.read)
+        assert snapshot.label >= label
+        return snapshot
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        """Install a snapshot. A snapshot at or below the applied index is read and checked, but not installed.
+
+        The engine may continue applying entries meanwhile. Entries that arrive while the store is being switched are
+        applied to the old store, which gives their outcomes, and again to the new one. Raises StorageFull if the disk
+        has no space for the snapshot.
+        """
+        async with self._restoring:
+            try:
+                position = await self._restore(self._incoming.follow(chunks))
+            except BaseException as error:
+                self._incoming.end(error)
+                raise
+            self._incoming.end()
+            return position
+
+    async def restored(self) -> None:
+        """Wait until no snapshot is being installed and no entry is in the backlog. After a cancelled `restore`,
+        storage may still be busy."""
+        async with self._restoring:
+            await self._backlog_done()
+
+    async def _restore(self, chunks: AsyncIterator[bytes]) -> Position:
+        with self._thread("raftkv-restore") as thread:
+            run = partial(asyncio.get_running_loop().run_in_executor, thread)
+            with self._blame.failing("begin_restore"):
+                restore = await run(self._storage.begin_restore)
+            try:
+                with self._blame.failing("restore"):
+                    meta = await self._fill(run, restore, chunks)
+                self._check_snapshot(meta)
+            except BaseException as error:
+                await run(restore.discard)
+                if isinstance(error, StorageTooSmall):  # another attempt would fail too
+                    self.fatal(str(error), error)
+                raise
+        if meta.state.position <= self.applied:
+            restore.discard()
+        else:
+            await self._switch(meta, restore)
+        position = self.applied
+        await self._committer.make_durable(position.index)
+        return position
+
+    async def _fill(self, run: Callable[..., Awaitable[Any]], restore: Restore, chunks: AsyncIterator[bytes]) -> Meta:
+        """Fill the new store `restore` from a snapshot's chunks, verify it, and return its metadata.
+
+        `run` executes each step in a thread. Chunks are passed as they arrive, so the thread never waits for the
+        event loop.
+        """
+        installer: SnapshotInstaller = await run(
+            partial(SnapshotInstaller, restore, held_sizes=self._machine.held_sizes)
+        )
+        try:
+            async for chunk in chunks:
+                await run(installer.feed, chunk)
+            meta: Meta = await run(installer.finish)
+        finally:
+            await run(installer.close)
+        return meta
+
+    def _check_snapshot(self, meta: Meta) -> None:
+        mine, theirs = self._machine.identity, meta.identity
+        for what, here, there in (
+            ("cluster", mine.cluster_id, theirs.cluster_id),
+            ("epoch", mine.history_id, theirs.history_id),
+        ):
+            if here and here != there:
+                raise IdentityMismatch(
+                    f"the snapshot belongs to {what} {there.hex()}, but this node's data to {here.hex()}; join with "
+                    "an empty data directory"
+                )
+
+    async def _switch(self, meta: Meta, restore: Restore) -> None:
+        """Replace the store with the one filled from a snapshot.
+
+        The order of the steps makes this crash-safe. First the log records the snapshot's log id (epoch), then the
+        new store is activated, and then the engine resets the log. At startup, a node accepts a store that is ahead
+        of its log if both have the same epoch.
+        """
+        self._redo = [partial(self._machine.set_engine_state, *each) for each in self._machine.engine_pending]
+        try:
+            await self._committer.pause()
+            try:
+                await self._activate(meta.identity, restore)
+                for step in self._redo:
+                    step()
+                self.applied = max(self.applied, self._machine.applied)
+            except BaseException as error:  # what was applied here may not belong to the store that is active now
+                self._committer.halt(f"a snapshot could not replace the store: {error!r}")
+                raise
+            finally:
+                self._committer.resume(reloaded=True)
+        except Exception as error:
+            self.fatal(f"a snapshot could not be installed: {self._blame.reason(error, 'activate')}", error)
+            raise
+        finally:
+            self._redo = None
+        self._proposer.restored(self._machine.applied)
+        self._proposer.set_history(self._history_id)
+        self._notify()
+
+    async def _activate(self, identity: EpochIdentity, restore: Restore) -> None:
+        if identity.history_id != self._history_id:
+            self._on_epoch(identity.cluster_id, identity.history_id)
+            self._history_id = identity.history_id
+        activating = asyncio.get_running_loop().run_in_executor(None, restore.activate)
+        try:
+            await asyncio.shield(activating)
+        except asyncio.CancelledError:  # the node is stopping, but must not close storage before this ends
+            while not activating.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([activating])
+            raise
+        self._machine.reload()
+
+    # ---------------------------------------------------------------- the engine's own state
+
+    @property
+    def engine_state(self) -> bytes:
+        return self._machine.engine_state
+
+    def set_engine_state(self, state: bytes, at: Position) -> None:
+        self._machine.set_engine_state(state, at)
+        if self._redo is not None:
+            self._redo.append(partial(self._machine.set_engine_state, state, at))
+
+    def on_role(self, role: Role, term: int, leader: str | None) -> None:
+        before, self.role = self.role, (role, term, leader)
+        if before == self.role:
+            return
+        self.leader_changes += leader not in (None, before[2])
+        if role != "leader":
+            self.on_alone(False)
+        if before[1] != term:
+            self._proposer.on_term_changed()
+        self._on_role(role, term, leader)
+
+    def on_alone(self, alone: bool) -> None:
+        self.is_alone = alone
+        self.on_acknowledged(self.applied.index if alone else 0)
+
+    def fatal(self, reason: str, error: BaseException | None = None) -> None:
+        if not self._dead:
+            self._dead = True
+            self._fatal(reason, error)

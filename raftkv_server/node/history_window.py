@@ -1,0 +1,149 @@
+"""Reports how much time the revision history covers, and which user filled it if that time is short.
+
+The history records the writer of each change. So a sample of it covers the whole cluster, and survives restarts.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from raftkv_core.commands.row_encoding import CHANGE_DELETE, CHANGE_HEAD, change_key, decode_change
+from raftkv_core.errors import StorageError
+from raftkv_core.interfaces.storage import ReadTransaction, Storage
+from raftkv_core.values import Finding
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.fsm.storage.meta import read_state
+from raftkv_server.fsm.storage.reads import change_of
+
+__all__ = ["HistoryReach"]
+
+WANTED_S: Final = 3_600
+FULL_PART: Final = 0.9
+"""The fraction of its limit from which the history counts as full.
+
+A history that is less full is short because it is new or was compacted, and no rate limit would change that.
+"""
+SAMPLES: Final = 20
+"""Number of revisions sampled. Each sample reads a record or two on the event loop."""
+KEEP_S: Final = 5.0
+CHANGE_BYTES: Final = 150
+"""Upper bound on the history bytes per change, excluding the key and the replaced value."""
+
+_GOLDEN: Final = 0.618033988749895
+"""The golden ratio's multiples spread samples evenly, without aliasing with alternating writers."""
+
+
+class HistoryReach:
+    def __init__(
+        self,
+        machine: StateMachine,
+        storage: Storage,
+        *,
+        leads: Callable[[], bool],
+        members: Callable[[], Sequence[str]],
+        now_s: Callable[[], float],
+    ) -> None:
+        self._machine = machine
+        self._storage = storage
+        self._leads = leads
+        self._members = members
+        self._now_s = now_s
+        self._writers: Counter[str] = Counter()
+        self._sampled_s = 0.0
+
+    def status(self) -> dict[str, int | None]:
+        oldest_ms = self._machine.times.oldest_ms()
+        return {"reach_s": None if oldest_ms is None else max(0, int(self._now_s() - oldest_ms / 1_000))}
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield a note for `raftkv doctor` if old revisions are being compacted within less than an hour.
+
+        All members retain the same revisions, so only the leader reports this.
+        """
+        machine = self._machine
+        revisions_max, bytes_max = machine.settings["history_revisions"], machine.settings["history_bytes"]
+        kept = machine.revision - machine.compacted
+        if not (kept and self._leads()):
+            return
+        revisions_part, bytes_part = kept / max(1, revisions_max), machine.history_bytes / max(1, bytes_max)
+        if max(revisions_part, bytes_part) < FULL_PART or (reach_s := self.status()["reach_s"]) is None:
+            return
+        if reach_s >= WANTED_S or not (used := self._sample(by_bytes=bytes_part > revisions_part)):
+            return
+        [(name, most)] = used.most_common(1)
+        reach = f"{reach_s} s" if reach_s < 120 else f"{reach_s // 60} min"
+        summary = (
+            f"the history reaches back only {reach}: {name or 'callers without a user'} wrote about "
+            f"{round(100 * most / used.total())} % of its {'bytes' if bytes_part > revisions_part else 'revisions'}"
+        )
+        remedy = (
+            f"To keep an hour of history, all callers together may send {revisions_max / WANTED_S:,.1f} writes and "
+            f"{bytes_max // WANTED_S:,} bytes a second, unless you raise history_revisions and history_bytes"
+        )
+        limits = _half_of_the_rates(revisions_max, bytes_max, max(1, len(self._members())))
+        can_limit = any(each.name == name and not each.is_admin for each in machine.users.principals.values())
+        if not (can_limit and 2 * most >= used.total() and all(limits.values())):
+            yield Finding("history", "note", summary, remedy, "raftkv top")
+        elif all(machine.users.limits.get(name, {}).get(kind, inf) <= rate for kind, rate in limits.items()):
+            yield Finding("history", "note", summary, f"The limits of {name} now allow an hour of history again")
+        else:
+            command = (
+                f"raftkv token limit {name} --writes {limits['writes']}/s --write-bytes {limits['write_bytes']}/s"
+            )
+            yield Finding("history", "warning", summary, f"{remedy}. These limits give {name} half of that", command)
+
+    def _sample(self, *, by_bytes: bool) -> Counter[str]:
+        now_s = self._now_s()
+        if abs(now_s - self._sampled_s) >= KEEP_S or not self._writers:
+            with suppress(StorageError), self._storage.read() as txn:  # a copy may be replacing the store
+                self._writers, self._sampled_s = _sample_writers(txn, by_bytes=by_bytes), now_s
+        return self._writers
+
+
+def _half_of_the_rates(revisions_max: int, bytes_max: int, nodes: int) -> dict[str, int]:
+    """Return per-node rate limits to suggest for a user whose writes cause old revisions to be compacted too soon.
+
+    The store retains at most `revisions_max` revisions and `bytes_max` bytes of history. At the returned `writes` and
+    `write_bytes` per second, the user takes an hour to use half of that capacity, even when writing through all
+    `nodes`.
+    """
+    seconds = 2 * WANTED_S * nodes
+    writes = min(revisions_max, bytes_max // (2 * CHANGE_BYTES)) // seconds
+    return {"writes": writes, "write_bytes": bytes_max // seconds - writes * CHANGE_BYTES}
+
+
+def _sample_writers(txn: ReadTransaction, *, by_bytes: bool) -> Counter[str]:
+    """Estimate which users wrote the retained history; return the number of sampled changes per user name.
+
+    The `SAMPLES` samples are spread over the retained revisions, or with `by_bytes` over their bytes.
+    """
+    state = read_state(txn)
+    kept = range(state.compacted + 1, state.revision + 1)
+    if not kept:
+        return Counter()
+
+    def bytes_before(revision: int) -> int:
+        rows = txn.scan_heads("changes", change_key(revision, 0), change_key(revision, 1), CHANGE_HEAD.size)
+        return int(CHANGE_HEAD.unpack_from(next(rows)[1])[-1])
+
+    first = bytes_before(kept[0])
+    places = [
+        bisect_right(kept, first + part * (state.history_total - first), key=bytes_before) - 1
+        if by_bytes
+        else int(part * len(kept))
+        for part in (number * _GOLDEN % 1 for number in range(1, SAMPLES + 1))
+    ]
+    return Counter(_writer_of(txn, kept[place]) for place in places)
+
+
+def _writer_of(txn: ReadTransaction, revision: int) -> str:
+    row = txn.get("changes", change_key(revision, 0))
+    assert row is not None, "it is above the compacted revision"
+    change = decode_change(row)
+    record = None if change.op == CHANGE_DELETE else change_of(txn.get, revision, 0, change).record
+    return change.writer if record is None else record.writer

@@ -1,0 +1,180 @@
+"""Counts the time an embedded store is closed against lease TTLs, or short-lived programs would never see expiry.
+
+While leases exist, the node writes a checkpoint of its lease clock and the system clocks with each entry. At the next
+start it proposes ticks until the lease clock has caught up, before it serves requests. The checkpoint defines a
+target and not an increment, so a crash meanwhile counts nothing twice. If the checkpoint may be outdated, no time is
+counted, and leases expire late.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from struct import Struct
+from struct import error as StructError
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from raftkv_core import commands, system
+from raftkv_core.commands.cluster_settings import SETTINGS
+from raftkv_core.errors import RequestError
+from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.writes.batches import Batch, FutureSink
+from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.node.writes.txn_throttle import COST_MAX
+
+if TYPE_CHECKING:
+    from raftkv_server.node.assembly.environment import NodeEnvironment
+
+__all__ = ["OfflineLeaseClock"]
+
+TICKS_MAX: Final = 250
+"""Ticks in one entry, which leaves room for two changes of `tick_ms`."""
+TIMEOUT_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.002
+_TICK_MS: Final = SETTINGS["tick_ms"]
+_BOOT_ID_FILE: Final = Path("/proc/sys/kernel/random/boot_id")
+_NOTE: Final = Struct(">16sQQQdd36p")
+
+
+class _Reading(NamedTuple):
+    """The lease clock, boot clock and wall clock at one moment."""
+
+    clock_ms: int
+    boottime_s: float
+    now_s: float
+    boot_id: bytes
+    """The kernel's boot id, or b"" if the system has none."""
+
+    def seconds_since(self, earlier: _Reading) -> float:
+        """Return the elapsed time, by the boot clock or, after a reboot, by the wall clock.
+
+        Without boot ids a reboot may go unnoticed; the result is then too small, which is safe.
+        """
+        if self.boot_id == earlier.boot_id and self.boottime_s >= earlier.boottime_s:
+            return self.boottime_s - earlier.boottime_s
+        return max(0.0, self.now_s - earlier.now_s)
+
+
+class OfflineLeaseClock:
+    """Advances the lease clock by the time an embedded store was closed.
+
+    Create it before the engine starts. Call `note` after the replay and before each response, and `catch_up` once.
+    """
+
+    def __init__(self, env: NodeEnvironment, machine: StateMachine, proposer: Proposer, opened: ExitStack) -> None:
+        """Read the clocks at startup, to compute later how long the store was closed.
+
+        The clock checkpoint file is registered with `opened` for closing.
+        """
+        self._env = env
+        self._machine = machine
+        self._proposer = proposer
+        self._opened = opened
+        self._boot_id = _read_boot_id()
+        self._start = self._read_clocks()
+        self._has_replayed = False
+        self._closing: _Reading | None = None
+        """The last reading before the store was closed, until the clock has caught up with it."""
+        self._descriptor: int | None = None
+        self._has_leases = False
+        self._has_failed = False
+
+    def _read_clocks(self) -> _Reading:
+        return _Reading(self._machine.state.clock_ms, self._env.clock.boottime(), self._env.now_s(), self._boot_id)
+
+    def note(self) -> None:
+        machine, path = self._machine, self._env.data.clock_file
+        if not self._has_replayed:
+            self._has_replayed, self._closing = True, self._read_checkpoint()
+        had_leases, self._has_leases = self._has_leases, bool(machine.state.leases)
+        if self._has_failed or not (had_leases or self._has_leases):
+            return
+        # the lease clock does not advance without leases, so a record would count that time as downtime
+        note = bytes(_NOTE.size)
+        if self._has_leases:
+            note = _NOTE.pack(machine.history_id, *machine.applied, *(self._closing or self._read_clocks()))
+        try:
+            if self._descriptor is None:
+                self._descriptor = system.open_file(path, os.O_WRONLY | os.O_CREAT)
+                self._opened.callback(os.close, self._descriptor)
+            system.write_at(self._descriptor, note, 0)
+        except OSError as error:
+            self._has_failed = True
+            self._env.logger.warning("lease TTLs will not count down while the store is closed", reason=str(error))
+            with suppress(OSError):  # a checkpoint that remains has an earlier term, and is ignored
+                os.truncate(path, 0)
+
+    def _read_checkpoint(self) -> _Reading | None:
+        """Read the clock checkpoint; return None if it is missing or may be outdated.
+
+        A checkpoint from another term predates a server's use of the directory. The file is not synced, so after a
+        power loss it may be older than the last leases; only unacknowledged entries may follow it.
+        """
+        try:
+            history_id, index, term, *clocks = _NOTE.unpack(self._env.data.clock_file.read_bytes())
+        except (OSError, StructError):
+            return None
+        reading, applied = _Reading(*clocks), self._machine.applied
+        is_same_boot = reading.boot_id and reading.boot_id == self._boot_id
+        is_current = index == applied.index or (is_same_boot and index < applied.index)
+        return reading if is_current and (history_id, term) == (self._machine.history_id, applied.term) else None
+
+    async def catch_up(self, term: int) -> None:
+        """Advance the lease clock as the leader of `term`, and wait until the expired leases are removed."""
+        if not self._has_replayed:  # the engine takes no writes
+            return
+        try:
+            if self._closing is not None:
+                goal_ms = self._closing.clock_ms + int(self._start.seconds_since(self._closing) * 1_000)
+                while self._machine.state.leases and await self._tick(term, goal_ms - self._machine.state.clock_ms):
+                    await self._wait_for_expiries()
+                await self._wait_for_expiries()
+        except RequestError as error:
+            self._env.logger.warning(
+                "lease TTLs count only part of the time that the store was closed", reason=str(error)
+            )
+        self._closing = None
+        self.note()
+
+    async def _tick(self, term: int, left_ms: int) -> bool:
+        """Propose one log entry that advances the lease clock by up to `left_ms`; return whether the clock advanced.
+
+        To cover a long interval, the entry raises the setting `tick_ms` and restores it. The batch has the maximum
+        cost, which keeps other commands out of its entry, so it is never split.
+        """
+        usual_ms, before_ms = self._machine.settings["tick_ms"], self._machine.state.clock_ms
+        step_ms = usual_ms if left_ms <= TICKS_MAX * usual_ms else _TICK_MS.maximum
+        intervals = [min(step_ms, left) for left in range(left_ms, _TICK_MS.minimum - 1, -step_ms)[:TICKS_MAX]]
+        if not (ticks := [commands.tick(term, each) for each in intervals]):
+            return False
+        if step_ms != usual_ms:
+            ticks = [commands.settings({"tick_ms": step_ms}), *ticks, commands.settings({"tick_ms": usual_ms})]
+        sink = FutureSink(asyncio.get_running_loop())
+        batch = Batch(sink, 0, ticks, self._env.clock.boottime() + TIMEOUT_S)
+        batch.cost = COST_MAX
+        self._proposer.add(batch, always=True)
+        await sink.future
+        return self._machine.state.clock_ms > before_ms
+
+    async def _wait_for_expiries(self) -> None:
+        """Wait until `LeaseExpirer` has removed all expired leases.
+
+        `LeaseExpirer` skips corrupt leases, so the wait also ends if no entry is applied for `TIMEOUT_S`.
+        """
+        clock, machine = self._env.clock, self._machine
+        deadline, index = 0.0, -1
+        while (due := machine.leases.due(1)) and machine.leases.is_readable(due[0][0]):
+            if machine.applied.index != index:
+                deadline, index = clock.monotonic() + TIMEOUT_S, machine.applied.index
+            elif clock.monotonic() > deadline:
+                return
+            await clock.sleep(POLL_INTERVAL_S)
+
+
+def _read_boot_id() -> bytes:
+    try:
+        return _BOOT_ID_FILE.read_bytes().replace(b"-", b"").strip()
+    except OSError:
+        return b""

@@ -1,0 +1,131 @@
+"""Estimates the disk space needed to delete keys, and encodes each member's budget for deletes.
+
+A removal copies its records into the history, and a copy-on-write storage reuses their old pages only after the
+commit. The estimates assume a B+tree with pages of 4 KiB.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from raftkv_core.commands.row_encoding import KEYS_END, table_key
+from raftkv_core.commands.typed.base import Bounds, TypedOperation
+from raftkv_core.commands.typed.keys import KeyDelete
+from raftkv_core.commands.typed.leases import LeaseEnd
+from raftkv_core.limits import WIDE_BYTES_MAX, WIDE_KEYS_MAX
+from raftkv_server.fsm.state import StateMachine
+
+__all__ = [
+    "ONE_KEY_BYTES_MAX",
+    "budget_of",
+    "deletes_of",
+    "encode_budget",
+    "needed_bytes",
+    "reported_budget",
+    "without_budget",
+]
+
+ONE_KEY_BYTES_MAX: Final = 2 << 20
+"""The disk space needed to delete the largest record. No budget is lower, as the storage's reserve covers this."""
+AMPLE_BYTES: Final = 1 << 30
+"""With this much free space, the removals of any entry fit."""
+_PAGE_BYTES: Final = 4_096
+_PAGE_PAYLOAD_BYTES: Final = 4_000
+_HEADERS_BYTES: Final = 100
+"""The headers of a change and of its tombstone."""
+_SCANNED_ROWS_MAX: Final = 16
+_BUDGET_OFFSET: Final = 1 << 40
+"""Marks a number as a budget within the list of data format versions that a member reports.
+
+Older releases would reject a separate field.
+"""
+_BUDGET_BITS: Final = 4
+"""The precision of a budget. Each change costs a report in the log."""
+
+
+def budget_of(free_bytes: int) -> int | None:
+    """Return how much of `free_bytes` of disk space the deletes in one log entry may use; None if space is ample.
+
+    Deletes need space because they copy records into the history. A quarter of the free space is left for the write
+    buffer, which shares their commit.
+    """
+    if free_bytes >= AMPLE_BYTES:
+        return None
+    budget = max(ONE_KEY_BYTES_MAX, free_bytes * 3 // 4)
+    return budget - budget % (1 << (budget.bit_length() - _BUDGET_BITS))
+
+
+def encode_budget(budget: int | None) -> tuple[int, ...]:
+    """Encode a member's disk space budget for deletes, for the report that it sends through the log.
+
+    Returns one number to append to the report's list of data format versions, or no number if `budget` is None.
+    """
+    return () if budget is None else (_BUDGET_OFFSET + budget,)
+
+
+def reported_budget(numbers: Sequence[int]) -> int | None:
+    return numbers[-1] - _BUDGET_OFFSET if numbers[-1] > _BUDGET_OFFSET else None
+
+
+def without_budget(numbers: Sequence[int]) -> Sequence[int]:
+    return numbers if reported_budget(numbers) is None else numbers[:-1]
+
+
+def deletes_of(operation: TypedOperation) -> list[KeyDelete]:
+    """Return the deletes in all branches of an operation."""
+    return [each for each in operation.key_operations() if isinstance(each, KeyDelete)]
+
+
+def needed_bytes(machine: StateMachine, operation: TypedOperation) -> Iterator[int]:
+    """Yield the space needed for each key that the operation may remove, in order, up to the limits of a command.
+    The store may change between two keys. Raises StorageError."""
+    if isinstance(operation, LeaseEnd):
+        ranges: Iterator[Bounds] = _ranges_of_lease(machine, operation.lease)
+    else:
+        ranges = iter(dict.fromkeys(each.bounds() for each in deletes_of(operation)))
+    records_bytes = 0
+    uncopied_bytes = 2 * machine.state.live_bytes  # pages are at least half full
+    for key, size, follows_on in islice(_scan(machine, ranges), WIDE_KEYS_MAX):
+        copied_bytes = 0 if follows_on else min(_PAGE_BYTES, uncopied_bytes)  # the rest of the key's page
+        uncopied_bytes -= copied_bytes
+        yield copied_bytes + _stored_bytes(_HEADERS_BYTES + 2 * len(key) + size)
+        records_bytes += size
+        if records_bytes > WIDE_BYTES_MAX:
+            return
+
+
+def _stored_bytes(size: int) -> int:
+    if size < _PAGE_PAYLOAD_BYTES // 2:
+        return size * 3 // 2
+    return -(-size // _PAGE_PAYLOAD_BYTES) * _PAGE_BYTES
+
+
+def _ranges_of_lease(machine: StateMachine, lease: int) -> Iterator[Bounds]:
+    start = b""
+    while keys := [*islice(machine.leases.keys(lease, start), _SCANNED_ROWS_MAX)]:
+        yield from ((key, key + b"\0") for key in keys)
+        start = keys[-1] + b"\0"
+
+
+def _scan(machine: StateMachine, ranges: Iterator[Bounds]) -> Iterator[tuple[bytes, int, bool]]:
+    """Yield (storage key, record size, whether adjacent to the previous key in storage) for each key in `ranges`.
+
+    No storage scan stays open across a yield.
+    """
+    previous = None
+    for start, end in ranges:
+        at, stop = table_key(start), KEYS_END if end is None else table_key(end)
+        follows_on = previous is not None and _are_adjacent(machine, previous, at)
+        while at < stop:
+            rows = islice(machine.buffer.keys(at, stop, with_deleted=False), _SCANNED_ROWS_MAX)
+            sizes = [(key, len(row)) for key, row, _is_live in rows]
+            for key, size in sizes:
+                yield key, size, follows_on
+                previous, follows_on = key, True
+            at = sizes[-1][0] + b"\0" if len(sizes) == _SCANNED_ROWS_MAX else stop
+
+
+def _are_adjacent(machine: StateMachine, first: bytes, second: bytes) -> bool:
+    return first < second and not any(machine.buffer.txn.scan_sizes("kv", first + b"\0", second, 0))

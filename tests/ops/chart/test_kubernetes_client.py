@@ -1,0 +1,18 @@
+"""What the Jobs send to Kubernetes. tests/hosts has a real one."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from raftkv_ops.chart import kubernetes_client
+
+
+def test_argocd_is_told_to_keep_what_a_job_creates(tmp_path, monkeypatch):
+    """The Secrets and the record have the label by which ArgoCD finds objects to prune."""
+    (tmp_path / "namespace").write_text("infra")
+    monkeypatch.setattr(kubernetes_client, "_ACCOUNT", tmp_path)
+    monkeypatch.setattr(kubernetes_client, "client_context", mock.Mock())
+    monkeypatch.setattr(kubernetes_client.OwnNamespace, "_send", send := mock.Mock(return_value=(201, b"")))
+    kubernetes_client.OwnNamespace().create("ConfigMap", "c-begun", "c", {})
+    _method, _path, document, _media_type = send.call_args.args
+    assert document["metadata"]["annotations"]["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false"

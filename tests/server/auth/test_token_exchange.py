@@ -1,0 +1,187 @@
+"""A sign-in's credential is exchanged for a token that outlives it."""
+
+import time
+from unittest.mock import AsyncMock
+
+import pytest
+
+from raftkv_core import SignedIn, commands
+from raftkv_core.commands.principal import person_of
+from raftkv_core.errors import Refused, Unavailable
+from raftkv_core.interfaces.consensus import MemberStatus
+from raftkv_server.auth import SignInPending, Unauthorized, sign_ins, token_exchange, user_cache
+from raftkv_server.auth.tokens import derive_token, digest_of
+from tests.server.auth.sign_ins import Table, access_with, later
+from tests.support.waiting import until
+
+END_S = int(time.time()) + 86_400
+
+
+def jobs():
+    job = SignedIn("red", END_S, person="job 7", exchange_s=600)
+    return Table({b"job": job, b"other job": job, b"plain": later("red")})
+
+
+async def enter(door, token):
+    """Admit a caller as the transports do."""
+    try:
+        return door.enter(token)
+    except SignInPending as pending:
+        await pending.wait()
+        return door.enter(token)
+
+
+async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, monkeypatch):
+    """An expired credential only gets the token that it already has, as etcd's clients log in again."""
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        made = await door.exchange(b"job")
+        await until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
+        assert made.expires_s == door.enter(made.token).whoami()["expires"] == END_S + 600
+        assert [await door.exchange(each) for each in (made.token, b"plain", teams.tokens["red"])] == [None] * 3
+        await door.enter(made.token).propose(commands.put(b"red/a", b""))
+        assert (person_of(door.enter(made.token)._caller.head), teams.store.record(b"red/a").writer) == (
+            "job 7",
+            "red",
+        )
+        now = END_S + 1
+        for module in (token_exchange, sign_ins, user_cache):
+            monkeypatch.setattr(module, "time", lambda: now)
+        assert await door.exchange(b"job") == made
+        with pytest.raises(Unauthorized, match="has expired, at 2"):
+            door.enter(b"job")
+        with pytest.raises(Unauthorized, match="has expired"):
+            await door.exchange(b"other job")
+        now += 600
+        with pytest.raises(Unauthorized, match="has expired"):
+            await door.exchange(b"job")
+        with pytest.raises(Unauthorized, match="sign in again"):
+            await enter(access.door(names=True), made.token)
+
+
+async def test_token_is_revoked_with_its_user(teams):
+    """An exchange that crosses the removal does not bring the name back, nor does a new name revive the token."""
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        made = await door.exchange(b"job")
+        await until(lambda: len(door.enter(b"plain")._caller.tokens) == 2)
+        teams.store.apply(commands.name_remove("red"))
+        with pytest.raises(Unauthorized, match="does not exist"):
+            await door.exchange(b"other job")
+        assert [each["name"] for each in (await teams.names.list())["names"]] == ["blue"]
+        await teams.add("red", write=["red/*"])
+        with pytest.raises(Unauthorized):
+            await enter(door, made.token)
+
+
+async def test_one_user_cannot_fill_the_list_of_tokens(teams, monkeypatch):
+    """The error names the setting."""
+    monkeypatch.setattr(token_exchange, "TOKENS_MAX", 1)
+    async with access_with(teams, mine=jobs()) as access:
+        with pytest.raises(Refused, match="shorten exchange_s"):
+            await access.door(names=True).exchange(b"job")
+
+
+async def test_expiry_of_another_token_does_not_fail_an_exchange(teams):
+    """Its removal changes the name's rights version. etcd's login would go on with the short-lived credential."""
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        [other] = door.enter(b"plain")._caller.tokens
+        teams.store.apply(commands.name_remove("red", token_id=other.id))
+        made = await door.exchange(b"job")
+        await until(lambda: door.enter(b"plain")._caller.tokens)
+        assert door.enter(made.token).name == "red"
+
+
+async def test_new_token_works_at_a_lagging_worker(teams):
+    """The login waits for no confirmation, and a made-up token is still refused."""
+    teams.store.names_unconfirmed = AsyncMock()
+    async with access_with(teams, mine=jobs()) as access, access_with(teams) as behind:
+        behind._tasks[0].cancel()
+        made = await access.door(names=True).exchange(b"job")
+        await until(behind._tasks[0].done)
+        behind._users._trust.until = float("inf")
+        door = behind.door(names=True)
+        with pytest.raises(SignInPending):
+            door.enter(made.token)
+        assert (await enter(door, made.token)).name == "red"
+        with pytest.raises(Unauthorized, match="unknown token"):
+            await enter(door, made.token + b"00")
+    teams.store.names_unconfirmed.assert_not_called()
+
+
+async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatch):
+    """A new token, a limit, and a login beside an older release wait only for the member that is in reach."""
+    monkeypatch.setattr(token_exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
+    store = teams.store
+    store.facts["members_to_upgrade"] = ["slow"]
+    members = [MemberStatus(name, "", "follower", name == "slow", None, None) for name in ("down", "slow")]
+    store.members = AsyncMock(return_value=members)
+    store.names_unconfirmed = AsyncMock(side_effect=[["down", "slow"], Unavailable("busy"), ["down"]] * 3)
+    assert (await teams.names.add("green"))["unconfirmed"] == ["down"]
+    assert (await teams.names.limit("green", {"leases": 1}))["unconfirmed"] == ["down"]
+    async with access_with(teams, mine=jobs()) as access:
+        await access.door(names=True).exchange(b"job")
+    assert store.names_unconfirmed.await_count == 9
+
+
+@pytest.mark.parametrize("older", [[], ["node2"]], ids=["of today", "from an upgrade"])
+@pytest.mark.parametrize("removed", ["token", "name"])
+async def test_a_removed_token_does_not_return(teams, monkeypatch, removed, older):
+    """The next login gets another token, even within the same second."""
+    monkeypatch.setattr(token_exchange, "time", lambda: END_S - 60)
+    monkeypatch.setattr(token_exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        teams.store.facts["members_to_upgrade"] = older
+        leaked = (await door.exchange(b"job")).token
+        assert (leaked == derive_token(b"job", END_S + 600, "job 7")) == bool(older)
+        teams.store.facts["members_to_upgrade"] = []
+        assert (await door.exchange(b"job")).token == leaked
+        await teams.names.remove("red", token_id=digest_of(leaked)[:4].hex() if removed == "token" else "")
+        await teams.add("red")
+        assert (await enter(door, (await door.exchange(b"job")).token)).name == "red"
+        with pytest.raises(Unauthorized):
+            await enter(door, leaked)
+
+
+@pytest.mark.parametrize("exchange_s", [0, 1, 9_000])
+async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch, exchange_s):
+    """Its expired credential still gives the token, with the end that it had."""
+    async with access_with(teams, mine=(issuer := jobs())) as access:
+        made = await access.door(names=True).exchange(b"job")
+        issuer.table[b"job"].exchange_s = exchange_s
+        for module in (token_exchange, sign_ins):
+            monkeypatch.setattr(module, "time", lambda: END_S + 60)
+        assert await access.door(names=True).exchange(b"job") == made
+
+
+@pytest.mark.parametrize("format_version", [7, 8])
+async def test_an_exchange_records_its_origin_only_in_format_8(teams, format_version):
+    """It never raises the format. The name of a sign-in without issuers stands for the issuer."""
+    teams.store.apply(getattr(commands, f"format_{format_version}")())
+    async with access_with(teams, mine=jobs()) as access:
+        await access.door(names=True).exchange(b"job")
+    token = (await teams.names.list())["names"][-1]["tokens"][-1]
+    assert (token.get("issuer"), token.get("person")) == (("mine", "job 7") if format_version == 8 else (None, None))
+    assert (await teams.store.status())["format"] == format_version
+
+
+async def test_tokens_of_an_issuer_that_is_gone_are_reported_until_they_are_revoked(teams):
+    """They are no finding while the node trusts their issuer."""
+    await teams.access.close()
+    teams.store.apply(commands.format_8())
+    mine, findings = jobs(), teams.store.findings
+    mine.trusted_issuers, mine.table[b"job"].issuer = ("https://ci",), "https://ci"
+    async with access_with(teams, mine=mine) as access:
+        made = await access.door(names=True).exchange(b"job")
+    async with access_with(teams, mine=mine):
+        assert findings["issuers"] == []
+    async with access_with(teams, mine=jobs()) as access:
+        door = access.door(names=True)
+        assert door.enter(made.token).name == "red"
+        assert [each.command for each in findings["issuers"]] == ["raftkv token revoke --issuer https://ci"]
+        teams.store.apply(commands.tokens_revoke("https://ci"))
+        await until(lambda: not findings["issuers"])
+        with pytest.raises(Unauthorized):
+            door.enter(made.token)

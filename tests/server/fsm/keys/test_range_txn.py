@@ -1,0 +1,157 @@
+"""Wide transactions, by example. The model checks them at random."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv_core import commands, limits
+from raftkv_core.commands import Op, Operator, Status, Target, compare, op_put, op_range, op_txn, txn
+from raftkv_core.commands.decode import decode_command
+from raftkv_core.commands.row_encoding import decode_record
+from raftkv_core.errors import InvalidRequest
+from tests.server.fsm.harness import Node, Storages
+from tests.server.fsm.rows import load
+
+
+@pytest.fixture
+def filled(storages: Storages) -> Iterator[Node]:
+    """A store with a = 1 at revision 1 and b = 2 at revision 2."""
+    with Node(storages) as node:
+        node.begin()
+        node.do(commands.put(b"a", b"1"), commands.put(b"b", b"2"))
+        yield node
+
+
+def values(payload: Any) -> dict[bytes, bytes]:
+    return {key: decode_record(row).value for key, row in payload[0]}
+
+
+def test_nested_compares_see_the_past_and_reads_the_present(filled: Node) -> None:
+    """As in etcd: branches are chosen before the first write, but a read sees earlier writes unless it names a
+    revision."""
+    inner = op_txn(
+        [compare(b"a", Target.VALUE, Operator.EQUAL, b"1")], [op_range(b"", b""), op_range(b"", b"", revision=2)]
+    )
+    (outcome,) = filled.do(txn([], [op_put(b"a", b"new"), commands.op_delete(b"b"), inner]))
+    succeeded, (now, before) = outcome.payload[1][2]
+    assert (succeeded, outcome.revision) == (True, 3)
+    assert (values(now), values(before)) == ({b"a": b"new"}, {b"a": b"1", b"b": b"2"})
+
+
+@pytest.mark.parametrize(
+    ("key", "target", "operator", "operand", "expected"),
+    [
+        (b"", Target.MOD, Operator.LESS, 3, True),
+        (b"", Target.MOD, Operator.LESS, 2, False),
+        (b"c", Target.VERSION, Operator.EQUAL, 0, True),
+        (b"c", Target.VALUE, Operator.NOT_EQUAL, b"x", False),
+    ],
+)
+def test_a_compare_of_a_range_holds_for_every_key(
+    filled: Node, key: bytes, target: Target, operator: Operator, operand: Any, expected: bool
+) -> None:
+    """An empty range has numbers of 0 and no value."""
+    (outcome,) = filled.do(txn([compare(key, target, operator, operand, end=b"")], []))
+    assert outcome.payload == [expected, []]
+
+
+def test_a_put_keeps_value_or_lease(filled: Node) -> None:
+    """A put keeps the old value or lease. If the key is missing, the whole transaction is refused."""
+    filled.do(commands.lease_grant(7, 10_000))
+    keep = commands.op_put_keeping
+    steps = [keep(b"a", None, lease=7), keep(b"a", b"x", lease=None, want_previous=True), op_range(b"a")]
+    (outcome,) = filled.do(txn([], steps))
+    _none, previous, ([[_key, row]], _more, _count) = outcome.payload[1]
+    assert (decode_record(previous)[2:5], decode_record(row)[2:5]) == ((2, 7, b"1"), (3, 7, b"x"))
+    digest = filled.machine.digest
+    (refused,) = filled.do(txn([], [op_put(b"b", b""), keep(b"missing", None, lease=0)]))
+    assert (refused.status, filled.machine.digest) == (Status.KEY_NOT_FOUND, digest)
+
+
+def test_a_large_delete_is_one_revision_and_pauses_often(filled: Node) -> None:
+    """Meanwhile nothing is committed, and the machine reports the state before the entry."""
+    load(filled, 5_000)
+    machine = filled.machine
+    filled.apply(filled.entry([commands.tick(1, 1_000)]))
+    before = machine.applied, machine.revision, machine.digest
+    entry = filled.entry(
+        [txn([], [commands.op_delete_range(b"many/", b"many0"), op_range(b"", b"", limit=0, count=True)])]
+    )
+    assert machine.apply(entry.index - 1, [entry], may_pause=True) == []
+    pauses = 0
+    while (applied := machine.resume()) is None:
+        pauses += 1
+        assert (machine.applied, machine.revision, machine.digest) == before
+        assert machine.begin_commit() is None
+    assert pauses >= 10
+    assert applied.outcomes[0][:3] == (Status.OK, before[1] + 1, [True, [[5_000, None], [[], True, 2]]])
+
+
+def test_a_refusal_after_a_large_delete_restores_every_key(filled: Node) -> None:
+    """Reads in the next transaction find them all."""
+    load(filled, 2_000)
+    digest = filled.machine.digest
+    refused, counted = filled.do(
+        txn([], [commands.op_delete_range(b"", b""), op_put(b"a", b"", lease=404)]),
+        txn([], [op_range(b"", b"", limit=0, count=True)]),
+    )
+    assert (refused.status, counted.payload[1][0][2], filled.machine.digest) == (
+        Status.LEASE_NOT_FOUND,
+        2_002,
+        digest,
+    )
+
+
+@pytest.mark.long
+def test_the_documented_number_of_keys_is_deleted_and_no_more(filled: Node) -> None:
+    """One key more is refused, and the error names the limit."""
+    load(filled, 100_000)
+    refused, done = filled.do(*(txn([], [commands.op_delete_range(start, b"")]) for start in (b"b", b"many/")))
+    assert (refused.status, refused.payload) == (Status.TOO_LARGE, "the command touches more than 100000 keys")
+    assert done.payload == [True, [[100_000, None]]]
+
+
+def test_only_wide_transactions_need_format_4(filled: Node) -> None:
+    """Other transactions stay readable for older members and keep the store's format, with or without a turn."""
+    for key in (None, b"me;turn=1"):
+        plain, wide = (txn([], [each(b"a")], idempotency_key=key) for each in (commands.op_get, op_range))
+        assert filled.entry([plain]).data[0] == (3 if key else 2)
+        assert filled.entry([plain, wide, plain]).data[0] == 4
+    filled.do(txn([], [commands.op_get(b"a")]))
+    assert filled.machine.state.format_version == 2
+    filled.do(txn([], [op_range(b"a")]))
+    filled.commit()
+    filled.restart()
+    assert filled.machine.state.format_version == 4
+
+
+def test_nesting_and_size_are_limited(filled: Node) -> None:
+    """The builder refuses, and so does apply if it gets such bytes anyway."""
+    deepest = op_range(b"a")
+    for _ in range(limits.TXN_DEPTH_MAX - 1):
+        deepest = op_txn([], [deepest])
+    assert filled.do(txn([], [deepest]))[0].status == Status.OK
+    for operations in ([op_txn([], [deepest])], [op_txn([], [op_range(b"a")] * 1_024)] * 4):
+        with pytest.raises(InvalidRequest) as refused:
+            txn([], operations)
+        assert refused.value.code == "txn_too_large"
+        assert filled.do(msgpack.packb([Op.TXN_WIDE, None, [], operations, []]))[0].status == Status.INVALID
+
+
+@pytest.mark.parametrize(
+    ("operation", "weight"),
+    [
+        (op_range(b"a"), 1),
+        (op_range(b"a", b"", limit=0, count=True), 1),
+        (op_range(b"a", b"", limit=5), 5),
+        (op_txn([], [], [op_range(b"a", b"")]), 48),
+        (commands.op_delete_range(b"a", b""), 48),
+    ],
+)
+def test_the_weight_covers_what_may_stay_in_memory(operation: Any, weight: int) -> None:
+    """An entry holds few large transactions, but many small ones."""
+    assert decode_command(txn([], [operation])).operation.weight() == weight

@@ -1,0 +1,125 @@
+"""A node without peers publishes its newest acknowledged index to its workers."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv_server.ipc.acknowledged_index import EARLIER_FLOOR_S, IndexPublisher, IndexReader
+
+
+@pytest.fixture
+def acknowledged() -> Iterator[IndexPublisher]:
+    node = IndexPublisher()
+    yield node
+    node.close()
+
+
+def test_what_a_node_says_is_seen_at_once(acknowledged: IndexPublisher) -> None:
+    """Each number replaces the last. The initial 0 makes workers ask the node."""
+    node, worker = socket.socketpair()
+    with node, worker:
+        seen = IndexReader()
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        assert seen.index() == 0
+        for index in (7, (1 << 63) - 1, 0, 8):
+            acknowledged.publish(index)
+            assert seen.index() == index
+        seen.end()
+        assert seen.index() == 0
+
+
+def test_a_node_that_is_gone_is_asked(acknowledged: IndexPublisher) -> None:
+    """The shared memory outlives the node, and another node may have acknowledged more by now."""
+    node, worker = socket.socketpair()
+    with worker:
+        seen = IndexReader()
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        acknowledged.publish(7)
+        node.send(b"the last words, which nobody has read yet")
+        node.close()
+        assert seen.index() == 0
+        seen.end()
+        assert seen.index() == 0
+
+
+def test_the_floor_outlives_its_node_for_a_while(
+    acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next node may never reach it, and further restarts do not prolong the wait."""
+    now = 0.0
+    monkeypatch.setattr("raftkv_server.ipc.acknowledged_index.time", SimpleNamespace(monotonic=lambda: now))
+    node, worker = socket.socketpair()
+    with node, worker:
+        seen, first = IndexReader(), IndexPublisher()
+        seen.begin(first.place, first.token, worker.fileno())
+        first.publish_floor(7)
+        first.close()
+        for now in (100.0, 100.0 + EARLIER_FLOOR_S):  # noqa: B007 - it is the clock
+            seen.end()
+            assert seen.floor() == 7
+            seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+            acknowledged.publish_floor(5)
+            assert seen.floor() == 7
+        now += 1
+        assert seen.floor() == 5
+        seen.end()
+
+
+def test_a_key_is_unchanged_only_where_all_changes_are_marked(acknowledged: IndexPublisher) -> None:
+    """Nothing is known of revisions before the marks, after them, or in a gap between them."""
+    node, worker = socket.socketpair()
+    with node, worker:
+        seen = IndexReader()
+        assert not seen.is_unchanged(b"quiet", 3, 4)
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        acknowledged.mark(3, [(4, b"once"), (5, b"busy")])
+        acknowledged.mark(5, [(6, b"busy")])
+        assert [seen.is_unchanged(key, 3, 6) for key in (b"quiet", b"once", b"busy")] == [True, False, False]
+        assert seen.is_unchanged(b"once", 4, 6)
+        assert not seen.is_unchanged(b"quiet", 2, 6)
+        assert not seen.is_unchanged(b"quiet", 3, 7)
+        acknowledged.mark(7, [(8, b"busy")])
+        assert [seen.is_unchanged(b"quiet", after, 8) for after in (6, 7)] == [False, True]
+        seen.end()
+
+
+def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """conda-forge's builds lack `os.memfd_create`."""
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    acknowledged, seen = IndexPublisher(), IndexReader()
+    node, worker = socket.socketpair()
+    with node, worker:
+        acknowledged.publish(7)
+        seen.begin(acknowledged.place, acknowledged.token, worker.fileno())
+        assert seen.index() == 7
+        seen.end()
+    acknowledged.close()
+
+
+def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher, tmp_path: Path) -> None:
+    """In another container the same path leads elsewhere, or nowhere."""
+    node, worker = socket.socketpair()
+    other = IndexPublisher()
+    empty = os.open(tmp_path / "empty", os.O_CREAT | os.O_RDWR)
+    with node, worker:
+        for place in (other.place, f"/proc/{os.getpid()}/fd/{empty}", "/proc/self/fd/1000000", ""):
+            with pytest.raises(OSError, match=r"does not belong to this node|No such file"):
+                IndexReader().begin(place, acknowledged.token, worker.fileno())
+    os.close(empty)
+    other.close()
+
+
+def test_without_a_descriptor_to_spare_the_node_is_asked(acknowledged: IndexPublisher) -> None:
+    """A worker with many clients may have no descriptor left; it then works without the shared memory."""
+    acknowledged.publish(7)
+    seen = IndexReader()
+    with pytest.raises(OSError, match="descriptor"):
+        seen.begin(acknowledged.place, acknowledged.token, -1)
+    assert seen.index() == 0
+    seen.end()
