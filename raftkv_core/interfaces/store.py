@@ -105,7 +105,8 @@ class DataStore(Protocol):
         """Execute a read-only transaction as a linearizable read at a single revision.
 
         The outcome is the one that `propose` would give, but no log entry is written and no idempotency key is used
-        up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.read_only_txn.only_reads` tells them apart.
+        up. Raises InvalidRequest for any other command; `raftkv_server.fsm.keys.read_only_txn.only_reads` tells them
+        apart.
         """
 
     def watch(

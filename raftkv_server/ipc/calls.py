@@ -281,7 +281,7 @@ class RowStore(Store, Accountant, Protocol):
         """
 
     async def recall(self, command: bytes) -> Outcome | None:
-        """Return the stored result of a command by its idempotency key; see `raftkv_server.node.writes.idempotency_lookup`."""
+        """Return the stored result of a command by its idempotency key; see `node/writes/idempotency_lookup.py`."""
 
     async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
         """Return the next page of an incremental backup; see `raftkv_server.fsm.snapshots.increment_pages`."""

@@ -173,7 +173,7 @@ class Welcome(Struct, array_like=True, tag=0, frozen=True):
     pid: int
     version: str
     place: str = ""
-    """Path and token of the memory in which the node publishes its acknowledged index: see `acknowledged`."""
+    """Path and token of the memory where the node publishes its acknowledged index: see `acknowledged_index`."""
     token: bytes = b""
 
 

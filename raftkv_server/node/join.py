@@ -77,8 +77,8 @@ class Joiner:
         """Prepare this node's join request, and validate its credentials.
 
         `is_member` returns whether the node has become a member by other means. `held_sizes` is the bit mask of
-        raised key and value size limits that its storage supports (`fsm/size_limits.py`). Raises ConfigError for unusable
-        credential files.
+        raised key and value size limits that its storage supports (`fsm/size_limits.py`). Raises ConfigError for
+        unusable credential files.
         """
         node = config.node
         self._data = data

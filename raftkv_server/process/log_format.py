@@ -1,7 +1,7 @@
 """Log lines of the supervisor, which must start fast.
 
-They look like those of `raftkv_server.process.structured_logging`, which all other processes use. Importing structlog for
-a few lines would double the supervisor's start time.
+They look like those of `raftkv_server.process.structured_logging`, which all other processes use. Importing structlog
+for a few lines would double the supervisor's start time.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class Welcome(msgspec.Struct, array_like=True, frozen=True):
     directory_id: str
     proof: bytes
     introduction: Introduction | None = None
-    """A rejection includes this, and a proof, only if one side has lost committed entries (see rollback_detection.py)."""
+    """A rejection includes this, and a proof, only if one side lost committed entries (see rollback_detection.py)."""
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -4,16 +4,16 @@ Modules:
 
     plugin.py             settings
     configuration.py      the sidecar's line of configuration
-    binary.py            where the sidecar's program is; sockets.py: where the two processes serve each other
+    binary.py             where the sidecar's program is; sockets.py: where the two processes serve each other
     process.py            the sidecar's process and its log
     session.py            one sidecar process and the calls to it
     frames.py             the socket for calls made with every batch
     supervisor.py         restarts of the sidecar
-    fsm_service.py           the calls that the node serves; also snapshot_transfer.py, legacy_api.py
-    apply_batching.py          larger batches for a follower without clients
+    fsm_service.py        the calls that the node serves; also snapshot_transfer.py, legacy_api.py
+    apply_batching.py     larger batches for a follower without clients
     proposals.py          entries on their way to the leader
-    dry_run.py              checks whether a new sidecar would accept the current files
-    proto_conversion.py          conversion between messages and the core's types
+    dry_run.py            checks whether a new sidecar would accept the current files
+    proto_conversion.py   conversion between messages and the core's types
     sidecar_consensus.py  the interface to the core
 
 The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).

@@ -70,8 +70,8 @@ def program(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ["protoc", *includes, f"--python_out={folder}", f"--grpc_python_out={folder}", "first_version.proto"]
     )
     assert made == 0
-    (folder / "binary.py").write_text(PROGRAM)
-    return folder / "binary.py"
+    (folder / "program.py").write_text(PROGRAM)
+    return folder / "program.py"
 
 
 @asynccontextmanager

@@ -2,7 +2,7 @@
 
 LMDB never returns pages to the file system, but reuses them. So the remaining capacity is the free pages in the file,
 plus what the file can grow by, up to its size limit or the free space of the file system. Only new pages at the end
-of the file are sure to be adjacent, see `pieces`.
+of the file are sure to be adjacent, see `value_chunks`.
 
 The reserve is for acknowledged commands that are not stored yet when the space is used up. It has two parts: a
 preallocated file, so that other users of the file system cannot take the space; and the rule that puts are refused

@@ -3,8 +3,7 @@
 import threading
 
 import pytest
-from raftkv_transport_etcd.services import keys, transactions
-from raftkv_transport_etcd.services import range_options as rows
+from raftkv_transport_etcd.services import keys, range_options, transactions
 
 from raftkv_core import commands
 
@@ -21,13 +20,13 @@ ALL = {"key": b"k", "range_end": b"l"}
 )
 def test_only_large_responses_are_built_in_a_thread(server, etcd, monkeypatch, method, fields, count, is_on_loop):
     """Small ones would only lose time that way."""
-    add_rows, seen = rows.add_rows, []
+    add_rows, seen = range_options.add_rows, []
 
     def noted(field, found, **options):
         seen.append((len(found), threading.get_ident()))
         add_rows(field, found, **options)
 
-    for module in (keys, rows, transactions):
+    for module in (keys, range_options, transactions):
         monkeypatch.setattr(module, "add_rows", noted)
     server.apply(commands.txn([], [commands.op_put(b"k%d" % number, bytes(150_000)) for number in range(count)]))
     assert etcd(method, **fields).ByteSize() > count * 150_000

@@ -34,7 +34,7 @@ SEAL_KEY: Final = b"seal"
 USERS_KEY: Final = b"names"
 """Key of the user list, present once a user has been created: see `fsm/user_records.py`."""
 LABEL_KEY: Final = b"backup"
-"""Key of a backup's timestamps, present only in backups: see `labels`."""
+"""Key of a backup's timestamps, present only in backups: see `backup_timestamps`."""
 TIMES_START: Final = b"time"
 TIMES_END: Final = b"timf"
 """The range of the rows with the times of changes: see `fsm/revision_times.py`. `AuxRows` writes and counts all rows

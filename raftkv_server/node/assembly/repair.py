@@ -1,4 +1,4 @@
-"""Builds the components that detect and repair corruption, locally and for other members; see `corruption/DESIGN.md`."""
+"""Builds the parts that detect and repair corruption, locally and for other members; see `corruption/DESIGN.md`."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class RepairParts:
         spawn: Spawn,
         on_unreadable_tables: Callable[[], None],
     ) -> None:
-        """Build the components that detect and repair corruption of this node's store.
+        """Build the parts that detect and repair corruption of this node's store.
 
         `on_unreadable_tables` is called when the set of tables in which corruption may hide rows changes.
         """

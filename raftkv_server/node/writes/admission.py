@@ -84,7 +84,7 @@ class Admission:
 
         `value_bytes` is this node's size limit for values.
 
-        `check_format` raises unless all members can read a given data format version (`formats.check_format`).
+        `check_format` raises unless all members can read a given data format version (`format_gate.check_format`).
         """
         self.recall = partial(recall, machine)
         self.on_unlabelled: Callable[[bytes, str], None] = lambda _command, _person: None

@@ -6,8 +6,8 @@ or bytes. So groups grow with the load, which costs every member less, and a slo
 entries at a time. On a slow network, a command that just misses its group would wait a whole round trip, so a timer
 sends it after a fraction of the round trip.
 
-Commands that may take long to apply have a separate queue (`txn_throttle.py`) and separate entries. When many bytes are
-queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if
+Commands that may take long to apply have a separate queue (`txn_throttle.py`) and separate entries. When many bytes
+are queued, lease renewals and small commands overtake large ones (`byte_window.py`). Commands share an entry only if
 their deadlines are close, or all far away (`batches.py`).
 """
 

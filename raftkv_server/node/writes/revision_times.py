@@ -1,4 +1,4 @@
-"""Timestamps revisions (`fsm/revision_times.py`), and upgrades a new cluster to the newest data format its members support.
+"""Timestamps revisions (`fsm/revision_times.py`), and gives a new cluster the newest data format its members support.
 
 A timestamp is logged after the change, not before. So an idle cluster writes nothing, and the first change after a
 long pause does not get an old timestamp. Writes never wait for a timestamp.

@@ -1,4 +1,4 @@
-"""Upgrades the store's data format version before the first lease revoke whose result depends on it (`format_gate.py`).
+"""Upgrades the store's data format before the first lease revoke whose result depends on it (`format_gate.py`).
 
 The upgrade prevents a downgrade to an older release, so the node first checks the lease. It must see every key that
 was attached before the request, also through other members, and therefore waits as for a linearizable read. Once the

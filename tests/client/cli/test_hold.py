@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
-from raftkv_client.cli.locks import child_process as cli_running
+from raftkv_client.cli.locks import child_process
 from raftkv_client.cli.locks import lease as cli_lease
 from raftkv_client.client import Client, Flag
 from raftkv_client.errors import Lost
@@ -107,7 +107,7 @@ def test_a_command_ends_with_its_lock(
     run: Run, served: Any, started: Path, stubborn: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command and its children get SIGTERM, and after a grace time SIGKILL."""
-    monkeypatch.setattr(cli_running, "_LOST_GRACE_S", 0.1 if stubborn else 60.0)
+    monkeypatch.setattr(child_process, "_LOST_GRACE_S", 0.1 if stubborn else 60.0)
     trap = "trap '' TERM" if stubborn else f"trap 'touch {started}.term; exit 0' TERM"
 
     def take_away() -> None:
@@ -123,13 +123,13 @@ def test_a_command_ends_with_its_lock(
 
 def test_a_command_ends_before_others_may_have_its_lock(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If no node answers, the command is stopped while there is time left."""
-    monkeypatch.setattr(cli_running, "_LOST_GRACE_S", 2 * DEADLINE_S)
+    monkeypatch.setattr(child_process, "_LOST_GRACE_S", 2 * DEADLINE_S)
     no_node: Any = None
     hold = Hold(no_node, ttl=8 * DEADLINE_S)
     hold.until = clock() + DEADLINE_S
     lost = Flag(hold, threading.Event())
     with pytest.raises(Lost):
-        cli_running.run(["sh", "-c", WAITING, str(started)], {}, lost=lost, ttl=hold.ttl)
+        child_process.run(["sh", "-c", WAITING, str(started)], {}, lost=lost, ttl=hold.ttl)
     assert not lost
 
 
@@ -177,7 +177,7 @@ def test_a_stopped_command_leaves_nothing_behind(run: Run, tmp_path: Path, work:
 
 def test_what_does_not_listen_is_killed(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that ignores SIGTERM delays the release of the lock only for a limited time."""
-    monkeypatch.setattr(cli_running, "_GRACE_S", 0.1)
+    monkeypatch.setattr(child_process, "_GRACE_S", 0.1)
     stubborn = "trap '' TERM; echo $$ >$0.new; mv $0.new $0; exec sleep 600"
 
     def stop() -> None:
@@ -185,7 +185,7 @@ def test_what_does_not_listen_is_killed(started: Path, monkeypatch: pytest.Monke
         os.kill(os.getpid(), signal.SIGTERM)
 
     with meanwhile(stop):
-        cli_running.run(["sh", "-c", 'setsid sh -c "$1" $0 & wait', str(started), stubborn], {})
+        child_process.run(["sh", "-c", 'setsid sh -c "$1" $0 & wait', str(started), stubborn], {})
     assert not runs(started)
 
 
@@ -231,7 +231,7 @@ def test_signals_are_for_the_command(started: Path) -> None:
 
     with meanwhile(stop):
         script = f"trap 'touch {told}; exit 42' TERM; {WAITING}"
-        assert cli_running.run(["sh", "-c", script, str(started)], {}) == 42
+        assert child_process.run(["sh", "-c", script, str(started)], {}) == 42
 
 
 def test_what_is_ignored_stays_so(run: Run) -> None:

@@ -13,8 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftkv_core.errors import ConfigError
-from raftkv_ops.deploy import rollout
-from raftkv_ops.deploy import site_failover as take_over
+from raftkv_ops.deploy import rollout, site_failover
 from raftkv_ops.deploy.host import Host
 from raftkv_ops.deploy.rollout import CommandFailed
 from raftkv_ops.deploy.ssh import Ssh
@@ -41,7 +40,7 @@ class Sites:
         self.records: dict[str, bytes] = {}
 
     def take_over(self, folder: Path | None = None, *, yes: bool = True) -> None:
-        take_over.take_over(Cluster.read(folder or self.folder), "west", "", dry_run=False, yes=yes)
+        site_failover.take_over(Cluster.read(folder or self.folder), "west", "", dry_run=False, yes=yes)
 
     def is_finished(self, folder: Path | None = None) -> bool:
         cluster = Cluster.read(folder or self.folder)
@@ -96,7 +95,7 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
     }
     for (owner, name), method in methods.items():
         monkeypatch.setattr(owner, name, method)
-    monkeypatch.setattr(take_over, "retire", Mock())
+    monkeypatch.setattr(site_failover, "retire", Mock())
     monkeypatch.setattr(rollout, "PATIENCE_S", 1)
     return made
 
@@ -109,7 +108,7 @@ def test_an_interrupted_take_over_is_finished(sites: Sites, step: str, is_forgot
     if is_forgotten:
         init(sites.folder, "--remove", "kv1")
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patched.setattr(take_over, step, Mock(side_effect=KeyboardInterrupt))
+        patched.setattr(site_failover, step, Mock(side_effect=KeyboardInterrupt))
         sites.take_over()
     sites.take_over()
     assert sites.is_finished()
@@ -182,7 +181,7 @@ def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
 def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Sites) -> None:
     """Its run ended before the recovery. Another admin then chose node2, and may have recovered it."""
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        patched.setattr(site_failover, "_recover", Mock(side_effect=KeyboardInterrupt))
         sites.take_over()
     sites.records |= dict.fromkeys(("kv2", "kv4"), b"old node2")
     with pytest.raises(ConfigError, match="chose node2"):
@@ -197,7 +196,7 @@ def test_a_repeat_recovers_no_node_that_has_a_leader_again(
 ) -> None:
     """The run ended before the recovery. The old site has returned since, and the chosen node follows it."""
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patched.setattr(take_over, "_recover", Mock(side_effect=KeyboardInterrupt))
+        patched.setattr(site_failover, "_recover", Mock(side_effect=KeyboardInterrupt))
         sites.take_over()
     sites.running |= running
     read = sites.read_status
@@ -213,7 +212,7 @@ def test_an_empty_zone_is_refused(sites: Sites) -> None:
     """A script's unset variable must not choose the hosts that have no zone."""
     sites.unreachable.clear()
     with pytest.raises(ConfigError, match="the zones are: west"):
-        take_over.take_over(Cluster.read(sites.folder), "", "", dry_run=True, yes=True)
+        site_failover.take_over(Cluster.read(sites.folder), "", "", dry_run=True, yes=True)
 
 
 @pytest.mark.long
@@ -227,7 +226,7 @@ def test_waiting_for_dead_hosts_does_not_move_the_last_write(
         clock.time.return_value = 80
         sites.lock(ssh)
 
-    monkeypatch.setattr(take_over, "time", clock)
+    monkeypatch.setattr(site_failover, "time", clock)
     monkeypatch.setattr(Ssh, "lock", lock)
     sites.take_over()
     assert "acknowledged before 1970-01-01 00:00:51 UTC" in capsys.readouterr().out
@@ -272,7 +271,7 @@ def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch:
 def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     """No node is stopped."""
     sites.unreachable.clear()
-    monkeypatch.setattr(take_over, "confirm_by_name", lambda _name, yes: sites.running.add("node1"))
+    monkeypatch.setattr(site_failover, "confirm_by_name", lambda _name, yes: sites.running.add("node1"))
     with pytest.raises(ConfigError, match="a majority of the voters answers"):
         sites.take_over()
     assert sites.running == {"node1", *WEST}

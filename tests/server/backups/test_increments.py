@@ -8,8 +8,7 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.errors import StreamInvalid, Unavailable
-from raftkv_server.backups import BackupGap, Follower, merge_backup, verify_backup
-from raftkv_server.backups import incremental as follower_module
+from raftkv_server.backups import BackupGap, Follower, incremental, merge_backup, verify_backup
 from raftkv_server.fsm.revision_times import time_of
 from raftkv_server.fsm.snapshots import increment_pages
 from raftkv_server.fsm.snapshots.backup_timestamps import read_label
@@ -146,7 +145,7 @@ async def test_a_full_page_passes_over_no_key(node, store, tmp_path, monkeypatch
 
 async def test_following_outruns_a_short_history(node, store, tmp_path, monkeypatch):
     """An increment may cover more revisions than the store keeps, and waits for a node that is away."""
-    monkeypatch.setattr(follower_module, "POLL_INTERVAL_S", 0)
+    monkeypatch.setattr(incremental, "POLL_INTERVAL_S", 0)
     do(node, c.settings({"history_revisions": 2}))
     follower, full = await begin(store)
     loop, reads_done = asyncio.get_running_loop(), []

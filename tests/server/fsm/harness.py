@@ -23,8 +23,7 @@ from raftkv_server.fsm import leases as leases_module
 from raftkv_server.fsm import quotas as quotas_module
 from raftkv_server.fsm import state as state_module
 from raftkv_server.fsm.keys import bulk_put as together_module
-from raftkv_server.fsm.keys import range_txn as wide_module
-from raftkv_server.fsm.keys import writer
+from raftkv_server.fsm.keys import range_txn, writer
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.fsm.state import AppliedEntry, StateMachine
 from raftkv_server.fsm.storage import buffer as buffer_module
@@ -90,10 +89,10 @@ def small_bounds(*, keys: int = 6, size: int = 700, tick_removes: int = 2, trim_
         mock.patch.multiple(operations.keys, **usual),
         mock.patch.multiple(together_module, **usual),
         mock.patch.object(operations.transactions, "COMMAND_REPLACED_BYTES_MAX", size),
-        mock.patch.object(wide_module, "WIDE_EXAMINED_ROWS_MAX", 14),
+        mock.patch.object(range_txn, "WIDE_EXAMINED_ROWS_MAX", 14),
         mock.patch.object(context, "PAUSE_ROWS", 3),
         mock.patch.object(leases_module, "_PAGE_KEYS", 2),
-        mock.patch.object(wide_module, "STEP_ROWS", 2),
+        mock.patch.object(range_txn, "STEP_ROWS", 2),
         mock.patch.object(quotas_module, "STEP_KEYS", 2),
         mock.patch.object(quotas_module, "STEP_BYTES", 100),
         mock.patch.object(transactions, "BULK_OPERATIONS_MIN", 1),

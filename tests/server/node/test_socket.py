@@ -33,7 +33,7 @@ from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.ipc.calls import Calls, StatusCall
 from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
-from raftkv_server.node import ipc_server as server_module
+from raftkv_server.node import ipc_server
 from raftkv_server.node import store as store_module
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import Layout
@@ -240,7 +240,7 @@ def test_a_socket_that_is_removed_is_made_anew(
     """A cleaner of temporary files does not cut later workers off from the node."""
 
     async def work() -> None:
-        monkeypatch.setattr(server_module, "POLL_INTERVAL_S", 0.01)
+        monkeypatch.setattr(ipc_server, "POLL_INTERVAL_S", 0.01)
         async with start_node():
             path = layout.node_socket()
             path.unlink()
@@ -349,7 +349,7 @@ def test_who_does_not_say_hello_is_closed(run: Run, start_node: Any, layout: Lay
     """An idle connection holds nothing for long."""
 
     async def work() -> None:
-        monkeypatch.setattr(server_module, "HELLO_S", 0.01)
+        monkeypatch.setattr(ipc_server, "HELLO_S", 0.01)
         async with start_node():
             reader, writer = await asyncio.open_unix_connection(str(layout.node_socket()))
             assert await reader.read() == b""
@@ -612,7 +612,7 @@ def test_a_page_too_large_for_the_socket_is_refused(run: Run, connected: Any, mo
     """The remedy is a smaller page, so the error says so; the connection stays."""
 
     async def work() -> None:
-        monkeypatch.setattr(server_module, "FRAME_BYTES_MAX", 100_000)
+        monkeypatch.setattr(ipc_server, "FRAME_BYTES_MAX", 100_000)
         async with connected() as (_node, store):
             for n in range(3):
                 await store.propose(commands.put(b"%d" % n, bytes(50_000)))
@@ -684,7 +684,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
             data = b"".join([chunk async for chunk in stream.chunks()])
             await stream.close()
             await writing
-            assert len(data) == stream.length_bytes > 2 * server_module.SNAPSHOT_WINDOW_BYTES
+            assert len(data) == stream.length_bytes > 2 * ipc_server.SNAPSHOT_WINDOW_BYTES
             assert read_header(data).position == stream.label
             assert node.parts.state.storage.figures()["snapshots_open"] == 1, "only apply's own"
 
@@ -706,11 +706,11 @@ def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected
             def received() -> int:
                 return sum(len(chunk.data) for chunk in stream._queue._queue)
 
-            await until(lambda: received() >= server_module.SNAPSHOT_WINDOW_BYTES)
+            await until(lambda: received() >= ipc_server.SNAPSHOT_WINDOW_BYTES)
             for _ in range(10):  # had the node gone on, some of it would come before these answers
                 await store.propose(commands.put(b"others", b"go on"))
                 await store.status()
-            assert received() <= server_module.SNAPSHOT_WINDOW_BYTES + (1 << 20) < stream.length_bytes
+            assert received() <= ipc_server.SNAPSHOT_WINDOW_BYTES + (1 << 20) < stream.length_bytes
             await stream.close()
             await until(lambda: node.parts.state.storage.figures()["snapshots_open"] == 1)
 

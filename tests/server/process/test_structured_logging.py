@@ -106,7 +106,8 @@ def test_a_clients_text_in_an_exception_stays_text() -> None:
 
 def test_the_module_is_cheap_until_it_is_used() -> None:
     """A command that logs nothing does not import structlog."""
-    code = "import sys, raftkv_server.process.structured_logging, raftkv_core.config; sys.exit('structlog' in sys.modules)"
+    code = "import sys, raftkv_server.process.structured_logging, raftkv_core.config"
+    code += "; sys.exit('structlog' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
