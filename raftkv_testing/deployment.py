@@ -123,7 +123,7 @@ management_bind = "127.0.0.1:{self.management_port}"
     # ---------------------------------------------------------------- processes
 
     def start(self, *, wait: bool = True) -> None:
-        assert self.process is None, "it runs already"
+        assert self.process is None, "the node is already running"
         self._killed_node = 0
         environ = {**os.environ, **self._environ}
         configured = self.config.read_text()
@@ -226,7 +226,7 @@ management_bind = "127.0.0.1:{self.management_port}"
 
     def wait_ready(self, deadline_s: float = DEADLINE_S) -> None:
         def ready() -> bool:
-            assert self.process is None or self.process.poll() is None, f"it ended:\n{self.output()}"
+            assert self.process is None or self.process.poll() is None, f"the node exited:\n{self.output()}"
             try:
                 if self._killed_node and self._node_pid() == self._killed_node:
                     return False  # a worker may not have noticed yet

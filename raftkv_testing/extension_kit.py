@@ -43,8 +43,8 @@ class ExtensionKit:
         """Cancel the plugin's tasks, and check that they end without an error and leave no other task running."""
         for task in tasks:
             task.cancel()
-        await self.until(lambda: all(task.done() for task in tasks), "its end after it was cancelled")
+        await self.until(lambda: all(task.done() for task in tasks), "the plugin to stop after cancellation")
         for task in tasks:
             if not task.cancelled():
                 task.result()
-        await self.until(lambda: len(asyncio.all_tasks()) == 1, "the end of the tasks that it started")
+        await self.until(lambda: len(asyncio.all_tasks()) == 1, "the plugin's tasks to finish")

@@ -70,7 +70,7 @@ class NamespaceHolder:
             stdout=subprocess.PIPE,
         )
         assert self._shell.stdout is not None
-        assert self._shell.stdout.readline() == b"\n", f"no {kind} namespace is to be had"
+        assert self._shell.stdout.readline() == b"\n", f"no {kind} namespace is available"
         self.pid: Final = self._shell.pid
 
     def close(self) -> None:

@@ -67,7 +67,7 @@ class RealNode:
         begins_log: bool = False,
     ) -> RealLife:
         """Start a new run of the node, and return it with the context for its engine; see `SimulatedNode.begin`."""
-        assert self.life is None, f"{self.node_id} runs already"
+        assert self.life is None, f"{self.node_id} is already running"
         for name in ("consensus", "log"):
             (self.directory / name).mkdir(parents=True, exist_ok=True)
         self.life = RealLife(self, members, on_fatal, stored, begins_log=begins_log)
@@ -134,7 +134,7 @@ class RealLife:
             self.log.close()
 
     def _open_log(self) -> DurableLog:
-        assert self.log is None, "the log is opened once"
+        assert self.log is None, "the log must be opened only once"
         directory = self.node.directory / "log"
         return open_checked_log(self._stored, RealDisk(), directory, self._open, begins=self._begins_log)
 

@@ -102,7 +102,7 @@ class ServiceContract(ExtensionKit):
             await self.until(lambda: store.asked or task.done() or self.has_worked(store), "a request")
             store.error = None
             await self.until(lambda: task.done() or self.has_worked(store), "its job, after the store was back")
-            assert not (task.done() and isinstance(task.exception(), _BusyLoop)), "it retries without a pause"
+            assert not (task.done() and isinstance(task.exception(), _BusyLoop)), "retries need a backoff"
             if not (task.done() and isinstance(task.exception(), RequestError)):
                 await self._stop([task])
 
@@ -114,9 +114,9 @@ class ServiceContract(ExtensionKit):
         async def scenario() -> None:
             store = MachineStore()
             await self._work(store)
-            assert {*store.metrics, *store.findings} <= {self.plugin.name}, "it publishes under another name"
+            assert {*store.metrics, *store.findings} <= {self.plugin.name}, "the service publishes under another name"
             figures: Mapping[str, object] = store.metrics.get(self.plugin.name, {})
-            assert all(isinstance(each, int | float) for each in figures.values()), f"not numbers: {figures}"
+            assert all(isinstance(each, int | float) for each in figures.values()), f"non-numeric metric: {figures}"
             for finding in store.findings.get(self.plugin.name, ()):
                 assert finding.severity in get_args(get_type_hints(Finding)["severity"]), f"bad severity: {finding}"
 
@@ -137,5 +137,5 @@ class ServiceContract(ExtensionKit):
         for task in tasks:
             if task.done():
                 task.result()
-                raise AssertionError("it returned; a service runs until it is cancelled")
+                raise AssertionError("the service returned; it must run until it is cancelled")
         await self.cancel(tasks)

@@ -55,9 +55,9 @@ class SignInContract(ExtensionKit):
             async with self._running() as sign_in:
                 for _again in range(3):
                     identity = await self._identify(sign_in, credential)
-                    assert identity is not None, "it refuses a valid credential"
-                    assert identity.name == self.name, f"it gives the name {identity.name!r}"
-                    assert time.time() < identity.expires_s <= end_s, f"it gives the end {identity.expires_s}"
+                    assert identity is not None, "the plugin refuses a valid credential"
+                    assert identity.name == self.name, f"the plugin returns the wrong user {identity.name!r}"
+                    assert time.time() < identity.expires_s <= end_s, f"wrong expiry time: {identity.expires_s}"
 
         self.run(scenario())
 
@@ -67,7 +67,7 @@ class SignInContract(ExtensionKit):
         async def scenario() -> None:
             async with self._running() as sign_in:
                 identity = await self._identify(sign_in, self.credential(int(time.time()) - 1))
-                assert identity is None or identity.expires_s <= time.time(), "it accepts an expired credential"
+                assert identity is None or identity.expires_s <= time.time(), "expired credential accepted"
 
         self.run(scenario())
 
@@ -80,7 +80,9 @@ class SignInContract(ExtensionKit):
         async def scenario() -> None:
             async with self._running() as sign_in:
                 for credential in (*_FOREIGN, *changed, *(valid[: at + 1] for at in places)):
-                    assert await self._identify(sign_in, credential) is None, f"it accepts {credential[:200]!r}"
+                    assert await self._identify(sign_in, credential) is None, (
+                        f"wrongly accepted: {credential[:200]!r}"
+                    )
 
         self.run(scenario())
 
@@ -98,9 +100,11 @@ class SignInContract(ExtensionKit):
                 await asyncio.sleep(0)
                 for task in tasks[:1]:
                     task.cancel()
-                await self.until(lambda: all(task.done() for task in tasks), "the other answers")
-                assert all(not task.cancelled() and task.result() for task in tasks[1:]), "other questions fail too"
-                assert await self._identify(sign_in, credential), "it refuses the credential afterwards"
+                await self.until(lambda: all(task.done() for task in tasks), "the concurrent calls of identify")
+                assert all(not task.cancelled() and task.result() for task in tasks[1:]), (
+                    "cancelling one call of identify makes concurrent calls fail"
+                )
+                assert await self._identify(sign_in, credential), "the credential is refused after a cancelled call"
 
         self.run(scenario())
 
@@ -125,9 +129,9 @@ class SignInContract(ExtensionKit):
                     return await asyncio.wait_for(answer, self.deadline_s) if isawaitable(answer) else answer
                 except InvalidRequest as error:
                     is_quoted = len(credential) > 16 and credential in str(error).encode()
-                    assert not is_quoted, "its refusal quotes the credential"
+                    assert not is_quoted, "the error message quotes the credential"
                     return None
-            assert time.monotonic() < end, f"waited {self.deadline_s:g} s for an answer other than Unavailable"
+            assert time.monotonic() < end, f"waited {self.deadline_s:g} s for a result other than Unavailable"
             await asyncio.sleep(0.002)
 
 

@@ -69,7 +69,7 @@ class WriteCheckContract(ExtensionKit):
         keys = sorted({key for key, _value in (*self.accepted, *self.refused)})
         puts = [(key, value) for key in keys for value in _ODD_VALUES]
         for (key, value), code in zip(puts, self._codes([commands.put(*put) for put in puts]), strict=True):
-            assert code in ("", "check_refused"), f"it fails for {key!r} with the value {value[:20]!r}"
+            assert code in ("", "check_refused"), f"the check fails for {key!r} with the value {value[:20]!r}"
 
     def test_a_range_does_not_get_past_a_refused_delete(self) -> None:
         """A range delete that covers a protected key is rejected, even if it starts earlier or is unbounded."""
@@ -90,7 +90,7 @@ class WriteCheckContract(ExtensionKit):
                 for put in (*self.accepted, *self.refused):
                     is_seen = put[0].startswith((*check.prefixes, check.rules_prefix))
                     is_refused = is_seen and bool(await check.check("", *put))
-                    assert is_refused == (put in self.refused), f"after a bad rule, {put!r} gets another verdict"
+                    assert is_refused == (put in self.refused), f"after a bad rule, {put!r} gets a different result"
             await check.close()
 
         self.run(scenario())

@@ -32,9 +32,9 @@ class BasicsContract(ConsensusKit):
         alien = applied.keys() - cluster.referee.submissions.keys()
         missing = {submission.data for submission in written} - applied.keys()
         assert applied.total() == len(applied), (
-            f"of {applied.total()} entries that were applied, {len(applied)} differ"
+            f"of {applied.total()} applied entries, only {len(applied)} are distinct"
         )
-        assert not alien, f"{len(alien)} entries were applied that nobody submitted"
+        assert not alien, f"{len(alien)} entries were applied that were never submitted"
         assert not missing, f"{len(missing)} entries were acknowledged, but not applied"
 
     @on_cluster()
@@ -51,10 +51,10 @@ class BasicsContract(ConsensusKit):
         for member in cluster.members.values():
             small, large = cluster.new_entry(member), cluster.new_entry(member, 300_000)
             for damaged in (_flip_last_bit(small), _flip_last_bit(large), small[:-1], b""):
-                assert member.engine.place(damaged) is None, "`place` must return None for a damaged entry"
+                assert member.engine.place(damaged) is None, "`place` must return None for a corrupt entry"
                 submission = await member.submit(damaged)
                 assert isinstance(submission.error, NotApplied), (
-                    f"a damaged entry was taken on {member}: `submit` refuses it with NotApplied (see `check_entry`)"
+                    f"{member} accepted a corrupt entry: `submit` must raise NotApplied (see `check_entry`)"
                 )
             await member.write()
 
@@ -65,7 +65,7 @@ class BasicsContract(ConsensusKit):
             largest = member.engine.entry_bytes_max
             assert largest >= ENTRY_BYTES_MAX, f"entry_bytes_max must be at least {ENTRY_BYTES_MAX}, not {largest}"
             submission = await member.submit(cluster.entry_of(member, largest), timeout_s=20.0)
-            assert submission.error is None, f"an entry of entry_bytes_max must be taken, not {submission.error!r}"
+            assert submission.error is None, f"an entry of entry_bytes_max was refused: {submission.error!r}"
             await member.acknowledged(submission)
         await cluster.settle()
 
@@ -168,12 +168,12 @@ class BasicsContract(ConsensusKit):
         await leader.write()
         await _wait_for_roles(cluster)
         assert ("leader", leader.engine.status().term, leader.node_id) in leader.machine.roles, (
-            f"{leader} leads, but told {leader.machine.roles}: the machine must be told by `on_role`"
+            f"{leader} leads, but reported {leader.machine.roles}: the engine must call `on_role`"
         )
         for member in cluster.members.values():
             await member.stop()
             assert member.machine.roles[-1][0] == "stopped", (
-                f"{member} stopped, but told {member.machine.roles[-1]} last: `on_role` is called at each change"
+                f"{member} stopped, but reported {member.machine.roles[-1]} last: call `on_role` at each change"
             )
         await cluster.restart()
         await cluster.leader()
@@ -202,12 +202,12 @@ class BasicsContract(ConsensusKit):
             assert status.role in ("leader", "follower"), f"{member} is {status.role} in a healthy cluster"
             assert status.term > 0, "terms count from 1"
             assert status.commit_index <= status.last_index, f"{status.commit_index} committed of {status.last_index}"
-            assert member.machine.applied.index <= status.commit_index, "what is applied is committed"
+            assert member.machine.applied.index <= status.commit_index, "applied entries must be committed"
             for name, value in status.figures.items():
-                assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"figure {name!r} is not in snake_case"
-                assert isinstance(value, int | float), f"figure {name} is {value!r}, which is no number"
+                assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"metric {name!r} is not in snake_case"
+                assert isinstance(value, int | float), f"metric {name} is {value!r}, which is not a number"
             assert set(member.engine.members()) == set(cluster.configured), (
-                f"{member} names the members {member.engine.members()}, but they are {cluster.configured}"
+                f"{member} lists the members {member.engine.members()}, but they are {cluster.configured}"
             )
 
     @unless("replicated")
@@ -259,12 +259,12 @@ class BasicsContract(ConsensusKit):
         if cluster.running:
             await asyncio.sleep(2.0)
         for member in cluster.running:
-            assert member.engine.status().role != "leader", f"{member} leads, but nobody said that a cluster begins"
+            assert member.engine.status().role != "leader", f"{member} leads, but the cluster was never bootstrapped"
             end = asyncio.get_running_loop().time() + (0.0 if member.is_simulated else LIMIT_S)
             submission = await member.submit(timeout_s=0.5)
             while isinstance(submission.error, OutcomeUnknown) and asyncio.get_running_loop().time() < end:
                 submission = await member.submit(timeout_s=0.5)  # the machine may have been too busy
-            assert isinstance(submission.error, NotApplied), f"{member} took an entry without a cluster"
+            assert isinstance(submission.error, NotApplied), f"{member} accepted an entry before bootstrap"
             await member.stop()
 
     @unless("membership")
@@ -284,7 +284,7 @@ class BasicsContract(ConsensusKit):
             except InvalidRequest as error:
                 code = error.code
             assert code == "membership_unsupported", (
-                "membership is not claimed, so changes of it are InvalidRequest of code membership_unsupported, "
+                "membership is not claimed, so a change must raise InvalidRequest with code membership_unsupported, "
                 f"not {code}"
             )
 
@@ -295,7 +295,7 @@ def _flip_last_bit(entry: bytes) -> bytes:
 
 async def _refuses(cluster: ClusterUnderTest, member: ClusterMember, when: str) -> None:
     role = member.engine.status().role
-    assert role in ("starting", "stopped"), f"{when} the role is starting or stopped, not {role}"
+    assert role in ("starting", "stopped"), f"{when} the role must be starting or stopped, not {role}"
     assert member.engine.place(cluster.new_entry(member)) is None, f"{when} `place` must return None"
     try:
         await member.engine.submit(cluster.new_entry(member), 0.2)
@@ -319,9 +319,7 @@ async def _wait_for_roles(cluster: ClusterUnderTest) -> None:
 async def _wait_for_role(member: ClusterMember) -> None:
     await until(
         lambda: _role_of(member) == member.machine.roles[-1],
-        lambda: (
-            f"{member} is {_role_of(member)}, but told {member.machine.roles}: `on_role` is called at each change"
-        ),
+        lambda: f"{member} is {_role_of(member)}, but reported {member.machine.roles}: call `on_role` at each change",
         1.0,
     )
 

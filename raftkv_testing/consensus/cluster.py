@@ -363,8 +363,8 @@ class ClusterMember:
         before = referee.acknowledged
         index = await self.read_index(level, timeout_s=timeout_s)
         assert index >= before, (
-            f"a {level} read on {self} was told to see index {index}, but {before} had been acknowledged or read "
-            "before it was asked: it must see everything that was"
+            f"a {level} read on {self} returned index {index}, but {before} had been acknowledged or read "
+            "before it started: a read must see all earlier writes"
         )
         machine = self.machine
         await self._cluster.until(

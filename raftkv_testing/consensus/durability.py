@@ -32,8 +32,8 @@ class DurabilityContract(ConsensusKit):
             submission = await leader.submit()
             await asyncio.sleep(0.05)
             assert stalled.machine.applied == before, (
-                f"{stalled} applied {stalled.machine.applied} while its disk did not answer: only entries that this "
-                "node's own log has synced are handed over"
+                f"{stalled} applied {stalled.machine.applied} while its disk was stalled: only entries that this "
+                "node's own log has synced may be applied"
             )
             stalled.node.executor.stalled = False
             await leader.acknowledged(submission)

@@ -21,7 +21,7 @@ class LogsContract(ConsensusKit):
         """A node with data in its store but a deleted log does not start, because acknowledged entries are lost."""
         member = await _stopped_with_data(cluster)
         member.lose_log()
-        await _is_refused(member, "without its log, which was deleted: an engine that keeps its own shows it")
+        await _is_refused(member, "without its log, which was deleted: an engine must report its own log")
 
     @on_cluster()
     async def test_a_foreign_log_is_refused(self, cluster: ClusterUnderTest) -> None:

@@ -107,11 +107,11 @@ class MembershipContract(ConsensusKit):
             reported.append(await within(work, "surviving_members must end by itself"))
             await member.abandon()
         for member, listed in zip(members, reported, strict=True):
-            assert listed is not None, "an engine that claims `membership` knows its members, whatever is configured"
+            assert listed is not None, "an engine that claims `membership` must list its stored members"
             assert {each.node_id: each.address for each in listed} == known, (
-                f"{member} tells of the members {listed} before a start, but they were {known}"
+                f"{member} reports the members {listed} before a start, but they were {known}"
             )
-            assert listed == reported[0], "the next engine begins on every member by itself, so all are told the same"
+            assert listed == reported[0], "all members must report the same list: the next engine bootstraps from it"
 
     @needs("observers")
     @on_cluster()
@@ -276,7 +276,7 @@ class MembershipContract(ConsensusKit):
             await member.write_at_last()
             over.set()
             for written in await asyncio.gather(*writing):
-                assert written, "nobody could write while one member of three was restarted"
+                assert written, "no write succeeded while one member of three was restarted"
                 for index in written:
                     await member.has_applied(index)
         await cluster.settle()
@@ -392,7 +392,7 @@ async def _change(member: ClusterMember, change: Callable[..., Awaitable[None]],
 
 
 async def _led_by(cluster: ClusterUnderTest, target: ClusterMember) -> None:
-    await until(lambda: target.leads, lambda: f"leadership did not come to {target}, to whom it was handed over")
+    await until(lambda: target.leads, lambda: f"leadership was not transferred to {target}")
     await cluster.leader()
 
 
@@ -413,7 +413,7 @@ async def _wait_for_members(member: ClusterMember, expected: set[str]) -> None:
     await until(
         lambda: {one.node_id for one in member.engine.members()} == expected,
         lambda: (
-            f"{member} names the members {member.engine.members()}, but they are {sorted(expected)}: a change is in "
+            f"{member} lists the members {member.engine.members()}, but they are {sorted(expected)}: a change is in "
             "the log, so every member knows it and remembers it"
         ),
     )

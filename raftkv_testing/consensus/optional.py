@@ -33,7 +33,7 @@ class OptionalContract(ConsensusKit):
                 assert all((each.lag or 0) >= 0 for each in statuses), f"a lag is negative: {statuses}"
         await cluster.until(
             lambda: all(_reports_leader(member.engine) for member in cluster.running),
-            lambda: "`member_statuses` must give the role `leader` to the leader only",
+            lambda: "`member_statuses` must report the role `leader` for the leader only",
         )
 
     @on_cluster()

@@ -123,21 +123,21 @@ class Referee:
 
     def _disagree(self, index: int, applied_by: str, passed_by: str) -> None:
         self.complain(
-            f"{passed_by} passed over index {index} (`advance`, NOOP or CONFIG), where {applied_by} applied a "
+            f"{passed_by} skipped index {index} (`advance`, NOOP or CONFIG), where {applied_by} applied a "
             "command: every node applies the same entries, and what was acknowledged is never lost"
         )
 
     def _check_submission(self, submission: Submission) -> None:
         at = self._positions.get(submission.data, [])
         if len(at) > 1:
-            self.complain(f"one entry was applied at {at}: `submit` hands an entry over at most once")
+            self.complain(f"one entry was applied at {at}: `submit` must propose an entry at most once")
         if not submission.returned:
             return
         error, position = submission.error, submission.position
         if error is not None and at and isinstance(error, NotApplied):
             self.complain(
                 f"submit raised {error!r}, but the entry was applied at {tuple(at[0])}: NotApplied promises that it "
-                "never is; what may have left is OutcomeUnknown"
+                "never is; raise OutcomeUnknown if the entry may have been sent"
             )
         if position is not None and at and position not in (at if position.index else [Position(0, at[0].term)]):
             self.complain(
@@ -254,7 +254,7 @@ class RecordingMachine:
 
     def apply(self, prev_index: int, entries: Sequence[Entry]) -> None:
         if self.stopped:
-            self.referee.complain(f"{self.name} was handed entries after `stop` had returned: it ends the engine")
+            self.referee.complain(f"{self.name} received entries after `stop` had returned: it ends the engine")
         if self._ended:
             return
         self.referee.note(self.name, "apply", prev_index, [tuple(entry) for entry in entries])
@@ -277,24 +277,24 @@ class RecordingMachine:
             complain(f"apply was called on {name} while `room` is 0: wait with `wait_for_room`")
         if prev_index > self.applied.index:
             complain(
-                f"{name} was handed entries after {prev_index}, but has applied {self.applied.index}: entries come "
-                "in order and without a gap; `advance` moves over those that are not handed over"
+                f"{name} received entries after {prev_index}, but has applied {self.applied.index}: entries come "
+                "in order and without a gap; `advance` skips those that are not passed to `apply`"
             )
             return False
         indexes = [entry.index for entry in entries]
         if indexes != list(range(prev_index + 1, prev_index + 1 + len(entries))):
-            complain(f"{name} was handed entries {indexes} after {prev_index}: entries come in order, without a gap")
+            complain(f"{name} received entries {indexes} after {prev_index}: entries come in order, without a gap")
             return False
         if indexes and indexes[0] <= self._started_at:
             complain(
-                f"{name} was handed entry {indexes[0]}, though its storage has everything up to {self._started_at}: "
+                f"{name} received entry {indexes[0]}, though its storage has everything up to {self._started_at}: "
                 "start replays what the machine lacks, from `applied` on"
             )
         synced = self._synced()
         if synced is not None and indexes and indexes[-1] > synced:
             complain(
-                f"{name} was handed entry {indexes[-1]} when its log had synced up to {synced}: only entries that "
-                "this node's own log has synced are handed over"
+                f"{name} received entry {indexes[-1]} when its log had synced up to {synced}: only entries that "
+                "this node's own log has synced may be applied"
             )
         return True
 
@@ -332,7 +332,7 @@ class RecordingMachine:
     def _move(self, to: Position) -> None:
         if to.term < self.applied.term:
             self.referee.complain(
-                f"{self.name} was moved from {tuple(self.applied)} to {tuple(to)}: terms never go back"
+                f"{self.name} was moved from {tuple(self.applied)} to {tuple(to)}: terms must never decrease"
             )
         self.applied = to
         while self._pending and self._pending[0].at.index <= to.index:
@@ -386,7 +386,7 @@ class RecordingMachine:
         if self.dead:
             return
         if self.roles and term < self.roles[-1][1]:
-            self.referee.complain(f"{self.name} told term {term} after {self.roles[-1][1]}: terms never go back")
+            self.referee.complain(f"{self.name} reported term {term} after {self.roles[-1][1]}: terms only rise")
         self.referee.note(self.name, "role", role, term, leader)
         self.roles.append((role, term, leader))
         if role == "leader":

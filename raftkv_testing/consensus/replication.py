@@ -98,7 +98,7 @@ class ReplicationContract(ConsensusKit):
         await asyncio.sleep(0.05)
         assert submission.applied is None, (
             "an entry was applied while only the leader's disk had it: it is committed when a majority has synced "
-            "it, so a follower promises nothing before that"
+            "it, so a follower must not acknowledge it earlier"
         )
         for follower in cluster.others(leader):
             follower.node.executor.stalled = False
@@ -204,7 +204,7 @@ class ReplicationContract(ConsensusKit):
         calls = [asyncio.ensure_future(m.submit(timeout_s=0.5)) for m in cluster.members.values() for _ in range(3)]
         await asyncio.gather(*calls)
         assert len(cluster.referee.commands) == applied, (
-            "entries were applied while no two members could hear each other: an entry needs a majority"
+            "entries were applied while no two members could reach each other: an entry needs a majority"
         )
         cluster.network.heal()
         await (await cluster.leader()).write()
@@ -245,7 +245,7 @@ class ReplicationContract(ConsensusKit):
         await away.start()
         await cluster.leader()
         await cluster.settle()
-        assert away.machine.commands == leader.machine.commands, f"{away} caught up, but to another state"
+        assert away.machine.commands == leader.machine.commands, f"{away} caught up, but its state differs"
         await away.write()
 
     @needs("replicated")

@@ -133,7 +133,7 @@ class SimulatedNode:
 
         `stored` is the content of storage, which the log must match; see `open_checked_log`.
         """
-        assert self.life is None, f"{self.node_id} runs already"
+        assert self.life is None, f"{self.node_id} is already running"
         self.disk.make_directory(LOG)
         self.life = Life(self, self._simulation.network, members, on_fatal, stored, begins_log=begins_log)
         return self.life
@@ -222,7 +222,7 @@ class Life:
             task.cancel()
 
     def _open_log(self) -> DurableLog:
-        assert self.log is None, "the log is opened once"
+        assert self.log is None, "the log must be opened only once"
         return open_checked_log(self._stored, self.node.disk, LOG, self._open, begins=self._begins_log)
 
     def _open(self, directory: Path) -> DurableLog:

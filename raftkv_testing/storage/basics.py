@@ -62,15 +62,15 @@ class BasicsContract(StorageKit):
         for value in (b"first", b"", b"second, longer than the first"):
             fill(storage, {"kv": {b"key": value}})
             with storage.read() as txn:
-                assert txn.get("kv", b"key") == value, "get must give what the last commit put"
+                assert txn.get("kv", b"key") == value, "get must return the last committed value"
                 assert txn.get("kv", b"ke") is None, "a prefix of a key is another key"
                 assert txn.get("meta", b"key") is None, "the same key in another table is another row"
         with storage.write() as txn:
-            assert txn.delete("kv", b"key") is True, "delete must say that the row was there"
-            assert txn.delete("kv", b"key") is False, "delete must say that the row was not there (any more)"
-            assert txn.delete("kv", b"never was") is False, "delete must say that there never was such a row"
+            assert txn.delete("kv", b"key") is True, "delete must return True for an existing row"
+            assert txn.delete("kv", b"key") is False, "delete must return False for a deleted row"
+            assert txn.delete("kv", b"never was") is False, "delete must return False for a row that never existed"
             txn.commit()
-        assert contents(storage) == {}, "what was removed must be gone after the commit"
+        assert contents(storage) == {}, "deleted rows must be gone after the commit"
 
     def test_put_many_is_put_for_each(self, storage: Storage) -> None:
         """`put_many` accepts any iterable, including an empty one and a generator; for a repeated key, the last
@@ -106,10 +106,10 @@ class BasicsContract(StorageKit):
                 for key, row in rows.items():
                     found = txn.get(table, key)
                     assert found == row, (
-                        f"a row of {len(row)} bytes under a key of {len(key)} bytes must come back as it was put, but"
-                        f" get gives {'None' if found is None else f'{len(found)} bytes'}"
+                        f"a row of {len(row)} bytes under a key of {len(key)} bytes must be read back unchanged, but"
+                        f" get returns {'None' if found is None else f'{len(found)} bytes'}"
                     )
-                assert txn.get_many(table, [b"not there", *rows]) == rows, "get_many must give what get does for each"
+                assert txn.get_many(table, [b"not there", *rows]) == rows, "get_many must return the same as get"
 
     @pytest.mark.parametrize("key", [b"", LONGEST + b"k"], ids=["empty key", "key too long"])
     def test_a_key_out_of_bounds_is_refused(self, storage: Storage, key: bytes) -> None:
@@ -119,13 +119,13 @@ class BasicsContract(StorageKit):
             rule = f"{'put_many' if many else 'put'} must refuse a key of {len(key)} bytes"
             with storage.write() as txn, raises(StorageError, rule):
                 txn.put_many("kv", [(key, b"v")]) if many else txn.put("kv", key, b"v")
-        assert contents(storage) == {}, "nothing of what was refused may be stored"
+        assert contents(storage) == {}, "a refused row must not be stored"
 
     def test_a_row_that_is_too_large_is_refused(self, storage: Storage) -> None:
         """Putting a row above the maximum size raises StorageError and stores nothing."""
         with storage.write() as txn, raises(StorageError, "put must refuse a row of more than value_bytes_max"):
             txn.put("kv", b"k", bytes(storage.value_bytes_max + 1))
-        assert contents(storage) == {}, "nothing of what was refused may be stored"
+        assert contents(storage) == {}, "a refused row must not be stored"
 
     @pytest.mark.parametrize("reverse", [False, True], ids=["ascending", "descending"])
     def test_scans_of_every_range(self, storage: Storage, reverse: bool) -> None:
@@ -140,7 +140,7 @@ class BasicsContract(StorageKit):
                 for calls in (txn, writing):
                     found = list(calls.scan("kv", start, end, reverse=reverse))
                     assert found == wanted, (
-                        f"scan must give the rows with {_short(start)} <= key < {_short(end)} in byte order"
+                        f"scan must return the rows with {_short(start)} <= key < {_short(end)} in byte order"
                         f" ({reverse=}; the end is exclusive), that is the keys {_keys(wanted)}, not {_keys(found)}"
                     )
 
@@ -157,7 +157,7 @@ class BasicsContract(StorageKit):
                 found = txn.scan("changes", keys[100], keys[2_900], reverse=reverse, limit=limit)
                 got = [key for key, _row in found]
                 assert got == wanted[:limit], (
-                    f"scan must give each row once, in order, and with {limit=} at most that many: expected"
+                    f"scan must return each row once, in order, and with {limit=} at most that many: expected"
                     f" {len(wanted[:limit])} rows ({reverse=}), found {len(got)}"
                 )
 
@@ -168,7 +168,7 @@ class BasicsContract(StorageKit):
             for calls, start, end, limit in itertools.product((txn, writing), BOUNDS, BOUNDS, (0, 2, 5_000)):
                 wanted = [key for key in KEYS if start <= key < end][:limit]
                 assert calls.scan_keys("kv", start, end, limit) == wanted, (
-                    f"scan_keys must give the first {limit} keys with {_short(start)} <= key < {_short(end)}"
+                    f"scan_keys must return the first {limit} keys with {_short(start)} <= key < {_short(end)}"
                 )
 
     def test_count_keys_adds_up_to_the_keys_of_a_range(self, storage: Storage) -> None:
@@ -192,7 +192,7 @@ class BasicsContract(StorageKit):
                 found = [*txn.scan_heads("kv", start, end, 100, reverse=reverse)]
                 assert [key for key, _head in found] == sorted(
                     (key for key in KEYS if start <= key < end), reverse=reverse
-                ), f"scan_heads must give the keys with {_short(start)} <= key < {_short(end)}, in order"
+                ), f"scan_heads must return the keys with {_short(start)} <= key < {_short(end)}, in order"
                 assert all(head == rows[key][: max(100, len(head))] for key, head in found), (
                     "scan_heads may cut a value only after head_bytes"
                 )
@@ -206,7 +206,7 @@ class BasicsContract(StorageKit):
                 found = [(key, head[:40], size) for key, head, size in txn.scan_sizes("kv", start, end, 40)]
                 assert found == [
                     (key, row[:40], len(row)) for key, row in sorted(rows.items()) if start <= key < end
-                ], "scan_sizes must give each row's key, the beginning of its value, and the value's whole length"
+                ], "scan_sizes must return each row's key, the beginning of its value, and the value's whole length"
 
     def test_long_reads_miss_no_row(self, storage: Storage) -> None:
         """Engines read in batches, and may lose or repeat a row between two. Scans and `get_many` of more rows than
@@ -220,14 +220,14 @@ class BasicsContract(StorageKit):
                 pairs = enumerate(itertools.zip_longest(got, reversed(keys) if reverse else keys))
                 fault = next(((at, found, wanted) for at, (found, wanted) in pairs if found != wanted), None)
                 assert fault is None, (
-                    f"scan must give each row once, however many there are ({reverse=}), but after {fault[0]} rows"
+                    f"scan must return each row once, however many there are ({reverse=}), but after {fault[0]} rows"
                     f" comes {fault[1]!r} instead of {fault[2]!r}"
                 )
             assert txn.scan_keys("kv", b"", b"z", GET_MANY_ROWS) == keys[:GET_MANY_ROWS], (
-                "scan_keys must give as many keys as its limit allows: fewer mean that the range has ended"
+                "scan_keys must return as many keys as its limit allows: fewer mean that the range has ended"
             )
             found = len(txn.get_many("kv", keys[:GET_MANY_ROWS]))
-            assert found == GET_MANY_ROWS, f"get_many must give all {GET_MANY_ROWS} rows asked for, not {found}"
+            assert found == GET_MANY_ROWS, f"get_many must return all {GET_MANY_ROWS} rows asked for, not {found}"
 
     def test_closing_twice_is_allowed(self, directory: Path) -> None:
         """`close` may be called twice, on transactions and on the storage."""
@@ -258,9 +258,9 @@ class BasicsContract(StorageKit):
     def test_space_is_told_truly_and_cheaply(self, storage: Storage) -> None:
         """`space` counts the rows' bytes, shows free space, and is fast enough to be called often."""
         before = storage.space()
-        assert before.used_bytes >= 0, "used_bytes is a number of bytes"
-        assert before.free_bytes > 0, "a new store must have room"
-        assert before.reserve_bytes >= 0, "reserve_bytes is a number of bytes"
+        assert before.used_bytes >= 0, "used_bytes must be a number of bytes"
+        assert before.free_bytes > 0, "a new store must have free space"
+        assert before.reserve_bytes >= 0, "reserve_bytes must be a number of bytes"
         rows = seeded(1)  # random bytes, which no engine can compress
         fill(storage, {"kv": {b"%d" % number: rows.randbytes(1 << 16) for number in range(64)}})
         grown = storage.space().used_bytes - before.used_bytes
@@ -274,7 +274,7 @@ class BasicsContract(StorageKit):
             storage.space()
             took.append(time.perf_counter() - began)
         took_s = statistics.median(took)
-        assert took_s < 0.02, f"space() took {1000 * took_s:.1f} ms; it is asked once a second on the node's loop"
+        assert took_s < 0.02, f"space() took {1000 * took_s:.1f} ms; it is called once a second on the node's loop"
 
     def test_the_reserve_comes_and_goes(self, storage: Storage) -> None:
         """Releasing and restoring the reserved disk space, in any order and repeatedly, changes no row."""
@@ -287,7 +287,7 @@ class BasicsContract(StorageKit):
         fill(storage, {"kv": {b"m": b"v"}})
         for _twice in range(2):
             storage.restore_reserve()
-        assert storage.space().reserve_bytes == held, "there is room, so the reserve must be held again"
+        assert storage.space().reserve_bytes == held, "space is free, so the reserve must be held again"
         assert contents(storage) == {"kv": {b"k": b"v", b"m": b"v"}}, "the reserve must not touch the rows"
 
     def test_what_it_says_of_itself(self, storage: Storage) -> None:
@@ -296,11 +296,11 @@ class BasicsContract(StorageKit):
         fill(storage, {"kv": {b"k": b"v"}})
         for name, value in storage.figures().items():
             assert re.fullmatch(r"[a-z][a-z0-9]*(_[a-z0-9]+)*", name), f"{name!r} is not in snake_case"
-            assert isinstance(value, int | float), f"figure {name} is {value!r}, which is no number"
+            assert isinstance(value, int | float), f"metric {name} is {value!r}, which is not a number"
         at_risk = storage.commits_at_risk
-        assert at_risk is None or at_risk >= 0, f"commits_at_risk is a number of commits or None, not {at_risk!r}"
+        assert at_risk is None or at_risk >= 0, f"commits_at_risk must be a count or None, not {at_risk!r}"
         if "durable" not in self.capabilities():
-            assert at_risk is None, "an engine that is not durable cannot say that commits are"
+            assert at_risk is None, "commits_at_risk must be None for an engine that is not durable"
         storage.maintain()
         storage.sync()
         assert contents(storage) == {"kv": {b"k": b"v"}}, "maintain and sync must change no row"

@@ -52,7 +52,7 @@ class DurableContract(StorageKit):
             storage.close()
             before = int(found.get("meta", {}).get(b"number", b"0"))
             assert found == numbered_rows(before), (
-                f"a commit must be there whole or not at all, and so must those before it: the newest that kill -9"
+                f"commits must be atomic and survive in order: the newest that kill -9"
                 f" left is {before}, but the rows are not those that the commits 1 to {before} leave"
             )
             _assert_kept(before, reported["committed"], reported["synced"], at_risk, "after kill -9")
@@ -138,7 +138,7 @@ class DurableContract(StorageKit):
 
     def _check_syncs(self, origin: Origin) -> None:
         for report in self._reports("syncs", origin):
-            assert report.get("error", DIED) == DIED, f"it fails, without any crash: {report}"
+            assert report.get("error", DIED) == DIED, f"the engine fails without a crash: {report}"
             assert not report.get("broken"), (
                 f"{report['broken']} before any fsync, fdatasync, msync or write with O_DSYNC: a power loss would"
                 " lose what the node has dropped from its log"
@@ -147,10 +147,10 @@ class DurableContract(StorageKit):
     def _check_full_disk(self, origin: Origin) -> None:
         for report in self._reports("full", origin):
             full = report["full"]
-            assert "rows" in full, f"when there is room again, an engine that found none must go on: {full}"
+            assert "rows" in full, f"the engine must accept writes again once space is free: {full}"
             call = full["refused"]
             assert not call or full["error"] == "StorageFull", (
-                f"where there is no room, {call} must raise StorageFull, not {full['error']}: {full['message']}"
+                f"on a full disk, {call} must raise StorageFull, not {full['error']}: {full['message']}"
             )
             never = "a commit that raises StorageFull never happened" if call == "commit" else "it was committed"
             wanted = changed_rows(1 if call == "commit" else 2)
@@ -159,7 +159,7 @@ class DurableContract(StorageKit):
             wanted.setdefault("kv", {})[b"room"] = b"again"
             found = self._found(report)
             assert found == wanted, (
-                f"{never}, and when there was room again a row was committed and synced; but the next process finds"
+                f"{never}, and once space was free a row was committed and synced; but the next process finds"
                 f" {_rows_short(found)}"
             )
             _assert_goes_on(report, found, "on a full disk")
@@ -210,16 +210,16 @@ class DurableContract(StorageKit):
 
         With `shared_readers`, also check that a reader opened before that writer found the same rows.
         """
-        assert not isinstance(report["where"], dict), f"it fails, without any crash: {report['where']}"
+        assert not isinstance(report["where"], dict), f"the engine fails without a crash: {report['where']}"
         storage, reader = report["storage"], report["reader"]
         if report["where"] is None:
-            assert "error" not in storage, f"it fails, without any crash: the next process that opens it: {storage}"
+            assert "error" not in storage, f"the engine fails without a crash, on reopening: {storage}"
         assert "error" not in storage, f"a crash must leave a store that can be used, but {_when(report)}: {storage}"
         if "shared_readers" in self.capabilities():
             none_yet = reader.get("error") == "StorageError" and not storage["rows"]
             assert none_yet or reader.get("rows") == storage["rows"], (
-                f"a reader must find what the next writer finds, also {_when(report)} and before that writer has put"
-                f" anything in order, but it saw: {reader}"
+                f"a reader must find what the next writer finds, also {_when(report)} and before that writer has run"
+                f" its recovery, but it saw: {reader}"
             )
         return shown_rows(storage["rows"])
 
@@ -230,7 +230,7 @@ class DurableContract(StorageKit):
         assert shown_rows(storage["rows_then"]) == NEW, (
             f"a later activation must work, but {_when(report)} it did not"
         )
-        assert storage["generation_then"] == storage["generation"] + 1, "a later activation must count one up"
+        assert storage["generation_then"] == storage["generation"] + 1, "activate must increment the generation"
         return found
 
 
@@ -253,7 +253,7 @@ def _when(report: dict[str, Any]) -> str:
 def _assert_whole(found: Rows, when: str) -> None:
     known = [changed_rows(number) for number in range(len(changes()) + 1)]
     assert found in known, (
-        f"a commit must be there whole or not at all, and so must those before it, but {when} there is a mixture:"
+        f"commits must be atomic and survive in order, but {when} there is a mixture:"
         f" {_rows_short(found)}, where whole commits leave one of {[_rows_short(rows) for rows in known]}"
     )
 

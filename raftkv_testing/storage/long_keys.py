@@ -37,7 +37,7 @@ class LongKeysContract(StorageKit):
         rows = {"kv": {key: bytes(range(256)) * (row_bytes // 256)}, "tombstones": {key: b"another"}}
         fill(storage, rows)
         is_kept = contents(storage) == rows
-        assert is_kept, f"a row of {row_bytes} bytes under a key of {len(key)} bytes must come back as it was put"
+        assert is_kept, f"a row of {row_bytes} bytes under a key of {len(key)} bytes must be read back unchanged"
         restore = storage.begin_restore()
         fill(restore, rows)
         restore.activate()
@@ -69,7 +69,9 @@ class LongKeysContract(StorageKit):
         _check(storage, rows, keys, scans=SCANS)
         with storage.write() as txn:
             for key in choice.sample(keys, 200):
-                assert txn.delete("kv", key) is (rows.pop(key, None) is not None), "delete must say what it found"
+                assert txn.delete("kv", key) is (rows.pop(key, None) is not None), (
+                    "delete must return whether the row existed"
+                )
             for key in choice.sample(keys, 200):
                 rows[key] = b"again"
                 txn.put("kv", key, b"again")
@@ -91,12 +93,12 @@ def _check_in(txn: ReadTransaction, rows: dict[bytes, bytes], asked: list[bytes]
     Results are compared outside the assertions, which would otherwise print megabytes.
     """
     wrong = [len(key) for key in asked if txn.get("kv", key) != rows.get(key)]
-    assert not wrong, f"get must give each key's own row, or None; it does not for keys of {wrong[:5]} bytes"
+    assert not wrong, f"get must return each key's own row, or None; it does not for keys of {wrong[:5]} bytes"
     is_right = txn.get_many("kv", asked) == rows
-    assert is_right, "get_many must give what get does for each long key"
+    assert is_right, "get_many must return the same as get for each long key"
     ordered, choice = sorted(rows.items()), seeded(1)
     is_right = [*txn.scan("kv")] == ordered
-    assert is_right, "a scan must give whole keys in byte order, however many first bytes they share"
+    assert is_right, "a scan must return whole keys in byte order, however many first bytes they share"
     keys = [key for key, _row in ordered]
     for _ in range(scans):
         start, end = sorted(key + choice.choice((b"", b"\0", b"\xff" * 600)) for key in choice.sample(asked, 2))

@@ -124,7 +124,7 @@ class StorageMachine(RuleBasedStateMachine):
     def delete(self, table: str, key: bytes) -> None:
         assert self.writing is not None
         there = self.pending.setdefault(table, {}).pop(key, None) is not None
-        assert self.writing.delete(table, key) is there, "delete must say whether the row was there"
+        assert self.writing.delete(table, key) is there, "delete must return whether the row existed"
 
     @precondition(lambda self: self.writing is not None)
     @rule(table=tables, removed=st.lists(keys, max_size=8))
@@ -157,7 +157,7 @@ class StorageMachine(RuleBasedStateMachine):
                 views.append((self.writing, self.pending))
             for txn, rows in views:
                 for each in wanted:
-                    assert _scan(txn, each) == _expected(rows, each), f"scan gives other rows than asked for: {each}"
+                    assert _scan(txn, each) == _expected(rows, each), f"scan returns the wrong rows: {each}"
 
     # ---------------------------------------------------------------- snapshots
 
@@ -205,7 +205,7 @@ class StorageMachine(RuleBasedStateMachine):
             self.storage.sync()
             self.possible = [_copy(self.committed)]
         self.storage.maintain()
-        assert self.storage.space().free_bytes > 0, "there is room, and space() must say so"
+        assert self.storage.space().free_bytes > 0, "space() must report the free space"
 
     @rule()
     def reopen(self) -> None:

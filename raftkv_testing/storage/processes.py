@@ -111,8 +111,8 @@ class ProcessesContract(StorageKit):
         for directory in (tmp_path / "absent", empty):
             with raises(StorageError, "open_reader must refuse where there is no store yet"):
                 self.engine().open_reader(directory, self.checked_settings())
-        assert os.listdir(tmp_path) == ["empty"], "a reader must not make the directory"  # noqa: PTH208
-        assert os.listdir(empty) == [], "a reader must not make files"  # noqa: PTH208
+        assert os.listdir(tmp_path) == ["empty"], "a reader must not create the directory"  # noqa: PTH208
+        assert os.listdir(empty) == [], "a reader must not create files"  # noqa: PTH208
 
     @needs("shared_readers")
     def test_a_reader_elsewhere_sees_each_commit(self, directory: Path, storage: Storage) -> None:
@@ -127,7 +127,7 @@ class ProcessesContract(StorageKit):
                     assert reader.rows("newest") == contents(storage), (
                         "a commit must be seen by every transaction that begins later, in all processes"
                     )
-            assert reader.rows("pinned") == OLD, "a snapshot must never change, in another process neither"
+            assert reader.rows("pinned") == OLD, "a snapshot must never change, even in another process"
 
     @needs("shared_readers")
     def test_a_reader_leaves_the_directory_alone(self, directory: Path) -> None:
@@ -169,8 +169,8 @@ class ProcessesContract(StorageKit):
                 fill(restore, NEW)
                 restore.activate()
                 fill(storage, {"kv": {b"round": b"%d" % round_}})
-            assert reader.rows("pinned") == OLD, "what is open elsewhere must stay valid across activate"
-            assert reader.rows("newest") == OLD, "a reader of an older generation must see that, until it reopens"
+            assert reader.rows("pinned") == OLD, "transactions in other processes must stay valid across activate"
+            assert reader.rows("newest") == OLD, "a reader of an older generation must see its rows until it reopens"
             reader.ask("close")
             assert reader.ask("open") == "done"
             assert reader.rows("newest") == contents(storage), "a reader that reopens must find the new generation"
@@ -183,10 +183,10 @@ class ProcessesContract(StorageKit):
         with self._reader(directory) as reader:
             assert reader.rows("newest") == OLD
             storage.close()
-            assert reader.rows("newest") == OLD, "a reader must go on working while no writer runs"
+            assert reader.rows("newest") == OLD, "a reader must keep working while no writer runs"
             storage = self.make(directory)
             fill(storage, {"kv": {b"later": b"3"}})
-            assert reader.rows("newest") == contents(storage), "a reader that stayed open must see the next writer's"
+            assert reader.rows("newest") == contents(storage), "an open reader must see the next writer's commits"
         storage.close()
 
     @needs("shared_readers")

@@ -28,7 +28,7 @@ class RestoresContract(StorageKit):
         fill(restore, {"changes": NEW["changes"]})
         assert contents(restore) == NEW, "a restore must hold what was put into it, and nothing of the live store"
         wanted = {**OLD, "kv": {**OLD["kv"], b"meanwhile": b"3"}}
-        assert contents(storage) == wanted, "the live store must go on by itself while a restore is filled"
+        assert contents(storage) == wanted, "the live store must stay independent while a restore is filled"
         restore.discard()
 
     def test_activate_switches_whole(self, storage: Storage) -> None:
@@ -40,14 +40,14 @@ class RestoresContract(StorageKit):
         fill(restore, NEW)
         assert storage.generation == before, "the generation must not change before activate"
         restore.activate()
-        assert contents(storage) == NEW, "nothing of the old store may be left, nothing of the new may lack"
+        assert contents(storage) == NEW, "activate must leave exactly the restored rows"
         assert storage.generation == before + 1, (
             f"the generation must be one more after activate: it was {before}, and is {storage.generation}"
         )
         restore.discard()
         assert contents(storage) == NEW, "discard after activate must do nothing"
         fill(storage, {"kv": {b"later": b"3"}})
-        assert contents(storage)["kv"] == {**NEW["kv"], b"later": b"3"}, "the activated store must take commits"
+        assert contents(storage)["kv"] == {**NEW["kv"], b"later": b"3"}, "the activated store must accept commits"
 
     def test_restores_change_threads(self, storage: Storage) -> None:
         """As in a node, one thread commits, another fills the restore, and a third one activates it."""
@@ -57,12 +57,12 @@ class RestoresContract(StorageKit):
             restore = filler.submit(storage.begin_restore).result()
             filler.submit(fill, restore, NEW).result()
             switcher.submit(restore.activate).result()
-            assert contents(storage) == NEW, "a restore must be activated by another thread than filled it"
+            assert contents(storage) == NEW, "activate must work in a thread that did not fill the restore"
             writer.submit(fill, storage, {"kv": {b"later": b"3"}}).result()
             again = filler.submit(storage.begin_restore).result()
             filler.submit(fill, again, OLD).result()
             again.discard()
-        assert contents(storage)["kv"] == {**NEW["kv"], b"later": b"3"}, "the activated store must take commits"
+        assert contents(storage)["kv"] == {**NEW["kv"], b"later": b"3"}, "the activated store must accept commits"
 
     def test_an_empty_restore_can_be_activated(self, storage: Storage) -> None:
         """Activating a restore that was never written to results in an empty store."""
@@ -209,7 +209,7 @@ class RestoresContract(StorageKit):
             with storage.read() as before:
                 storage.maintain()
                 assert_rows(before, {"kv": wanted}, f"{rule} an open snapshot must be what it was")
-            assert storage.generation == generation, f"{rule} the generation must be what it was"
+            assert storage.generation == generation, f"{rule} the generation must be unchanged"
             assert_rows(storage, {"kv": wanted}, f"{rule} all rows must be what they were")
             fill(storage, {"kv": {b"since": b"%d" % round_}})
             wanted[b"since"] = b"%d" % round_
@@ -235,9 +235,9 @@ class RestoresContract(StorageKit):
             assert found.keys() >= wanted.keys(), (
                 f"durable: {rule}, but {sorted(wanted.keys() - found.keys())} is gone"
             )
-            assert b"dropped" not in found, "durable: what was not committed must not be there after a reopening"
+            assert b"dropped" not in found, "durable: uncommitted rows must not survive a reopening"
             back = sorted(found.keys() - wanted.keys())
-            assert not back, f"durable: {rule}; what was removed must stay so, but {back} is there again"
+            assert not back, f"durable: {rule}; deleted rows must stay deleted, but {back} is there again"
             assert found == wanted, f"durable: {rule}, with the value that was put last"
             assert storage.generation == generation, "durable: the generation must survive a reopening"
             with storage.write() as txn:

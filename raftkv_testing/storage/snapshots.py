@@ -27,8 +27,8 @@ class SnapshotsContract(StorageKit):
             txn.delete_many("kv", [b"4", b"9"])
             txn.put("kv", b"4", b"again")
             assert txn.get("kv", b"1") == b"new", "a write transaction must read its own writes"
-            assert txn.get("kv", b"3") is None, "a row that this transaction removed is not there for it"
-            assert txn.get("kv", b"9") is None, "neither is one that it put and then removed"
+            assert txn.get("kv", b"3") is None, "a transaction must not see a row that it deleted"
+            assert txn.get("kv", b"9") is None, "a transaction must not see a row that it put, then deleted"
             assert txn.get_many("kv", [b"0", b"1", b"25", b"3"]) == {b"0": b"old", b"1": b"new", b"25": b"added"}, (
                 "get_many of a write transaction must see its own writes"
             )
@@ -50,7 +50,7 @@ class SnapshotsContract(StorageKit):
         fill(storage, before)
         txn = storage.write()
         _change_all(txn)
-        assert contents(storage) == before, "what is not committed must not be seen by others"
+        assert contents(storage) == before, "other transactions must not see uncommitted writes"
         txn.close()
         assert contents(storage) == before, "close without commit must drop what was written"
         with suppress(ZeroDivisionError), storage.write() as txn:
@@ -74,19 +74,19 @@ class SnapshotsContract(StorageKit):
                 txn.put("meta", b"state", b"new")
                 txn.commit()
             assert old.get("meta", b"state") == b"old", "a snapshot must never see a commit made after it began"
-            assert old.get("kv", b"001") == b"old", "a row removed later is there for an older snapshot"
-            assert old.get("kv", b"001+") is None, "a row added later is not there for an older snapshot"
+            assert old.get("kv", b"001") == b"old", "a snapshot must still see a row deleted later"
+            assert old.get("kv", b"001+") is None, "a snapshot must not see a row added later"
             assert old.get_many("kv", [b"000", b"001", b"001+"]) == {b"000": b"old", b"001": b"old"}, (
-                "get_many belongs to the snapshot too: it must never see a commit made after that began"
+                "get_many must read from the snapshot: it must never see a commit made after that began"
             )
-            assert old.scan_keys("kv", b"", b"z", 1_000) == [*wanted["kv"]], "scan_keys belongs to the snapshot too"
-            assert dict([*begun, *running]) == wanted["kv"], "a scan that had begun must go on in its snapshot"
-            assert contents(old) == wanted, "a snapshot must never see a commit made after it began, not in part"
-            assert dict(old.scan("kv", reverse=True)) == wanted["kv"], "a descending scan belongs to the snapshot too"
+            assert old.scan_keys("kv", b"", b"z", 1_000) == [*wanted["kv"]], "scan_keys must read from the snapshot"
+            assert dict([*begun, *running]) == wanted["kv"], "an open scan must continue in its snapshot"
+            assert contents(old) == wanted, "a snapshot must never see a commit made after it began, even in part"
+            assert dict(old.scan("kv", reverse=True)) == wanted["kv"], "a descending scan must read from the snapshot"
             with storage.read() as new:
-                assert new.get("meta", b"state") == b"new", "one that begins later must see the commit"
-                assert len(contents(new)["kv"]) == 600, "one that begins later must see all of the commit"
-                assert contents(old) == wanted, "an older snapshot stays what it was beside a newer one"
+                assert new.get("meta", b"state") == b"new", "a later snapshot must see the commit"
+                assert len(contents(new)["kv"]) == 600, "a later snapshot must see all of the commit"
+                assert contents(old) == wanted, "an older snapshot must not change when a newer one opens"
 
     def test_snapshots_of_many_ages(self, storage: Storage) -> None:
         """Each snapshot between commits keeps its own state, in whatever order they are closed."""
@@ -119,7 +119,7 @@ class SnapshotsContract(StorageKit):
                     txn.put_many("kv", [(key, b"x" * 500) for key in changed])
                     txn.delete("kv", b"%03d" % (round_ % 200))
                     txn.commit()
-            assert contents(pinned) == wanted, "a snapshot must stay what it was, however much is committed beside it"
+            assert contents(pinned) == wanted, "a snapshot must not change, however many commits follow"
 
     def test_an_ended_transaction_refuses(self, storage: Storage) -> None:
         """After close or commit, every call raises StorageError, and so does a running scan."""

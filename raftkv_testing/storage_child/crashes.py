@@ -2,7 +2,7 @@
 
     python -m raftkv_testing.storage_child.crashes ROLE SPEC
 
-`__all__` lists the roles. For each step (see `storage_steps`), one document goes to standard output: where the
+`__all__` lists the roles. For each step (see `steps.py`), one document goes to standard output: where the
 process died, and what later processes find. The first document is about a process that was not killed, so that other
 failures are not blamed on a crash.
 """

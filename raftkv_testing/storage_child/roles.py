@@ -3,7 +3,7 @@
     python -m raftkv_testing.storage_child.roles ROLE SPEC
 
 SPEC (JSON, `Spec`) names the engine, its settings and its directory. Results go to standard output, one JSON document
-per line. `storage_crashes` has the roles that die at every step. Neither file imports pytest or Hypothesis.
+per line. `crashes.py` has the roles that die at every step. Neither file imports pytest or Hypothesis.
 """
 
 from __future__ import annotations

@@ -53,12 +53,12 @@ class ConnectionsContract(TransportKit):
             client.get(b"connected")
         reads = self._at_once(served, [partial(client.get, key) for client, key in zip(clients, keys, strict=True)])
         values = [got.value for got in reads]
-        assert values == [b"value of " + key for key in keys], f"each read must get the answer to it: {values}"
+        assert values == [b"value of " + key for key in keys], f"each read must get its own response: {values}"
         writes = self._at_once(
             served, [partial(client.put, key, b"new") for client, key in zip(clients, keys, strict=True)]
         )
         made = served.call(lambda: [self.told(served.store.record(key).mod_revision) for key in keys])  # type: ignore[union-attr]
-        assert writes == made, f"each write must get the answer to it: told {writes}, made {made}"
+        assert writes == made, f"each write must get its own response: reported {writes}, applied {made}"
 
     def _at_once(self, served: Served, requests: Sequence[Callable[[], Any]]) -> list[Any]:
         """Send all requests while the store blocks them, then complete them in reverse order."""
@@ -103,7 +103,7 @@ class ConnectionsContract(TransportKit):
         served.call(served.store.release)
         if when == "at once" and self.drops_abandoned:
             served.client().get(b"k")
-            assert len(served.store.commands) <= 1, "a request that was sent whole is at most one command"
+            assert len(served.store.commands) <= 1, "a complete request must cause at most one command"
             return
         eventually(lambda: served.store.commands, "a request that was sent whole must be carried out, which")
         served.assert_proposed(1, "a request that was sent whole is one command")
@@ -162,7 +162,7 @@ class ConnectionsContract(TransportKit):
     def test_a_put_beyond_the_limits_is_refused(self, served: Served, key: bytes, value: bytes) -> None:
         """A put with an invalid key or an oversized value gets an explanatory error, and nothing is proposed."""
         error = self._refusal(served.client(), key, value)
-        assert isinstance(error, InvalidRequest), f"what is too large is an InvalidRequest, not {error!r}"
+        assert isinstance(error, InvalidRequest), f"an oversized request must raise InvalidRequest, not {error!r}"
         assert str(error).strip(), "a refusal must say what is wrong"
         served.assert_proposed(0, "a put beyond the limits must not be proposed")
         served.assert_goes_on("a put beyond the limits")

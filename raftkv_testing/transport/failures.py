@@ -40,7 +40,7 @@ class FailuresContract(TransportKit):
                 operation.run(served.client())
             raised = type(failure.value)
             assert raised is type(error), (
-                f"{operation.name}: {type(error).__name__} must be told as such, not as {raised.__name__}"
+                f"{operation.name}: {type(error).__name__} must be reported as such, not as {raised.__name__}"
             )
             assert failure.value.outcome == error.outcome
 
@@ -53,7 +53,7 @@ class FailuresContract(TransportKit):
         served.store.error = errors.Unavailable("one line\r\nok 7\n\nok 8 x\n")
         with self._failing("put", served.store.error) as failure:
             client.put(b"k", b"v")
-        assert type(failure.value) is errors.Unavailable, f"it must be told as it is, not as {failure.value!r}"
+        assert type(failure.value) is errors.Unavailable, f"the error must be unchanged: {failure.value!r}"
         served.store.error = None
         next_one: object
         try:
@@ -62,7 +62,7 @@ class FailuresContract(TransportKit):
             next_one = error
         except OSError:  # the server may close the connection after a failure
             return
-        assert next_one == b"v", f"line breaks in a failure's text must not look like answers: {next_one!r}"
+        assert next_one == b"v", f"line breaks in an error message must not be read as responses: {next_one!r}"
 
     @pytest.mark.parametrize("status", [status for status in Status if status not in CHANGED], ids=lambda s: s.name)
     def test_a_refusal_is_not_success(self, served: Served, status: Status) -> None:
@@ -72,7 +72,7 @@ class FailuresContract(TransportKit):
             with self._failing(operation.name, f"the refusal {status.name}") as failure:
                 operation.run(served.client())
             assert failure.value.outcome == "not_applied", (
-                f"{operation.name}: {status.name} changed nothing, and must say so"
+                f"{operation.name}: {status.name} must be reported as not applied"
             )
 
     @needs("compare")
@@ -82,10 +82,10 @@ class FailuresContract(TransportKit):
         client.put(b"taken", b"first")
         with self._failing("create", "a compare that does not hold") as failure:
             client.create(b"taken", b"second")
-        assert isinstance(failure.value, errors.Refused), f"a refused compare must be told as such: {failure.value!r}"
+        assert isinstance(failure.value, errors.Refused), f"a failed compare must raise Refused: {failure.value!r}"
         assert client.get(b"taken").value == b"first"
         client.create(b"new", b"v")
-        assert client.get(b"new").value == b"v", "a compare that holds must be carried out"
+        assert client.get(b"new").value == b"v", "a write whose compare succeeds must be applied"
 
     def test_what_is_no_error_of_ours_is_unknown(self, served: Served) -> None:
         """If the node dies or fails unexpectedly during a write, the outcome is unknown."""
@@ -95,7 +95,7 @@ class FailuresContract(TransportKit):
                 operation.run(served.client())
             if operation.is_write:
                 assert failure.value.outcome == "unknown", (
-                    f"{operation.name}: after a defect the outcome of a write is unknown"
+                    f"{operation.name}: an internal error must be reported as an unknown outcome"
                 )
             served.assert_goes_on(f"a defect under {operation.name}")
 
@@ -143,5 +143,5 @@ class _Failing:
         if isinstance(error, RequestError):
             self.value = error
             return True
-        assert not isinstance(error, OSError), f"{self._asked}, and must be told: the client got {error!r} instead"
+        assert not isinstance(error, OSError), f"{self._asked}, and must be reported: the client got {error!r}"
         return False

@@ -284,7 +284,7 @@ class ProcessHost(Host):
             status = self._process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"it still runs {DEADLINE_S:g} s after SIGTERM") from None
-        assert status == 0, f"after SIGTERM it must end with status 0, not {status}:\n{self.output()}"
+        assert status == 0, f"after SIGTERM the process must exit with status 0, not {status}:\n{self.output()}"
 
     def finds_store(self) -> bool:
         return self.loop.call(self._node.is_found)

@@ -70,7 +70,7 @@ class Served:
         """The listener for clients."""
         wanted = self._kit.listener
         found = [each for each in self.host.listeners if wanted in ("", each.name)]
-        assert found, f"listeners(settings) must name where clients are served; it named {self.host.listeners}"
+        assert found, f"listeners(settings) must list the client addresses; it returned {self.host.listeners}"
         return found[0]
 
     @property

@@ -32,7 +32,7 @@ class LifecycleContract(TransportKit):
         """The transport binds exactly the addresses in `listeners(settings)`."""
         stated = {numeric(Address.parse(listener.bind)) for listener in served.host.listeners}
         bound = served.host.bound()
-        assert bound == stated, f"listeners(settings) must tell what is bound: it says {stated}, bound is {bound}"
+        assert bound == stated, f"listeners(settings) must list the bound addresses: it lists {stated}, not {bound}"
 
     def test_clients_are_served_when_it_has_started(self, tmp_path: Path) -> None:
         """The first request after the start succeeds without a retry."""
@@ -68,7 +68,7 @@ class LifecycleContract(TransportKit):
                 host.start()
             except Refused as refusal:
                 return refusal
-        raise AssertionError(f"a port in use must keep it from starting: {taken} is already bound")
+        raise AssertionError(f"a port in use must prevent the start: {taken} is already bound")
 
     def test_a_stop_finishes_what_is_under_way(self, tmp_path: Path) -> None:
         """During shutdown, a pending request still completes, while new clients are refused."""
@@ -81,13 +81,13 @@ class LifecycleContract(TransportKit):
                 eventually(
                     lambda: not accepts(served.address), "a stop must take no new clients: the end of listening"
                 )
-                assert not stop.done(), "a stop must wait for what is under way"
+                assert not stop.done(), "a stop must wait for in-flight requests"
             finally:
                 served.call(served.store.release)
             try:
                 assert put.result(DEADLINE_S) == self.told(1)
             except (OSError, RequestError) as error:
-                raise AssertionError(f"a stop must finish what is under way; the client got {error!r}") from error
+                raise AssertionError(f"a stop must finish in-flight requests; the client got {error!r}") from error
             stop.result(DEADLINE_S)
             self._assert_over(served.host)
 
@@ -103,7 +103,7 @@ class LifecycleContract(TransportKit):
             finally:
                 served.call(served.store.release)
             unknown = isinstance(error, OSError) or (isinstance(error, RequestError) and error.outcome == "unknown")
-            assert unknown, f"what a stop gives up has an unknown outcome; the client got {error!r}"
+            assert unknown, f"a request aborted by a stop must have an unknown outcome; the client got {error!r}"
             self._assert_over(served.host)
 
     def test_a_stop_does_not_wait_for_those_who_want_nothing(self, tmp_path: Path) -> None:
@@ -134,7 +134,7 @@ class LifecycleContract(TransportKit):
 
     def _assert_over(self, host: Host) -> None:
         """Check that the transport has stopped completely."""
-        assert not host.bound(), f"after a stop nothing must listen; bound is {host.bound()}"
+        assert not host.bound(), f"after a stop nothing must listen; still bound: {host.bound()}"
         assert not host.left(), f"after a stop nothing must be left running: {host.left()}"
 
     def test_it_opens_no_storage(self, tmp_path: Path) -> None:
@@ -193,8 +193,8 @@ class LifecycleContract(TransportKit):
                 request(served.client(credential=False))
             except (RequestError, OSError) as error:
                 refusal = error
-            assert refusal, f"protected means that who shows no credential is refused; {name} was served"
-            assert not isinstance(refusal, OutcomeUnknown), f"{name}: nothing was done, and must be said to be"
+            assert refusal, f"a protected listener must require a credential; {name} was served"
+            assert not isinstance(refusal, OutcomeUnknown), f"{name}: the error must say that nothing was applied"
 
 
 def _listening(address: Address) -> socket.socket:

@@ -87,7 +87,7 @@ class BytesContract(TransportKit):
         assert served.call(lambda: served.store.value(b"value")) == value, (
             "the store must get the value as it was put"
         )
-        assert client.get(b"value").value == value, "a read must give the value as it was put"
+        assert client.get(b"value").value == value, "a read must return the value as it was put"
 
     @needs("delete")
     def test_a_removed_key_is_gone(self, served: Served) -> None:
@@ -113,7 +113,7 @@ class BytesContract(TransportKit):
         for start, end, limit in ((first, above, 100), (keys[2], middle, 100), (first, above, 3), (middle, None, 4)):
             wanted = [(key, b"of " + key) for key in keys if key >= start and (end is None or key < end)][:limit]
             rows = client.range(start, end, limit)
-            assert rows == wanted, f"a range must give {start!r} <= key < {end!r} in order, with {limit=}: {rows}"
+            assert rows == wanted, f"a range must return {start!r} <= key < {end!r} in order, with {limit=}: {rows}"
 
 
 class ReadsContract(TransportKit):
@@ -126,7 +126,7 @@ class ReadsContract(TransportKit):
         got = client.get(b"never-written")
         assert got.value is None, f"a missing key must not look like a value: {got.value!r}"
         assert got.revision == self.told(served.store.revision), (
-            "the answer must tell the revision at which the key was missing"
+            "the response must report the revision at which the key was missing"
         )
         assert client.get(b"empty").value == b"", "an empty value is a value"
 
@@ -135,11 +135,11 @@ class ReadsContract(TransportKit):
         them."""
         client = served.client()
         served.store.outcome = Outcome(Status.OK, 1_234_567_890_123, None)
-        assert client.put(b"k", b"v") == self.told(1_234_567_890_123), "a put must tell the revision of its outcome"
+        assert client.put(b"k", b"v") == self.told(1_234_567_890_123), "a put must report the revision of its outcome"
         served.store.info = ReadInfo("linearizable", 9_876_543_210, 77)
         got = client.get(b"k")
-        assert got.revision == self.told(9_876_543_210), "a read must tell the revision that the store said it saw"
-        assert got.index in (None, 77), "a read that tells an index must tell the store's"
+        assert got.revision == self.told(9_876_543_210), "a read must report the revision that the store returned"
+        assert got.index in (None, 77), "a read must report the store's index, if any"
 
     def test_reads_are_linearizable_unless_less_is_asked_for(self, served: Served) -> None:
         """A read without a level is linearizable."""
@@ -154,8 +154,8 @@ class ReadsContract(TransportKit):
         """The transport passes the client's read consistency level on to the store."""
         got = served.client().get(b"k", level=level)
         asked = _last(served, "get")["level"]
-        assert asked == level, f"the read level must be passed on: {level} was asked for, the store was asked {asked}"
-        assert got.level == level, f"the answer must tell the level that was had, {level}, not {got.level}"
+        assert asked == level, f"the read level must be passed on: {level} was requested, the store got {asked}"
+        assert got.level == level, f"the response must report the level that was used, {level}, not {got.level}"
 
     @needs("levels")
     @pytest.mark.parametrize("had", get_args(Level))
@@ -165,7 +165,7 @@ class ReadsContract(TransportKit):
         """
         served.store.info = ReadInfo(had, 1, 1)
         got = served.client().get(b"k", level="linearizable")
-        assert got.level == had, f"the answer must tell the level that was had, {had}, not {got.level}"
+        assert got.level == had, f"the response must report the level that was used, {had}, not {got.level}"
 
     @needs("revisions")
     def test_an_older_revision_reads_as_it_was(self, served: Served) -> None:
@@ -175,7 +175,7 @@ class ReadsContract(TransportKit):
         old = served.store.revision
         client.put(b"past", b"new")
         assert client.get(b"past", revision=old).value == b"old", (
-            "a read at an older revision must give the old value"
+            "a read at an older revision must return the old value"
         )
         assert _last(served, "get")["revision"] == old
         assert client.get(b"past").value == b"new"
@@ -193,5 +193,5 @@ class ReadsContract(TransportKit):
 
 def _last(served: Served, *names: str) -> dict[str, Any]:
     found = [options for name, options in served.store.asked if name in names]
-    assert found, f"the store must be asked: no {names[0]} reached it"
+    assert found, f"the transport must call the store: no {names[0]} reached it"
     return found[-1]

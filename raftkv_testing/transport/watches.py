@@ -100,10 +100,10 @@ class WatchesContract(TransportKit):
     def _assert_received(self, served: Served, after: int, received: list[Event], rest: Iterator[Event]) -> None:
         """Check that the watch events in `received` and `rest` are exactly the changes after revision `after`."""
         wanted = _expected(served, after)
-        asked = "a watch must tell every change once, in order, and in whole"
+        asked = "a watch must report every change once, in order, and in full"
         for number, event in enumerate(wanted):
             found = received[number] if number < len(received) else next(rest)
-            assert found == event, f"{asked}: change {number} after revision {after} is {event}, told was {found}"
+            assert found == event, f"{asked}: change {number} after revision {after} is {event}, not {found}"
 
     def _assert_ends(self, events: Iterator[Event], kind: type[RequestError], what: str) -> None:
         end: Exception | None = None
@@ -111,8 +111,8 @@ class WatchesContract(TransportKit):
             event = next(events, None)
         except (RequestError, OSError) as error:
             event, end = None, error
-        assert event is None, f"a watch {what} must say so, not go on with {event}"
-        assert type(end) is kind, f"a watch {what} must say so: {kind.__name__}, not {end or 'just the end'!r}"
+        assert event is None, f"a watch {what} must fail, not continue with {event}"
+        assert type(end) is kind, f"a watch {what} must fail with {kind.__name__}, not {end or 'a normal close'!r}"
 
 
 def _expected(served: Served, after: int) -> list[Event]:

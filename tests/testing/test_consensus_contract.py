@@ -60,7 +60,12 @@ class Broken(NamedTuple):
 
 
 BROKEN = [
-    Broken(broken.JoinsReadsInFlight, SEVERAL, "test_overlapping_reads_see_acknowledged_writes", "must see every"),
+    Broken(
+        broken.JoinsReadsInFlight,
+        SEVERAL,
+        "test_overlapping_reads_see_acknowledged_writes",
+        "must see all earlier writes",
+    ),
     Broken(broken.JoinsReadsInFlight, SEVERAL, "test_overlapping_lease_reads_see_acknowledged_writes", "must see"),
     Broken(broken.DescribesItself, SEVERAL, "test_peer_requests_reach_the_named_member", "`ask_description` of"),
     Broken(broken.RespondsToItself, SEVERAL, "test_peer_requests_reach_the_named_member", "`ask_member` of"),
@@ -81,7 +86,7 @@ BROKEN = [
         broken.AppliesBeforeTheSync,
         ONE,
         "test_only_synced_entries_are_handed_over",
-        "only entries that this node's own log has synced are handed over",
+        "only entries that this node's own log has synced may be applied",
     ),
     Broken(
         broken.LosesTheNewestEntry,
@@ -105,7 +110,7 @@ BROKEN = [
         broken.AppendsTwice,
         ONE,
         "test_a_position_is_where_the_entry_is_applied",
-        "`submit` hands an entry over at most once",
+        "`submit` must propose an entry at most once",
     ),
     Broken(
         broken.NamesTheNextPosition,
@@ -119,7 +124,7 @@ BROKEN = [
         "test_what_is_in_flight_at_a_stop_has_an_honest_outcome",
         "NotApplied promises that it never is",
     ),
-    Broken(broken.TakesDamage, ONE, "test_a_damaged_entry_is_refused", "`submit` refuses it with NotApplied"),
+    Broken(broken.TakesDamage, ONE, "test_a_damaged_entry_is_refused", "accepted a corrupt entry"),
     Broken(broken.LeadsInItsOldTerm, ONE, "test_a_term_is_never_used_twice", "a term is never used twice"),
     Broken(
         broken.TrimsWhatIsApplied,
@@ -139,9 +144,9 @@ BROKEN = [
         broken.SwallowsDiskErrors,
         ONE,
         "test_a_failed_disk_is_fatal",
-        "only entries that this node's own log has synced are handed over",
+        "only entries that this node's own log has synced may be applied",
     ),
-    Broken(broken.TellsNobodyThatItStops, ONE, "test_roles_are_told", "`on_role` is called at each change"),
+    Broken(broken.TellsNobodyThatItStops, ONE, "test_roles_are_told", "call `on_role` at each change"),
     Broken(
         broken.NeverStops,
         ONE,
@@ -179,7 +184,7 @@ BROKEN = [
         broken.HasNoCode,
         ONE,
         "test_changes_of_membership_are_refused_by_name",
-        "InvalidRequest of code membership_unsupported",
+        "InvalidRequest with code membership_unsupported",
     ),
     Broken(
         broken.SoloConsensus,
@@ -198,7 +203,7 @@ BROKEN = [
         broken.FollowerReadsLocally,
         SEVERAL,
         "test_a_read_sees_what_was_acknowledged",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
     Broken(
         broken.LeaderReadsLocally,
@@ -216,7 +221,7 @@ BROKEN = [
         broken.SendsAgain,
         SEVERAL,
         "test_a_dropped_connection_does_not_apply_twice",
-        "`submit` hands an entry over at most once",
+        "`submit` must propose an entry at most once",
     ),
     Broken(
         broken.CallsUnknownNotApplied,
@@ -251,33 +256,33 @@ BROKEN = [
         broken.PromisesBeforeTheSync,
         SEVERAL,
         "test_an_acknowledgement_waits_for_a_majority_of_disks",
-        "a follower promises nothing before that",
+        "a follower must not acknowledge it earlier",
     ),
     Broken(
         broken.HoldsItsLeaseForEver,
         SEVERAL,
         "test_a_lease_is_over_before_another_leads",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
     Broken(
         broken.LeasesByTheWrongClock,
         SEVERAL,
         "test_a_lease_ends_while_its_holder_does_not_run",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
     Broken(
         broken.KeepsItsLeaseInATransfer,
         SEVERAL,
         "test_a_transfer_gives_the_lease_up",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
     Broken(
         broken.ForgetsTheLeaseOfOthers,
         SEVERAL,
         "test_a_restarted_voter_respects_the_lease",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
-    Broken(broken.NamesNobody, ONE, "test_what_it_says_of_itself", "names the members"),
+    Broken(broken.NamesNobody, ONE, "test_what_it_says_of_itself", "lists the members"),
     Broken(
         broken.BeginsBelowItsBase, ONE, "test_a_log_may_begin_above_nothing", "start replays what the machine lacks"
     ),
@@ -285,13 +290,13 @@ BROKEN = [
         broken.LeadsAlone,
         ONE,
         "test_a_new_cluster_begins_by_bootstrap_only",
-        "leads, but nobody said that a cluster begins",
+        "leads, but the cluster was never bootstrapped",
     ),
     Broken(
         broken.ReadsBeforeItsTermHasCommitted,
         SEVERAL,
         "test_a_read_after_a_failover_sees_what_was_acknowledged",
-        "it must see everything that was",
+        "must see all earlier writes",
     ),
     Broken(
         broken.DecidesAlone,
@@ -319,7 +324,7 @@ BROKEN = [
         "test_the_members_are_told_before_a_start",
         "before a start, but they were",
     ),
-    Broken(broken.HandsNothingOver, SEVERAL, "test_leadership_is_handed_over", "leadership did not come to"),
+    Broken(broken.HandsNothingOver, SEVERAL, "test_leadership_is_handed_over", "leadership was not transferred to"),
     Broken(broken.HandsNothingOver, SEVERAL, "test_a_transfer_to_nobody_fails", "no other member runs"),
     Broken(broken.LeadsOnFaultyData, SEVERAL, "test_a_faulty_member_never_leads", "was told not to lead"),
     Broken(broken.LeadsOnFaultyDataWhenAsked, SEVERAL, "test_a_faulty_member_never_leads", "holds for ever"),

@@ -60,13 +60,13 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     (broken.DecodesKeys, "test_every_key_is_a_key_of_its_own", {}, "a key must go through unchanged"),
     (broken.TrimsValues, "test_every_value_goes_through_unchanged", {"name": "line end"}, "as it was put"),
     (broken.MissingIsEmpty, "test_a_missing_key_is_no_empty_value", {}, "must not look like a value"),
-    (broken.InventsRevisions, "test_answers_tell_the_revision", {}, "must tell the revision of its outcome"),
+    (broken.InventsRevisions, "test_answers_tell_the_revision", {}, "must report the revision of its outcome"),
     (broken.DropsTheLevel, "test_the_level_is_passed_on", {"level": "stale"}, "the read level must be passed on"),
     (
         broken.SaysTheLevelThatWasAsked,
         "test_the_answer_tells_the_level_that_was_had",
         {"had": "stale"},
-        "that was had",
+        "that was used",
     ),
     (broken.DropsTheMinimum, "test_a_minimum_revision_is_passed_on", {}, "min_revision must be passed on, 0 too"),
     (
@@ -79,13 +79,13 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
         broken.OneErrorForAll,
         "test_each_failure_reaches_the_client",
         {"error": NoSpace("full")},
-        "put: NoSpace must be told as such, not as NotApplied",
+        "put: NoSpace must be reported as such, not as NotApplied",
     ),
     (
         broken.DefectsAreNotApplied,
         "test_what_is_no_error_of_ours_is_unknown",
         {},
-        "the outcome of a write is unknown",
+        "must be reported as an unknown outcome",
     ),
     (broken.TriesAgain, "test_nothing_is_sent_again_when_its_outcome_is_unknown", {}, "must not be sent again"),
     (
@@ -100,7 +100,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
         {},
         "does not hold' must not look like success",
     ),
-    (broken.MixesAnswers, "test_answers_are_not_mixed", {}, "each read must get the answer to it"),
+    (broken.MixesAnswers, "test_answers_are_not_mixed", {}, "each read must get its own response"),
     (broken.OneAtATime, "test_answers_are_not_mixed", {}, "one must not wait for another"),
     (
         broken.TakesHalfRequests,
@@ -116,7 +116,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
         {"key": b"k", "value": bytes((3 << 19) + 1)},
         "must be refused, not accepted",
     ),
-    (broken.AnswersTwice, "test_the_text_of_a_failure_is_no_answer", {}, "must not look like answers"),
+    (broken.AnswersTwice, "test_the_text_of_a_failure_is_no_answer", {}, "must not be read as responses"),
     (broken.LetsEverybodyIn, "test_no_more_connections_than_allowed", {}, "4 connections are allowed"),
     (broken.WaitsForEver, "test_who_says_no_more_is_hung_up_on", {"part": 0.5}, "must be disconnected"),
     (broken.KeepsEverything, "test_no_request_is_endless", {}, "size must be limited"),
@@ -125,21 +125,21 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
         broken.SkipsDeletions,
         "test_a_watch_tells_every_change_in_order",
         {},
-        "every change once, in order, and in whole",
+        "every change once, in order, and in full",
     ),
     (
         broken.RepeatsAfterResuming,
         "test_a_watch_resumes_where_it_ended",
         {},
-        "every change once, in order, and in whole",
+        "every change once, in order, and in full",
     ),
-    (broken.WatchesEndSilently, "test_a_watch_that_falls_behind_is_told", {}, "must say so: Compacted, not"),
+    (broken.WatchesEndSilently, "test_a_watch_that_falls_behind_is_told", {}, "must fail with Compacted, not"),
     (broken.ListensAfterStop, "test_a_stop_does_not_wait_for_those_who_want_nothing", {}, "nothing must listen"),
     (
         broken.CutsOffAtStop,
         "test_a_stop_finishes_what_is_under_way",
         {},
-        "a stop must (wait for|finish) what is under way",
+        "a stop must (wait for|finish) in-flight requests",
     ),
     (
         broken.WaitsForIdleClients,
@@ -150,8 +150,8 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     (broken.IgnoresItsDeadline, "test_a_stop_does_not_wait_for_ever", {}, "must end at its deadline"),
     (broken.LeavesATaskBehind, "test_a_stop_finishes_what_is_under_way", {}, "nothing must be left running"),
     (broken.StartsTooEarly, "test_clients_are_served_when_it_has_started", {}, "must return only once it serves"),
-    (broken.StartsWithoutItsPort, "test_a_port_in_use_is_a_clear_error", {}, "must keep it from starting"),
-    (broken.ServesStrangers, "test_protection_keeps_strangers_out", {}, "is refused; get was served"),
+    (broken.StartsWithoutItsPort, "test_a_port_in_use_is_a_clear_error", {}, "must prevent the start"),
+    (broken.ServesStrangers, "test_protection_keeps_strangers_out", {}, "credential; get was served"),
     (broken.LooksIntoTheStore, "test_it_opens_no_storage", {}, "nothing of its store but Store"),
 ]
 
@@ -178,8 +178,8 @@ def test_a_broken_transport_is_caught(
 @pytest.mark.parametrize(
     ("said", "asked"),
     [
-        ([Listener("reference", "127.0.0.1:1")], "must tell what is bound"),
-        ([], "must tell what is bound"),
+        ([Listener("reference", "127.0.0.1:1")], "must list the bound addresses"),
+        ([], "must list the bound addresses"),
     ],
 )
 def test_lies_about_listeners_are_caught(said: list[Listener], asked: str, tmp_path: Path) -> None:
@@ -194,7 +194,7 @@ def test_a_false_claim_of_protection_is_caught(tmp_path: Path) -> None:
     """A listener that is called protected and serves everybody."""
     plugin = replace(IN_PROCESS, listeners=lambda settings: [Listener("reference", settings.bind, protected=True)])
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
-    with pytest.raises(AssertionError, match="who shows no credential is refused; put was served"):
+    with pytest.raises(AssertionError, match="must require a credential; put was served"):
         _run(contract, "test_what_it_calls_protected_is", tmp_path, {})
 
 
@@ -220,7 +220,7 @@ def test_a_refused_request_that_reaches_the_store_is_caught(tmp_path: Path, roun
         (
             "import atexit, os; atexit.register(os._exit, 3)",
             "test_it_opens_no_storage",
-            "must end with status 0, not 3",
+            "must exit with status 0, not 3",
         ),
     ],
     ids=["leaves a process behind", "opens storage", "ends with an error"],

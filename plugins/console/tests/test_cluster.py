@@ -121,7 +121,7 @@ def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> No
     tab.shows("3 of 3 members up")
     expect(banner).to_be_empty()
     own.kill()
-    expect(banner).to_contain_text(re.compile("What you see may be old.*node1 does not respond"))
+    expect(banner).to_contain_text(re.compile("This data may be stale.*node1 does not respond"))
     expect(tab.main.get_by_text("Last known")).to_be_visible()
     tab.inspect("node-away")
     tab.page.get_by_role("link", name="Keys").click()

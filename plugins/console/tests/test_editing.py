@@ -155,7 +155,7 @@ def test_a_folder_is_renamed_and_brought_back(tab: Tab, store: Store) -> None:
     store.put("old/db/port", "6432")
     before = folder(store, "old/")
     tab.press("Rename 2 keys")
-    tab.shows("Somebody changed these keys meanwhile")
+    tab.shows("Another client has changed these keys")
     assert (folder(store, "old/"), folder(store, "new/")) == (before, {})
     tab.press("Preview")
     tab.press("Rename 2 keys")

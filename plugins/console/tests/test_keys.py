@@ -208,7 +208,7 @@ def test_history_brings_a_folder_back(tab: Tab, store: Store) -> None:
     tab.press("Restore the folder")
     tab.shows("Deletes 1 key created since.")
     tab.press("Restore")
-    tab.shows("Somebody changed these keys meanwhile")
+    tab.shows("Another client has changed these keys")
     tab.inspect("error")
     tab.press("Show")
     expect(tab.main.get_by_role("alert")).to_have_count(0)

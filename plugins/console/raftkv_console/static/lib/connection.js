@@ -50,8 +50,8 @@ function banner(error) {
     el(
       "p",
       {},
-      el("strong", {}, `What you see may be old: it is from ${clock(servedAt)} or before. `),
-      `${what} The console keeps trying; other nodes have one too.`,
+      el("strong", {}, `This data may be stale: it is from ${clock(servedAt)} or before. `),
+      `${what} Retrying. You can also open the console on another node.`,
     ),
   );
 }

@@ -8,7 +8,7 @@ const FIELDS = /^((key|value)(_base64)?|content_type|lease|writer|create_revisio
 const OTHERS = "The console reads JSON and NDJSON; raftkv import also reads YAML, TOML, .env, CSV and more";
 
 function bytesOf(text) {
-  if (!text.isWellFormed()) throw new Error("The file has an escape for half a character. Correct it");
+  if (!text.isWellFormed()) throw new Error("The file has an unpaired Unicode surrogate. Fix its escape");
   return fromText(text);
 }
 
@@ -51,7 +51,7 @@ function rowOf(line) {
     if (texts.length !== 1 || typeof texts[0] !== "string") throw new Error(`it needs a ${name}, as text`);
     bytesOf(texts[0]);
   }
-  if (Object.keys(line)[1] === "create_revision") throw new Error("it is a row of etcd");
+  if (Object.keys(line)[1] === "create_revision") throw new Error("it is in etcd's format");
   if (!field(line, "key")) throw new Error("its key is empty");
   return [field(line, "key"), versionOf(line)];
 }
@@ -79,7 +79,7 @@ function readExport(text, name, prefix, { prunes, chooseSource }) {
     if (!line.trim()) continue;
     try {
       last = JSON.parse(line);
-      if (last.error) throw new Error("the export broke off here");
+      if (last.error) throw new Error("the export was interrupted here");
       if (!last.end) rows.push(rowOf(last));
       else counted += last.rows ?? rows.length - counted;
     } catch (error) {
@@ -90,7 +90,7 @@ function readExport(text, name, prefix, { prunes, chooseSource }) {
     throw new Error('The file lacks its last line, {"end":true}, so it may be truncated. Export again');
   }
   if (prunes && counted !== rows.length) {
-    throw new Error(`The file counts ${counted} keys, but has ${rows.length}. Export again`);
+    throw new Error(`The file declares ${counted} keys, but has ${rows.length}. Export again`);
   }
   const inside = rows.filter(([key]) => key.startsWith(prefix)).length;
   if (inside === rows.length) return rows;

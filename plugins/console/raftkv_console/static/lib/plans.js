@@ -20,7 +20,7 @@ const PART_OPERATIONS = 256;
 /** Throws if a plan would be too large: the browser holds all its keys and values in memory. */
 export function checkAmount(keys, bytes) {
   if (keys <= KEYS_MAX && bytes <= BYTES_MAX) return;
-  throw new Error(`The console takes ${number(KEYS_MAX)} keys and ${size(BYTES_MAX)} at most. Use the command line`);
+  throw new Error(`The console's limit is ${number(KEYS_MAX)} keys and ${size(BYTES_MAX)}. Use the command line`);
 }
 
 class Versions extends Map {
@@ -198,7 +198,7 @@ export class Writer {
     const { answer } = await request("POST", "/v1/txn", { body: transactionOf(writes), headers });
     // The response to a retry lacks `succeeded` if the original result was too large to store.
     if (!(answer.succeeded ?? (await areWritten(writes)))) {
-      const detail = "A key is no longer as the preview showed it. Look at the preview again";
+      const detail = "A key has changed since the preview. Review the preview again";
       throw Object.assign(new Error(detail), { code: "precondition_failed" });
     }
     this.#idempotencyKey = null;

@@ -97,7 +97,7 @@ function valueFields(initial, { isStored, problem, changed, faultOf }) {
       const [chosen] = file.files;
       if (!chosen) return;
       if (chosen.size > FILE_BYTES_MAX)
-        throw new Error(`This file has ${size(chosen.size)}, more than a value can hold`);
+        throw new Error(`This file of ${size(chosen.size)} exceeds the size limit for values`);
       load(fromArray(new Uint8Array(await chosen.arrayBuffer())));
       changed();
     }),

@@ -116,7 +116,7 @@ function copyPage(root, prefix, signal, moves = false) {
   const [replacing, replaces] = checkbox("Replace keys that have another value there");
   const leftBehind = async () =>
     (await get("/v1/kv", { prefix, limit: 1, keys_only: true }, signal)).rows.length > 0 &&
-    notice("warning", `Somebody created keys in ${shown(prefix)} meanwhile. Rename it again to move them too.`);
+    notice("warning", `Another client created keys in ${shown(prefix)} meanwhile. Rename it again to move them too.`);
   const verbs = moves ? ["Rename", "Renamed"] : ["Copy", "Copied"];
   changePage(root, prefix, verbs, [labelled(moves ? "New name" : "Copy to", name), replacing], async () => {
     const typed = fromText(name.value);
@@ -186,7 +186,7 @@ async function exportPage(root, prefix, signal) {
     attempt(problem, async () => {
       const { answer: file } = await request("GET", `/v1/export${query({ prefix })}`, { signal, isFile: true });
       const [, keys] = (await file.slice(-END_LINE_BYTES_MAX).text()).match(/^\{"end":true,.*"rows":(\d+)/m) ?? [];
-      if (keys === undefined) throw new Error("The export broke off. Try again, or use the command");
+      if (keys === undefined) throw new Error("The export was interrupted. Try again, or use the command");
       download(file, `${shown(prefix).split("/").findLast(Boolean) ?? "keys"}.ndjson`);
       toast(`Exported ${count(Number(keys), "key")}, ${size(file.size)}.`);
     });
@@ -237,7 +237,7 @@ export async function folderPage(root, { prefix = "", key, action }, signal) {
   if (key && action === "rename") return renameKeyPage(root, key, signal);
   const [title, page, about] = ACTIONS.get(action) ?? [];
   if (!page || (!prefix && action !== "import" && action !== "export")) {
-    throw new Error("This link names no folder, or nothing to do with it");
+    throw new Error("This link lacks a folder or a valid action");
   }
   root.append(pathHeading(prefix, { verb: action === "import" ? "Import into" : title, below: about }));
   await page(root, prefix, signal);

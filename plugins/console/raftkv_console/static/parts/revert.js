@@ -111,7 +111,7 @@ function planView(prefix, to, plan, problem) {
   const mayWrite = mayUsePrefix("write", prefix);
   if (mayWrite && !plan.fits) {
     const remedy = "An admin can raise history_revisions and history_bytes with raftkv settings.";
-    fill(problem, notice("warning", "The history is too short to restore so much", el("p", {}, remedy)));
+    fill(problem, notice("warning", "This restore exceeds the history limits", el("p", {}, remedy)));
   }
   const hasRoom = plan.fullQuota === undefined;
   if (mayWrite && !hasRoom) {

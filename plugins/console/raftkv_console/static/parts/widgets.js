@@ -9,8 +9,8 @@ import { icon } from "./icons.js";
 const TOAST_MS = 5000;
 const TITLES = {
   forbidden: "You lack the permission for this",
-  compacted: "The history does not reach back so far",
-  precondition_failed: "Somebody changed these keys meanwhile",
+  compacted: "This revision is no longer in the history",
+  precondition_failed: "Another client has changed these keys",
   check_refused: "The store refuses this value",
   no_answer: "No response",
 };
