@@ -36,7 +36,7 @@ class MemberReport(NamedTuple):
     """What a member reports about itself through the log: supported data formats, low disk space and client URLs."""
 
     formats: tuple[int, ...]
-    """The formats that the member can read, followed by its storage's size limits: see `sizes.encode_for_report`."""
+    """The formats that the member can read, then its storage's size limits: see `size_limits.encode_for_report`."""
     low_space: bool
     urls: Mapping[str, tuple[str, ...]] = MappingProxyType({})
     """The member's client URLs, by transport."""

@@ -116,7 +116,7 @@ def _refuse_write(*_write: Any) -> NoReturn:
 
 
 class _Budget:
-    """Enforces a read-only transaction's limits on the keys and bytes that it returns. Implements `wide.Keys`."""
+    """Enforces a read-only transaction's limits on the keys and bytes returned. Implements `range_txn.Keys`."""
 
     def __init__(self, *, is_wide: bool) -> None:
         self._keys_max = limits.WIDE_KEYS_MAX if is_wide else limits.COMMAND_KEYS_MAX

@@ -1,6 +1,6 @@
 """Request parameters and response headers, with their types and limits.
 
-Routes refer to them by name (`description`). `Query` enforces the limits, and `/openapi.json` shows them.
+Routes refer to them by name (`route_decorators`). `Query` enforces the limits, and `/openapi.json` shows them.
 """
 
 from __future__ import annotations
