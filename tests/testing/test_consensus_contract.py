@@ -234,7 +234,7 @@ BROKEN = [
         broken.WaitsForALeader,
         SEVERAL,
         "test_without_a_majority_requests_end_in_time",
-        "it raises NotApplied or OutcomeUnknown in time",
+        "it must raise NotApplied or OutcomeUnknown in time",
     ),
     Broken(
         broken.DecidesAlone,
