@@ -156,7 +156,7 @@ class BaseView(Mapping[str, V]):
         The predicate raises RuntimeError if waiting cannot help.
         """
         if revision is not None and (isinstance(revision, bool) or not isinstance(revision, int)):
-            raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass it return_revision=True")
+            raise TypeError(f"expected a revision, not {revision!r}; for a delete, pass return_revision=True")
         if is_in_callback:
             raise RuntimeError("a callback cannot wait for its view, which is not updated until the callback returns")
         began = clock()

@@ -26,7 +26,7 @@ class _LockName(Formatter):
         for _text, field, _spec, _conversion in self.parse(template):
             if field is not None and re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 known = ", ".join(self._signature.parameters) or "none"
-                raise TypeError(f"the name has {{{field}}}, but the function's parameters are: {known}")
+                raise TypeError(f"the lock name uses {{{field}}}, but the function's parameters are: {known}")
 
     def of_call(self, arguments: tuple[Any, ...], options: dict[str, Any]) -> str:
         bound = self._signature.bind(*arguments, **options)
@@ -52,7 +52,7 @@ def lock_calls(
     `lock` is `Client.lock`, or `AsyncClient.lock` if `is_async`.
     """
     if not isinstance(template, str):
-        raise TypeError('give the lock a name, as in @db.locked("report-{day}")')
+        raise TypeError('the lock name is missing; pass one, as in @db.locked("report-{day}")')
     lock = partial(lock, wait=0 if skip and wait is None else wait)
 
     def decorate(function: Function) -> Function:
@@ -87,7 +87,7 @@ def _check_kind(function: Function, *, is_async: bool) -> None:
     """
     layers = function, inspect.unwrap(function)
     if any(map(inspect.isgeneratorfunction, layers)) or any(map(inspect.isasyncgenfunction, layers)):
-        raise TypeError("a generator runs after its call has returned; take the lock inside it, with `db.lock`")
+        raise TypeError("`locked` cannot decorate a generator; take the lock inside it, with `db.lock`")
     if not is_async and inspect.iscoroutinefunction(function):
         raise TypeError("waiting for the lock would block the event loop; use `locked` of an AsyncClient")
     if is_async and not any(map(inspect.iscoroutinefunction, layers)):

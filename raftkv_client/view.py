@@ -69,7 +69,7 @@ class View(BaseView[V]):
 
     def on_change(self, callback: F) -> F:
         if iscoroutinefunction(callback):
-            raise TypeError(f"nothing would await {callback!r}; pass a plain function, or use a view of AsyncClient")
+            raise TypeError(f"callback {callback!r} is async; pass a plain function, or use a view of AsyncClient")
         return super().on_change(callback)
 
     def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:

@@ -79,7 +79,7 @@ class _Checkpoint:
         elif record.value.isdigit() and int(record.value) < record.mod_revision:
             self._record_saved(int(record.value), record.mod_revision)
         else:
-            raise InvalidRequest(f"the key {self._key!r} holds no valid revision; delete it to watch from now on")
+            raise InvalidRequest(f"checkpoint key {self._key!r} holds no valid revision; delete it to watch from now")
 
     async def advance(self, revision: int, *, has_changes: bool) -> None:
         """Advance the checkpoint to `revision`, and save it at most once per `SAVE_INTERVAL_S`.

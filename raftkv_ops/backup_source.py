@@ -84,7 +84,7 @@ class BackupSource:
         """
         if self.file is not None:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
-                raise RaftkvError(f"{self.file} is neither a backup file, nor a folder or address of backups")
+                raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
             return _as_backup(self.file, folder)
         from raftkv_backup import api  # noqa: PLC0415
 

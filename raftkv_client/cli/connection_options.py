@@ -175,7 +175,7 @@ class CliClient(Client):
         except (OSError, ValueError) as error:
             raise client.InvalidRequest(str(error)) from error
         if (local := self._operations.nodes.local) and local.is_memory and chosen == url:
-            raise client.InvalidRequest(f"{url} would be private to this command; use file:FOLDER, or {SERVE_IT}")
+            raise client.InvalidRequest(f"{url} loses its data when the command ends; use file:FOLDER, or {SERVE_IT}")
         self._operations.nodes.is_patient = timeout == TIMEOUT_S
         self._operations.nodes.outage_log.grace_s = math.inf  # a command reports its failures itself
         self._example, self._token_file = example, tokens

@@ -200,7 +200,7 @@ class AsyncPool:
         until = time.monotonic() + timeout
         semaphore, idle = self._pools_by_loop[home][node]
         if not await semaphore.acquire(timeout):
-            raise NotSent(f"all {self._maximum} connections to it were in use")
+            raise NotSent(f"all {self._maximum} connections to the node were in use")
         try:
             if rivals.resumed:
                 connection = cast("AsyncConnection", rivals.resumed)

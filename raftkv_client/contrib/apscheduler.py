@@ -220,7 +220,7 @@ class JobStore(BaseJobStore):  # type: ignore[misc]  # APScheduler has no types
             if self._client.get(self._prefix + job.id) is None:
                 ids = [each.id for each in self.get_all_jobs() if each.func_ref == function]
                 if copies := [self._prefix + each for each in ids if _RANDOM_ID.fullmatch(each)]:
-                    log.warning("%s also runs as %s; delete those keys if earlier starts left them", function, copies)
+                    log.warning("%s has duplicate jobs %s; delete any left by earlier starts", function, copies)
         elif (is_at_start or not isinstance(job.trigger, DateTrigger)) and function not in self._warned:
             self._warned.add(function)
             log.warning(

@@ -50,7 +50,7 @@ class _Entry(beat.ScheduleEntry):  # type: ignore[misc]  # Celery has no types
             is_due, wait_s = super().is_due()
             return is_due, None if wait_s is None else float(wait_s)
         except Exception:  # noqa: BLE001 - a project's own schedule may raise anything, and the other tasks must go on
-            log.exception("the schedule of the task %.200r fails, so it is not sent", self.name)
+            log.exception("cannot evaluate the schedule of the task %.200r, so it is not sent", self.name)
             self.has_failed = True
             return True, _RETRY_INTERVAL_S
 
@@ -104,7 +104,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _is_usable(self, name: object, fields: Any) -> bool:
         try:
             if not isinstance(name, str):
-                raise TypeError("its name must be text")
+                raise TypeError("the task's name must be text")
             entry = self.Entry(**dict(fields, name=name, app=self.app))
             for each in (entry, next(entry)):
                 self._describe(each)
@@ -177,7 +177,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             try:
                 connection.ensure_connection(max_retries=2 * len(connection.alt), interval_start=0, interval_step=0)
             except Exception as error:  # each transport has errors of its own
-                raise _CannotLead(f"its broker is unreachable, so another host may take over: {error}") from error
+                raise _CannotLead(f"the broker is unreachable, so another host may take over: {error}") from error
         self._broker_trusted_until = monotonic() + _BROKER_TRUSTED_S
 
     def _load(self) -> None:
@@ -242,7 +242,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
         """
         try:
             if not self._leadership.write([put(self._prefix + name, json=record)]):
-                raise _CannotLead("another host may be the leader by now")
+                raise _CannotLead("this scheduler may have lost leadership to another host")
         except (Forbidden, Unauthorized):
             raise
         except (InvalidRequest, QuotaExceeded) as error:

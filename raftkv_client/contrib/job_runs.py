@@ -89,7 +89,7 @@ class Runs:
             self._outage_log.note_failure("no jobs of %r start for now: %s", self._prefix, error)
             self.step_down()
         except Exception:  # noqa: BLE001 - it would end the scheduler's thread
-            log.exception("no jobs of %r start for now", self._prefix)
+            log.exception("unexpected error in the scheduler of %r; no jobs start for now", self._prefix)
             self.step_down()
         self._has_more = False
 
@@ -217,9 +217,9 @@ def _following_run_time(job: Job, now: datetime) -> Any:
     try:
         later = job.trigger.get_next_fire_time(job.next_run_time, now)
     except SystemExit as error:
-        raise ValueError("its trigger called sys.exit") from error
+        raise ValueError("the job's trigger called sys.exit") from error
     if later and later.timestamp() <= next_run_s(job):
-        raise ValueError("its trigger returns no later run time")
+        raise ValueError("the job's trigger returns no later run time")
     return later
 
 

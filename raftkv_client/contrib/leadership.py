@@ -30,7 +30,7 @@ class Leadership:
 
     def __init__(self, client: Client, prefix: str, ttl: Seconds) -> None:
         if not prefix.strip("/") or not prefix.endswith("/"):
-            raise ValueError(f"the prefix must name a folder, such as 'shop/jobs/', not {prefix!r}")
+            raise ValueError(f"the prefix must end with a slash, as in 'shop/jobs/', not {prefix!r}")
         self._client = client
         self._name = prefix.removesuffix("/")
         self._ttl = ttl
@@ -61,7 +61,7 @@ class Leadership:
         known, self._leader = self._leader, self._client.leader(self._name)
         self.has_reached_store = True
         if self._leader not in (None, known):
-            log.info("standing by: %r leads the election %r", self._leader, self._name)
+            log.info("standing by: %r is the leader of the election %r", self._leader, self._name)
         return self._leader is None
 
     def write(self, changes: Iterable[Operation]) -> bool:

@@ -116,7 +116,7 @@ def _hide_values_in_errors(model: type[BaseSettings]) -> None:
             if not model.model_rebuild(force=True, raise_errors=False):  # it names types that only its author sees
                 for name, part in built.items():
                     setattr(model, name, part)
-                log.warning("errors of %s may show values; set its `hide_input_in_errors=True`", model.__name__)
+                log.warning("validation errors of %s may leak data; set `hide_input_in_errors=True`", model.__name__)
 
 
 @lru_cache(maxsize=64)

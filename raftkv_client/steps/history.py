@@ -155,7 +155,7 @@ def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
 
 def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:
     if plan.transactions > 1 and not in_parts:
-        raise ValueError(f"this revert takes {plan.transactions} transactions; pass in_parts=True to allow that")
+        raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
     check_room(plan)
     if plan.transactions > 1:
         check_quotas(plan, (yield from known_quotas(operations, timeout=timeout)))

@@ -361,7 +361,7 @@ class Claim(Hold):
                 if not self.has_ended():
                     self.is_taken = True
                     return
-                raise Unavailable("the lease was lost before its renewal", code="claim_lost", retryable=True)
+                raise Unavailable("the lease was lost before it could be renewed", code="claim_lost", retryable=True)
             except RequestError as error:
                 if not error.retryable or not nodes.have_answered or clock() >= until:
                     raise

@@ -330,7 +330,7 @@ def _check_txn_parts(compares: Sequence[Compare], then: Sequence[Operation], oth
     check_lists((compares, then, otherwise))
     for part, kind in ((compares, Compare), (then, Operation), (otherwise, Operation)):
         if not {kind}.issuperset(map(type, part)):
-            raise InvalidRequest("build a transaction's parts with compare() and op_…()", code="bad_txn")
+            raise InvalidRequest("a transaction's parts must come from compare() and op_…()", code="bad_txn")
 
 
 def txn(
@@ -602,7 +602,7 @@ def genesis(
     that data.
     """
     if type(base) is not Base:
-        raise InvalidRequest(f"an epoch's base must be a Base, not {safe_repr(base)}", code="bad_base")
+        raise InvalidRequest(f"the bootstrap argument `base` must be a Base, not {safe_repr(base)}", code="bad_base")
     return _command(cluster.Genesis(cluster_id, history_id, limits.FORMAT, _dictionary(values), base_revision, base))
 
 

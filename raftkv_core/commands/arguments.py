@@ -164,7 +164,7 @@ def check_node_id(node_id: str) -> None:
 
 def check_digests(digests: Sequence[int], code: str) -> None:
     if type(digests) not in (list, tuple) or len(digests) != 2:
-        raise InvalidRequest(f"expected two digests, not {safe_repr(digests)}", code=code)
+        raise InvalidRequest(f"expected a pair of store checksums, not {safe_repr(digests)}", code=code)
     for digest in digests:
         if type(digest) is not int or not 0 <= digest < _U64:
             raise InvalidRequest(f"a digest must be an unsigned 64-bit number, not {safe_repr(digest)}", code=code)

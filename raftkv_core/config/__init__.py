@@ -329,9 +329,9 @@ class SecuritySettings(Struct, forbid_unknown_fields=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if 0 < self.cut_off_s < 5:
-            raise ValueError("cut_off_s: a node needs up to 5 seconds to refresh its user list; set 5 or more, or 0")
+            raise ValueError("cut_off_s must be 0 or at least 5: a node needs up to 5 s to refresh its user list")
         if self.audit_prefixes and not self.audit_file:
-            raise ValueError("audit_prefixes needs audit_file")
+            raise ValueError("audit_prefixes is set without audit_file; set audit_file too")
 
 
 class LoggingSettings(Struct, forbid_unknown_fields=True, kw_only=True):

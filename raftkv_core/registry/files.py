@@ -33,10 +33,10 @@ def import_file(path: str) -> object:
     if Path(path).is_dir():
         raise PluginError("is a directory; list each plugin's .py file, or install a project with `pip install -e`")
     if not Path(path).is_file():
-        raise PluginError("there is no such file; correct the path")
+        raise PluginError("the plugin file does not exist; correct the path")
     spec = spec_from_file_location(name, path)
     if spec is None or spec.loader is None or not (path.endswith(".py") and name.isidentifier()) or "," in path:
-        raise PluginError("name it like a Python module, such as my_plugin.py, in a path without commas")
+        raise PluginError("a plugin file needs a module name, such as my_plugin.py, in a path without commas")
     other = find_spec(name)
     if other is not None and other.origin and Path(other.origin).resolve() != Path(path).resolve():
         raise PluginError(f"the file would shadow the module {name!r} ({other.origin}); rename it")

@@ -46,7 +46,7 @@ def begin(
     if not own.auto_join:
         raise ConfigError("this command needs node.auto_join; other nodes bootstrap with node.bootstrap = true")
     if node not in (None, own.id):
-        raise ConfigError(f"this node is not {node}; nothing was changed")
+        raise ConfigError(f"this node's id is not {node}, which was requested; nothing was changed")
     if layout.has_joined():
         raise ConfigError(
             f"{own.id} has the data of a cluster; nothing was changed. If its majority is lost, use `raftkv recover`"

@@ -60,8 +60,9 @@ class Secrets:
             return
         if (roots := authority.updated_in(tls[ROOT])) is None:
             raise RaftkvError(
-                f"the nodes would refuse certificates of {self._name}-authority, as its root is not in the {ROOT} of "
-                f"{self._name}-tls; nothing was changed. Put the right CA back, or add its root there"
+                f"the nodes would refuse certificates from the CA in Secret {self._name}-authority: its root "
+                f"certificate is not in {ROOT} of Secret {self._name}-tls; nothing was changed. Restore the previous "
+                "CA, or append the new root certificate to that file"
             )
         if authority.root not in tls[ROOT] or not authority.is_fresh(tls[CHAIN], hosts, RENEW_AFTER):
             self._change("tls", {ROOT: roots, CHAIN: authority.issue(self._name, hosts, tls[KEY])})

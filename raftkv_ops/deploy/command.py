@@ -58,14 +58,15 @@ def deploy(
     if cluster.choices.namespace:
         if wheel or user or start or zone is not None:
             raise ConfigError(
-                "--wheel, --user, --start and --take-over are for machines; set the image in workload.yaml"
+                "--wheel, --user, --start and --take-over do not apply to Kubernetes; set the image in workload.yaml"
             )
     elif cluster.is_trial:
         raise ConfigError(
-            f"a local trial has no hosts; run `raftkv init {cluster.argument('')} --update`, and restart its nodes"
+            f"a loopback cluster needs no deploy; run `raftkv init {cluster.argument('')} --update`, and restart its "
+            "nodes"
         )
     if unknown := sorted({*(start or ())} - cluster.current.keys()):
-        raise ConfigError(f"--start {unknown[0]}: the nodes are {', '.join(cluster.current)}")
+        raise ConfigError(f"--start {unknown[0]}: no such node; the nodes are {', '.join(cluster.current)}")
     try:
         if cluster.choices.namespace:
             deploy_pods(cluster, reinstate or [], dry_run=dry_run, yes=yes)

@@ -39,7 +39,9 @@ def check_rolling(node_id: str, old: Files, new: Files) -> None:
     before, after = ({("storage", "use"): "lmdb"} | parse(files[CONFIGURATION], node_id) for files in (old, new))
     for key, value in differing(before, after).items():
         if key in _FIXED:
-            raise ConfigError(f"nothing was changed. {node_id} cannot get {describe(key, value)}, as {_FIXED[key]}")
+            raise ConfigError(
+                f"nothing was changed. {node_id} cannot switch to {describe(key, value)}, as {_FIXED[key]}"
+            )
 
 
 def check_peers(node_id: str, new: Files, peer: Files) -> None:
@@ -60,7 +62,7 @@ def check_peers(node_id: str, new: Files, peer: Files) -> None:
         recipe = "another CA. First append the new root to ca.pem, run `raftkv init --renew`, and deploy that"
     else:
         return
-    raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, with {recipe}")
+    raise ConfigError(f"nothing was changed. The other members would refuse {node_id}, as it would use {recipe}")
 
 
 class _PeerCredentials:

@@ -139,7 +139,7 @@ def _check_options(draft: Draft, hosts: Sequence[Host]) -> None:
     locally. Raises ConfigError.
     """
     if not all(on_all(Host.check, [host for host in hosts if not host.needs_release])):
-        raise ConfigError("the check failed")
+        raise ConfigError("the configuration check failed on at least one host; see the errors above")
     texts = {host.id: draft.get(f"{host.id}/{CONFIGURATION}") or b"" for host in hosts if host.needs_release}
     check_options(texts, has_plugins=bool(draft.plugins()) or any(host.installed for host in hosts))
 
@@ -158,11 +158,12 @@ def inspect_host(draft: Draft, host: Host) -> None:
         )
     if host.deployment not in (draft.get(_DEPLOYMENTS) or b""):
         raise ConfigError(
-            f"{host.place} was deployed from a newer copy of this folder; nothing was changed. Update yours. To "
-            f"overrule that deployment, add the line {host.deployment.decode()} to {cluster.folder / _DEPLOYMENTS}"
+            f"{host.place} was deployed from a newer copy of this cluster directory; nothing was changed. Update "
+            f"yours. To overrule that deployment, add the line {host.deployment.decode()} to "
+            f"{cluster.folder / _DEPLOYMENTS}"
         )
     if host.installed not in ("", *cluster.hosts, *cluster.removed):
-        raise ConfigError(f"{host.place} has {host.installed}, which this folder does not know; update your copy")
+        raise ConfigError(f"{host.place} has node {host.installed}, unknown to your cluster directory; update it")
 
 
 def _is_needed(host: Host) -> bool:
@@ -293,7 +294,7 @@ def _carry_out(draft: Draft, rollout: Rollout, hosts: Sequence[Host], user: str,
         host.uploads[f"{host.id}/deployment"] = deployment
     failed = [host for host, is_good in zip(changing, on_all(Host.check, changing), strict=True) if not is_good]
     if failed and (failed == changing or any(host.id not in rollout.observers for host in failed)):
-        raise ConfigError("the check failed, so no node was stopped or changed")
+        raise ConfigError("the pre-deployment check failed, so no node was stopped or changed")
     for host in failed:  # the other hosts succeeded, so the cause is probably local, such as a full disk
         host.obstacle = "its check failed, as shown above"
     _record_secrets(history, hosts)

@@ -55,8 +55,9 @@ def choose_key(draft: Draft, host: Host) -> bytes:
             return its
     if not ours:
         raise ConfigError(
-            f"neither the folder nor {host.place} has the key of {host.id}/{CHAIN}; nothing was changed. Let the "
-            f"admin who made it deploy, or make new keys with `raftkv init {draft.cluster.argument('')} --renew`"
+            f"neither the cluster directory nor {host.place} has the private key of {host.id}/{CHAIN}; nothing was "
+            "changed. Let the admin who made it deploy, or make new keys with `raftkv init "
+            f"{draft.cluster.argument('')} --renew`"
         )
     return ours
 
@@ -70,7 +71,7 @@ def _adopt_options(draft: Draft, host: Host, generated: Options) -> None:
     for key, value in edits.items():
         if ours.get(key) != deployed.get(key):
             raise ConfigError(
-                f"{host.place} has {describe(key, value)} from an edit there, but the folder has "
+                f"{host.place} has {describe(key, value)} from a manual edit, but the cluster directory has "
                 f"{describe(key, ours.get(key))}; nothing was changed. Make them equal"
             )
         draft.notes.append(f"{host.place} has {describe(key, value)} from an edit there, so it is copied to {path}")

@@ -57,7 +57,7 @@ class Namespace(ABC):
             is_ending = "deletionTimestamp" in found.get("metadata", {})  # its successor may have another image
             lacks_image = not is_ending and re.search("ImagePullBackOff|InvalidImageName", state)
             if lacks_image or time.monotonic() > deadline:
-                raise CommandFailed(f"{name} makes no progress: {state}")
+                raise CommandFailed(f"gave up waiting for {name}: {state}")
             time.sleep(POLL_INTERVAL_S)
         return found
 

@@ -139,8 +139,8 @@ def _refuse_stale_folder(cluster: Cluster, live: Files) -> None:
     ids = {str(parse(live[name], name).get(("node", "id"))) for name in names}
     if unknown := sorted(ids - {*cluster.hosts, *cluster.removed}):
         raise ConfigError(
-            f"the folder does not know {', '.join(unknown)}, which another copy of it has deployed; nothing was "
-            "changed. Pull the newest folder, and deploy again"
+            f"your cluster directory lacks {', '.join(unknown)}, deployed from another copy of it; nothing was "
+            "changed. Pull the newest copy, and deploy again"
         )
 
 
@@ -151,8 +151,8 @@ def _merge_retired_keys(draft: Draft, recorded: bytes) -> bytes:
     """
     if draft.cluster.choices.backup_recipient.encode() in recorded.split():
         raise ConfigError(
-            "another copy of the folder has replaced the backup key; nothing was changed. Pull the newest "
-            f"folder, and deploy again. If that is lost, run `raftkv init {draft.cluster.argument('')} "
+            "another copy of the cluster directory has replaced the backup key; nothing was changed. Pull the newest "
+            f"copy, and deploy again. If that is lost, run `raftkv init {draft.cluster.argument('')} "
             "--rotate-backup-key`"
         )
     return b"\n".join(sorted({*recorded.split(), *(draft.get(RETIRED_KEYS) or b"").split()}))
@@ -182,8 +182,9 @@ def _read_manifests(draft: Draft) -> tuple[list[Any], Any]:
         raise ConfigError(f"{path.parent} must hold manifests with one StatefulSet: {error}") from None
     if workload["spec"].get("updateStrategy", {}).get("type") != "OnDelete":
         raise ConfigError(
-            f"{path} lets Kubernetes restart the pods, even without a majority. Move it out of its folder, write a "
-            f"new one with `raftkv init {draft.cluster.argument('')} --update --image IMAGE`, and repeat your edits"
+            f"{path} does not set updateStrategy.type to OnDelete, so Kubernetes could restart pods and lose quorum. "
+            f"Move the file out of its directory, write a new one with `raftkv init {draft.cluster.argument('')} "
+            "--update --image IMAGE`, and repeat your edits"
         )
     return objects, workload
 
@@ -209,8 +210,8 @@ def _live_files(kubectl: Kubectl, objects: Sequence[Any]) -> Files:
     old, new = _files(live), _files(objects)
     if edited := [name for name in applied if old.get(name) not in (applied[name], new.get(name))]:
         raise ConfigError(
-            f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the folder, "
-            "or drop it with `kubectl apply`"
+            f"{', '.join(edited)} was edited in Kubernetes; nothing was changed. Make the same edit in the cluster "
+            "directory, or drop it with `kubectl apply`"
         )
     return old
 
@@ -265,7 +266,7 @@ def _check(kubectl: Kubectl, workload: Any, files: Files, pods: Sequence[Pod]) -
         ended = kubectl.wait(f"pod/{name}", lambda pod: pod["status"]["phase"] in ("Succeeded", "Failed"))
         if ended["status"]["phase"] == "Failed":
             say(kubectl("logs", name).decode(errors="replace"), "  ")
-            raise ConfigError("the check failed, so no pod was stopped or changed")
+            raise ConfigError("the pre-deployment check failed, so no pod was stopped or changed")
     finally:
         kubectl("delete", "--ignore-not-found", "--wait=false", document=_list([secret, trial]))
 

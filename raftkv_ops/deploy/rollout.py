@@ -208,7 +208,7 @@ class Rollout:
         if is_outage or yes or not sys.stdin.isatty():
             confirm_by_name(self._name, yes=yes)
         elif not typer.confirm("Go ahead?", err=True):
-            raise ConfigError("nothing was changed")
+            raise ConfigError("the deployment was not confirmed; nothing was changed")
         return True
 
     def carry_out(self) -> None:
@@ -272,7 +272,7 @@ class Rollout:
         observers = [node for node in self._nodes if node.id in self.observers]
         others = [node for node in self._nodes if node not in observers]
         if left := [f"{node.id}: {node.obstacle}" for node in others if node.obstacle]:
-            raise RaftkvError(f"not deployed to {'. '.join(left)}")
+            raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
                 raise RaftkvError(
@@ -288,7 +288,7 @@ class Rollout:
 
     def _admit(self, node: Node) -> None:
         if not self._await_leader():
-            raise RaftkvError(f"{node.id} cannot be admitted, as the cluster has no leader; see `raftkv doctor`")
+            raise RaftkvError(f"{node.id} cannot be added, as the cluster has no leader; see `raftkv doctor`")
         if node.id in self.admitted:  # the member list was unavailable until now
             return
         if node.changes:  # the member that it replaces still runs there
@@ -358,7 +358,7 @@ class Rollout:
             ]
             unwell += [f"; {each} does not count, as it is leaving" for each in self.leaving if each in voters]
             raise RaftkvError(
-                f"{node.running} was not stopped, as the others are not a healthy majority{''.join(unwell)}"
+                f"{node.running} was not stopped, as the other members are not a healthy majority{''.join(unwell)}"
             )
 
     def _await_leader(self) -> bool:

@@ -60,7 +60,7 @@ class SecretHistory:
         if not self._key:
             raise ConfigError(
                 f"{path} was created with another {SECRET_FILE}, and no host has its key; nothing was changed. Make "
-                "sure that all secret files in the folder are the newest, and then delete that file"
+                "sure that all secret files in the cluster directory are the newest, and then delete that file"
             )
         self._versions.add(_identify(self._key))
         for key, _, lines in kept:

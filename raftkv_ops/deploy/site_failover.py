@@ -70,8 +70,8 @@ def take_over(cluster: Cluster, zone: str, user: str | None, *, dry_run: bool, y
         if 2 * len(reached) <= len(inside):
             lost = "; ".join(f"{host.id}: {host.obstacle}" for host in inside if host.obstacle)
             raise ConfigError(
-                f"nothing was changed: a take-over needs most hosts of {zone}. Forget those that are lost for good "
-                f"with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
+                f"nothing was changed: --take-over must reach most hosts of zone {zone}. Forget those that are lost "
+                f"for good with `raftkv init {cluster.argument('')} --remove HOST`. {lost}"
             )
         records = _read_records(cluster, inside, reached)
         is_only_this_zone = inside == hosts and cluster.choices.observers == []
@@ -146,8 +146,8 @@ def _refuse_live_cluster(cluster: Cluster, hosts: Sequence[Host], reached: Seque
     answering = {each["node_id"] for each in seen if each["reachable"]} | {host.id for host in hosts if host.status}
     if 2 * len(voters & answering) > len(voters) or any(host.status.get("leader") for host in hosts):
         raise ConfigError(
-            f"nothing was changed, as a majority of the voters answers, or did so a moment ago. To move the votes "
-            f"without a loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
+            "--take-over refused: a majority of the voters answers, or just did; nothing was changed. To change the "
+            f"voters without data loss, edit `observers` in {cluster.argument('cluster.toml')}, and deploy"
         )
 
 
@@ -175,15 +175,16 @@ def _stop_and_choose(cluster: Cluster, reached: Sequence[Host], records: Records
     verdict, choices = choose_data(records, nodes, recovered)
     if verdict is Verdict.RIVAL_CHOICES:
         raise ConfigError(
-            f"earlier take-overs chose {' and '.join(each.node_id for each in choices)}, and one may be a cluster by "
-            "now. Repeat this when all hosts of the zone can be reached, or forget those that are lost for good "
-            "with `raftkv init --remove`"
+            f"earlier --take-over runs chose {' and '.join(each.node_id for each in choices)}, and one may already "
+            "run a new cluster. Repeat this when all hosts of the zone can be reached, or forget those that are lost "
+            "for good with `raftkv init --remove`"
         )
     if verdict in (Verdict.EARLIER_CHOICE, Verdict.RECOVERED_ALONE):
         return choices[0]
     if verdict is Verdict.NO_COMMON_EPOCH:
         raise RaftkvError(
-            "the zone's nodes are stopped, and have no data or that of several epochs; see `raftkv recover`"
+            "the zone's nodes are stopped, with no data or with data of different clusters or restores; see `raftkv "
+            "recover`"
         )
     [choice] = choices
     if were_stopped:  # the voters may be out of this command's reach, or of the folder
@@ -266,8 +267,9 @@ def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
         if host.id == choice.node_id:
             return host
     raise ConfigError(
-        f"an earlier take-over chose {choice.node_id}, which may be a cluster by now, and cannot be reached. If it "
-        f"is lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the folder from before"
+        f"an earlier --take-over chose node {choice.node_id}, which is unreachable and may already run a new "
+        f"cluster. If it is lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the cluster "
+        "directory from before that attempt"
     )
 
 

@@ -74,7 +74,7 @@ class Ssh:
         finally:
             self._timeout_s = None
         if self._is_hung:  # the caller may have ignored the command's error
-            raise CommandFailed("it does not answer")
+            raise CommandFailed("the host does not answer over SSH")
 
     def lock(self) -> None:
         """Hold the host's deployment lock until `close`. Raises RaftkvError if another deployment holds it."""
@@ -108,10 +108,10 @@ class Ssh:
             finally:
                 watchdog.cancel()
             if holder.wait() < 0:
-                raise CommandFailed("it does not answer")
+                raise CommandFailed("the host does not answer over SSH")
             errors.seek(0)
             said = b" ".join([line.strip(), *errors.read().strip().splitlines()[-1:]])
-        raise CommandFailed(said.decode(errors="replace").strip() or "it does not answer")
+        raise CommandFailed(said.decode(errors="replace").strip() or "the host does not answer over SSH")
 
     def _beat(self) -> None:
         assert self._holder is not None
@@ -138,7 +138,7 @@ class Ssh:
             self._is_hung = True
             self._holder.kill()
             self._holder.wait()
-            raise CommandFailed("it does not answer") from None
+            raise CommandFailed("the host does not answer over SSH") from None
 
     def download(self, paths: Sequence[str]) -> Files:
         """Download files and directories, and return the contents by absolute path. Missing paths are skipped."""

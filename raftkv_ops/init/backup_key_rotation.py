@@ -29,7 +29,7 @@ def rotate_key(cluster: Cluster) -> None:
     Recipients whose private keys are elsewhere are kept.
     """
     if not cluster.choices.backup:
-        raise ConfigError(f"{cluster.folder} makes no backups; set them up with --backup ADDRESS")
+        raise ConfigError(f"the cluster in {cluster.folder} makes no backups; set them up with --backup ADDRESS")
     target, key_file, (private_key, recipient) = target_of(cluster), cluster.folder / BACKUP_KEY, api.make_key()
     retired = api.public_keys(key_file) if key_file.exists() else []
     if cluster.choices.backup_recipient not in retired:

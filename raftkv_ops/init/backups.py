@@ -71,8 +71,8 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
         held = api.public_keys(own_key)
         if held[-1] in _retired_keys(draft):
             raise ConfigError(
-                f"{own_key} is from before a rotation; nothing was changed. Get its newest copy. If that is lost for "
-                "good, append a key from `age-keygen`"
+                f"{own_key} is from before a backup key rotation; nothing was changed. Get its newest copy. If that "
+                "is lost for good, append a key from `age-keygen`"
             )
         written |= replace_key(draft, held[-1], [recipient])
         recipient = held[-1]
@@ -120,8 +120,8 @@ def check_recipients(draft: Draft) -> None:
     for node_id, options in draft.nodes.items():
         if draft.cluster.choices.backup_recipient not in (options.get(RECIPIENTS) or ()):
             raise ConfigError(
-                f"{node_id} has recipients of its own, so it would keep the former key; nothing was changed. Move "
-                f"them to {draft.cluster.folder / CONFIGURATION}, and give {node_id} the same list"
+                f"{node_id} overrides the setting `recipients`, so it would keep the old backup key; nothing was "
+                f"changed. Move the list to {draft.cluster.folder / CONFIGURATION}, and give {node_id} the same list"
             )
 
 

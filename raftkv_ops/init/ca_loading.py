@@ -41,8 +41,9 @@ def trusted_roots(cluster: Cluster, authority: Authority) -> bytes:
         raise ConfigError(f"{cluster.folder / ROOT} is not in PEM format; copy it back from a node") from None
     if roots is None:
         raise ConfigError(
-            f"the members would refuse this CA's certificates, as its root is not in {cluster.folder / ROOT}. "
-            "To change the CA, first append the new root to that file and to its copy on every node"
+            "the members would refuse this CA's certificates, as its root certificate is not in "
+            f"{cluster.folder / ROOT}. To change the CA, first append the new root to that file and to its copy on "
+            "every node"
         )
     return roots
 

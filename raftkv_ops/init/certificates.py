@@ -124,7 +124,7 @@ class Authority:
             if certificate.issuer == certificate.subject:
                 return cls(chain[:length], key)
         raise ConfigError(
-            f"{chain_file} has no root; append the certificate of {chain[-1].issuer.rfc4514_string()!r}"
+            f"{chain_file} has no root CA; append the certificate of {chain[-1].issuer.rfc4514_string()!r}"
         )
 
     @property

@@ -137,7 +137,7 @@ class Cluster:
         """Load a cluster folder. Raises ConfigError if `raftkv init` did not write it."""
         if not (folder / CHOICES).is_file():
             raise ConfigError(
-                f"{folder} has no {CHOICES}; name the folder that `raftkv init` wrote, or create one with --hosts"
+                f"{folder} has no {CHOICES}; pass the directory that `raftkv init` wrote, or create one with --hosts"
             )
         try:
             choices = msgspec.convert(File(folder / CHOICES).table, Choices)
@@ -195,9 +195,9 @@ class Cluster:
         """Raise ConfigError if the observers in cluster.toml are unknown, or leave no voter."""
         observers, option = {*(self.choices.observers or ())}, f"observers in {self.folder / CHOICES}"
         if unknown := sorted(observers - {*self.hosts, *self.removed}):
-            raise ConfigError(f"{option} has {unknown[0]!r}; the nodes are {', '.join(self.current)}")
+            raise ConfigError(f"{option}: unknown node {unknown[0]!r}; the nodes are {', '.join(self.current)}")
         if observers >= self.current.keys():
-            raise ConfigError(f"{option} has all nodes; leave out the voters")
+            raise ConfigError(f"{option} lists all nodes as observers; at least one must be a voter")
 
     def remove(self, node_ids: Sequence[str]) -> None:
         self.hosts = {node_id: host for node_id, host in self.hosts.items() if node_id not in node_ids}

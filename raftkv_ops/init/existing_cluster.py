@@ -34,7 +34,7 @@ def add_node(
     cluster: Cluster, text: str, ca: Path | None, ca_key: Path | None, *, observes: bool = False, zone: str = ""
 ) -> None:
     if (observes or zone) and cluster.choices.namespace:
-        raise ConfigError("--observer and --zone are for machines; pods have neither")
+        raise ConfigError("--observer and --zone are not supported on Kubernetes")
     if observes and cluster.choices.consensus not in consensus_engines(installed_plugins(), "observers"):
         raise ConfigError(f"consensus {cluster.choices.consensus!r} has no observers; 'sidecar' has them")
     authority = trusted_authority(cluster, ca, ca_key)
@@ -87,7 +87,7 @@ def remove_host(cluster: Cluster, text: str) -> None:
         known = ", ".join(f"{node_id} on {where}" for node_id, where in cluster.hosts.items())
         raise ConfigError(f"{cluster.folder} has no host or node {text!r}; it has {known}")
     if len(gone) == len(cluster.hosts):
-        raise ConfigError(f"{host} is the last host; first --add another")
+        raise ConfigError(f"cannot remove {host}, as it is the last host; first --add another")
     cluster.remove(gone)
     steps = target_of(cluster).remove_steps(host, gone[-1])
     cluster.write(cluster.record_hosts())

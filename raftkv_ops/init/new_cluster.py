@@ -162,7 +162,8 @@ def _check_drill(cluster: Cluster, options: BackupOptions) -> None:
         raise ConfigError("--drill needs a new folder, and cannot be combined with --backup")
     if any(key[:2] == ("service", "backup") for key in Draft(cluster).options(CONFIGURATION)):
         raise ConfigError(
-            f"a drill uploads nothing; remove the service `backup` from {cluster.folder / CONFIGURATION}"
+            "a --drill cluster must not upload backups; remove the service `backup` from "
+            f"{cluster.folder / CONFIGURATION}"
         )
 
 

@@ -109,7 +109,7 @@ def shared_files(draft: Draft) -> Files:
     found = {name: content for name, content in draft.cluster.shared.items() if name not in CERTIFICATES}
     for name in {*named_files(draft.options(CONFIGURATION)), *draft.plugins()} - {*CERTIFICATES, *found}:
         if (content := draft.get(name)) is None:
-            raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} names {name}; put that file beside it")
+            raise ConfigError(f"{draft.cluster.folder / CONFIGURATION} needs the missing file {name} beside it")
         found[name] = content
     return dict(sorted(found.items()))
 

@@ -112,7 +112,7 @@ class Listener:
         """
         hello = _receive(sock, len(self._address.client_secret) + 1)
         if not hmac.compare_digest(hello[:-1], self._address.client_secret.encode()):
-            raise ValueError("it sent a wrong secret")
+            raise ValueError("the other process sent a wrong secret")
         sock.sendall(self._address.server_secret.encode())
         return Purpose(hello[-1:])
 
@@ -133,7 +133,7 @@ def dial(folder: StoreFolder, purpose: Purpose, timeout_s: float) -> socket.sock
         return None  # the next lock holder reports or repairs the problem
     if address.protocol != _PROTOCOL:
         raise OSError(
-            f"process {folder.server.lock_holder()} serves it with a newer release of raftkv; upgrade this "
+            f"process {folder.server.lock_holder()} serves the store with a newer release of raftkv; upgrade this "
             f"environment, or end the programs that use the store and remove {folder.address_file}"
         )
     with suppress(OSError), ExitStack() as undo:
@@ -224,6 +224,6 @@ def _receive(sock: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         if not (part := sock.recv(size - len(data))):
-            raise ConnectionResetError("it closed the connection")
+            raise ConnectionResetError("the other process closed the connection")
         data += part
     return data

@@ -76,7 +76,7 @@ class Host:
             ending.callback(self._closing.set)
             while self.is_serving and not self._is_wanted_elsewhere():
                 if self._folder.identify() != self.folder_id:
-                    logging.getLogger("raftkv").warning("%s was removed while it was open", self._folder.path)
+                    logging.getLogger("raftkv").warning("store %s was removed while open", self._folder.path)
                     break
                 self._closing.wait(_POLL_INTERVAL_S)
 

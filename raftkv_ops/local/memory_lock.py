@@ -40,7 +40,7 @@ class MemoryLock:
             except BlockingIOError:
                 os.close(descriptor)
                 self.release()
-                raise OSError("another process of this program uses it; to share a store, use file:FOLDER") from None
+                raise OSError("another process has this in-memory store; to share a store, use file:FOLDER") from None
             self._held[path] = descriptor
 
     def release(self) -> None:

@@ -81,7 +81,7 @@ class _Server:
         try:
             self._serve()
         except Exception as error:  # a plugin may raise anything, and this process has no other output
-            _logger.exception("the store failed")
+            _logger.exception("the local store failed with an unexpected error")
             if not self._host.done():
                 self._host.set_exception(error)
                 self._ending.wait(_FIRST_SESSION_S)  # until the programs have read the reason
@@ -157,7 +157,7 @@ class _Server:
             if purpose is Purpose.CHECK_CODE:
                 sock.sendall(OUTDATED)
                 return
-            _logger.info("exiting for a new server, as this server's code was removed or changed")
+            _logger.info("RaftKV's installed code was changed or removed; exiting so a new server can start")
             self._is_retiring = True
             self._retired.wait()  # the end of the connection tells the successor that the folder is free
 

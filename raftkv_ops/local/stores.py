@@ -70,8 +70,8 @@ class FileStore:
         if self.is_removed():
             self.release()
             raise OSError(
-                "its folder was removed or replaced while it was open; the next call opens what is there now, or "
-                "a new store. Close all clients before you remove a store"
+                "the store's directory was removed or replaced while it was open; the next call opens what is there "
+                "now, or a new store. Close all clients before you remove a store"
             )
         until = boottime() + timeout_s
         try:
@@ -144,7 +144,7 @@ class FileStore:
         folder = self._folder
         if Layout(folder.path).identity_file.exists():
             raise OSError(
-                "it is the data directory of a node; name the folder of `raftkv up --data-dir`, or a new one"
+                "the path is a node's data directory; use the path given to `raftkv up --data-dir`, or a new one"
             )
         if sock := dial(folder, Purpose.SESSION, _left_s(until)):
             is_newcomer = not self._is_shared
@@ -157,7 +157,7 @@ class FileStore:
         if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
-            raise OSError(f"it belongs to user {owner.uid}; run a frozen program as that user, not as root")
+            raise OSError(f"the store belongs to user {owner.uid}; run a frozen program as that user, not as root")
         if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
@@ -168,7 +168,7 @@ class FileStore:
                 self._is_opening = False
         if python is None:
             holder = folder.host.lock_holder()
-            raise cannot_share(folder, f"it is in use by process {holder}; a frozen program cannot start a server")
+            raise cannot_share(folder, f"process {holder} has the store open; a frozen program cannot start a server")
         if boottime() < until:
             try:
                 self._launch_server(python, _left_s(until))
@@ -255,7 +255,7 @@ class MemoryStore:
 
     def connect(self, _timeout_s: float) -> socket.socket:
         if self._is_parents:
-            raise OSError("it belongs to the parent process; to share a store, use file:FOLDER")
+            raise OSError("the in-memory store belongs to the parent process; to share a store, use file:FOLDER")
         if not self._folder:
             self._lock.acquire()
             self._folder = tempfile.mkdtemp(prefix="raftkv-memory-")

@@ -47,7 +47,7 @@ class _DaemonPool(ThreadPoolExecutor):
 
     def submit(self, function: Callable[..., Any], /, *arguments: Any, **options: Any) -> Future[Any]:
         if self._is_shut_down:
-            raise RuntimeError("the pool was shut down")
+            raise RuntimeError("the thread pool was shut down")
         future: Future[Any] = Future()
         self._jobs.put(partial(_complete, future, partial(function, *arguments, **options)))
         return future

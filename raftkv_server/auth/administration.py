@@ -57,7 +57,9 @@ class Administration:
         the result says when.
         """
         if ttl_s is not None and not token:
-            raise InvalidRequest("only a new token can expire, not permissions or a certificate", code="bad_ttl")
+            raise InvalidRequest(
+                "a TTL applies only to a new token, not to permissions or certificates", code="bad_ttl"
+            )
         if ttl_s is not None and not 1 <= ttl_s <= TTL_MAX_S:
             raise InvalidRequest(f"a token's TTL must be 1 second to 100 years, not {ttl_s} s", code="bad_ttl")
         now_s = int(time.time())

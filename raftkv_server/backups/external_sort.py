@@ -40,7 +40,7 @@ def open_scratch(folder: Path) -> Iterator[Scratch]:
         with closing(database):
             yield Scratch(database)
     except sqlite3.OperationalError as error:
-        raise OSError(f"cannot sort the increments in {folder}: {error}") from error
+        raise OSError(f"cannot sort the incremental backups in {folder}: {error}") from error
 
 
 class Scratch:

@@ -81,7 +81,7 @@ def merge_backup(full: Iterable[bytes], increments: Iterable[Iterable[bytes]], t
         head, full = _peek(full)
         header, first, end = read_header(head), increments_chain.first, increments_chain.end
         if first is not None and first.epoch != header.history_id.hex():
-            raise StreamInvalid("the full backup and the increments belong to different cluster epochs")
+            raise StreamInvalid("the full and incremental backups are from different clusters or restores")
         if first is None or end is None or end.position.index <= header.position.index:
             label = read_label(head)
             return _copy(full, file, (label and label.complete_s) or 0.0)
@@ -119,13 +119,13 @@ class _Chain:
         if last is None or self.end is None:
             return
         if after.epoch != last.epoch:
-            raise StreamInvalid("its cluster epoch differs from that of the increment before it")
+            raise StreamInvalid("the incremental backup is from another cluster or restore than the previous one")
         if self.end.position.index < last.index:
-            raise StreamInvalid("it is older than the increment before it")
+            raise StreamInvalid("the incremental backup is older than the one before it")
         if after.revision > last.revision or not (is_reset or after.index == last.index):
             raise StreamInvalid(
-                f"it begins at revision {after.revision} (index {after.index}), but the one before it ends at "
-                f"revision {last.revision} (index {last.index}): an increment is missing"
+                f"the backup begins at revision {after.revision} (index {after.index}), but the one before it ends "
+                f"at revision {last.revision} (index {last.index}): an increment is missing"
             )
 
 
@@ -268,7 +268,7 @@ def _read_full(chunks: Iterable[bytes]) -> Iterator[tuple[str, list[Row]]]:
     try:
         yield from read_rows(chunks)
     except StreamInvalid as error:
-        raise StreamInvalid(f"the full backup: {error}") from error
+        raise StreamInvalid(f"cannot use the full backup: {error}") from error
 
 
 def _check(recount: Recount, meta: Meta) -> None:

@@ -74,8 +74,8 @@ def migrate(
     changed = change_engine(config_for, engine, registry, get_logger("raftkv.migrate"), confirm, erase=erase)
     if erase and not changed:
         raise ConfigError(
-            f"{now.node.data_dir} is not sealed, so this run erased nothing. Unless an earlier one did, start the "
-            "nodes, run `raftkv seal`, stop them, and run this again"
+            f"{now.node.data_dir} is not sealed (closed to writes), so this run erased nothing. Unless an earlier "
+            "run did, start the nodes, run `raftkv seal`, stop them, and run this again"
         )
     what = f"now uses {engine!r}" if changed else f"already uses {engine!r} and is not sealed; nothing to do"
     what += "; its log and its compacted history are erased" * erase

@@ -55,8 +55,8 @@ def recover(
         typer.echo(_describe(found), err=True)
         if not force_new_cluster:
             raise ConfigError(
-                "nothing was changed. Compare the other surviving nodes, then pass --force-new-cluster on the one "
-                "whose log ends with the highest term, and among those at the highest index"
+                "nothing was changed without --force-new-cluster. Compare the other surviving nodes, then pass that "
+                "flag on the one whose log ends with the highest term, and among those at the highest index"
             )
         confirm_by_name(found.cluster_name, yes=yes)
 

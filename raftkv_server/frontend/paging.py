@@ -108,7 +108,7 @@ async def read_newest(read: Callable[..., Awaitable[PageT]], *arguments: Any, **
         except Compacted:
             if "revision" in options or attempt == _ATTEMPTS:
                 raise
-    raise AssertionError("the last attempt returns or raises")
+    raise AssertionError("internal error: the retry loop ended without a result")
 
 
 def _size(rows: Sequence[Row]) -> int:

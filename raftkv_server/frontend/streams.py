@@ -278,7 +278,7 @@ class StreamTransport(InProcessTransport):
                 await client.send(part)
         except Exception as error:
             if not isinstance(error, RequestError):
-                _logger.exception("a request failed")
+                _logger.exception("internal error in a request")
             await client.send(self.failure(to_request_error(error)))
         finally:
             client.watches = False

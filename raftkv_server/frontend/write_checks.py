@@ -171,7 +171,7 @@ class WriteChecks:
         except RequestError:
             remembered = None
         if remembered is None:
-            raise OutcomeUnknown(f"an earlier attempt may have been applied; this one was not: {refusal}")
+            raise OutcomeUnknown(f"an earlier attempt may have been applied; this retry was refused: {refusal}")
         return remembered
 
     # ---------------------------------------------------------------- rules

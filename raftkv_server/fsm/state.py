@@ -404,7 +404,10 @@ class StateMachine(Applier):
         mine = self.history_id
         if commands[0][1:2] == _GENESIS and (not mine or len(commands) == 1):
             return
-        raise MachineFault(f"log entry epoch {history_id.hex()} does not match store epoch {mine.hex() or 'none'}")
+        raise MachineFault(
+            f"log entry is from another cluster or restore (epoch {history_id.hex()}) than the store "
+            f"({mine.hex() or 'none'}); replace this node"
+        )
 
     def advance(self, index: int, term: int) -> None:
         """Advance the applied position past no-op entries. Does nothing if `index` is already applied."""

@@ -449,14 +449,14 @@ class NodeClient:
             self.notifier.announce(message.revision)
         elif isinstance(message, Watching):
             if not self.feed.awaits_confirmation:
-                raise FrameError("the node confirmed a watch that was never requested")
+                raise FrameError("IPC error: the node confirmed a watch that was never requested")
             self.feed.watching(message.revision, message.applied)
         elif isinstance(message, Chunk) and message.id in self._streams:
             self._streams[message.id].put(message)
 
     def _refused(self, message: Failed) -> None:
         if message.count > self._pending_max:
-            raise FrameError(f"the node rejected {message.count} requests, more than can be pending")
+            raise FrameError(f"IPC error: the node rejected {message.count} requests, more than can be pending")
         for request_id in range(message.first_id, message.first_id + message.count):
             command = self._commands.pop(request_id, None)
             request = self._requests.pop(request_id, None)

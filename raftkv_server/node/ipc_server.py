@@ -314,7 +314,7 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
             if transport is None or transport.is_closing():
                 return
             if not self.greeted and type(message) is not Hello:
-                raise FrameError("the first message must be a handshake")
+                raise FrameError("the first IPC message must be a handshake")
             handlers[type(message)](message)
 
     def connected(self) -> None:

@@ -228,7 +228,7 @@ class Leadership:
         return status.term if status.role == "leader" else None
 
     async def _leave(self, move: Move, impairment: Impairment, note: Callable[[Finding], None]) -> None:
-        self._logger.warning("this member gives up leadership", **impairment._asdict())
+        self._logger.warning("this member gives up leadership: a health check failed", **impairment._asdict())
         can_step_down = type(self._engine).step_down is not Consensus.step_down
         try:
             if move.steps_down and (can_step_down or move.successor is None):

@@ -307,7 +307,7 @@ def _check_directory(config: Config, running: Config, filled: list[Path], engine
         if not (_has_files(folder) if folder in filled else folder.is_dir()):
             raise ConfigError(f"the data files in {folder} are gone; make a backup now, and replace the node")
     if (audit_file := config.security.audit_file) and Path(audit_file).is_dir():
-        raise ConfigError(f"security.audit_file {audit_file} is a folder; name a file")
+        raise ConfigError(f"security.audit_file {audit_file} is a directory, not a file")
     for key, name in (("node.data_dir", config.node.data_dir), ("security.audit_file", config.security.audit_file)):
         path = Path(name)
         if name and not os.access(path if path.exists() else path.parent, os.W_OK):

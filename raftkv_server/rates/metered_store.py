@@ -149,7 +149,7 @@ class MeteredStore:
             if waiver.remembered is not None or waiver.charged is not None:
                 return waiver.remembered
             if waiver.is_in_flight:
-                raise OutcomeUnknown(f"an earlier attempt is still under way; this one was not applied: {refusal}")
+                raise OutcomeUnknown(f"an earlier attempt is still under way; this retry was refused: {refusal}")
         self.tally.count_refusal()
         raise refusal
 

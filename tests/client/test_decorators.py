@@ -108,7 +108,7 @@ def test_mistakes_are_named_before_any_request():
         yield
 
     for mistake, remedy in (
-        (lambda: db.locked(plain), "give the lock a name"),
+        (lambda: db.locked(plain), "the lock name is missing"),
         (lambda: db.locked("{dya}")(plain), "the function's parameters are: day"),
         (lambda: db.locked("{day}")(plain)(object()), "use one of its attributes"),
         (lambda: db.locked("{day!r}")(plain)(object()), "use one of its attributes"),

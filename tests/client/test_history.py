@@ -406,7 +406,7 @@ def test_the_async_client_reverts_to_a_time(served: Any, db: Client) -> None:
         ("GET /v1/revert?prefix=a", 400, "to="),
         ("GET /v1/revert?prefix=a&to=3", 400, "revision 3 is in the future"),
         ("GET /v1/revert?prefix=a&to=1", 410, "only in backups"),
-        ("GET /v1/revert?prefix=a&to=2&start=b", 400, "begin with the prefix"),
+        ("GET /v1/revert?prefix=a&to=2&start=b", 400, "begin with `prefix`"),
         ("POST /v1/revert?prefix=a&to=2", 400, "revision="),
     ],
 )

@@ -357,7 +357,7 @@ def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: 
     site = Site(tmp_path, stack, has_users=False)
     first = site.follow()
     site.move("--cut=true", "--ignore-streams")
-    assert "another run has ended the move" in first.stdout.read()
+    assert "has finished the migration" in first.stdout.read()
 
 
 def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStack) -> None:
@@ -492,5 +492,5 @@ def test_the_cut_fails_if_logins_were_switched_since_the_check(tmp_path: Path, s
     """The check has compared the logins of both stores, and that no longer holds."""
     site = Site(tmp_path, stack, has_users=True)
     late = "etcdctl user delete ann; etcdctl auth disable"
-    assert "switched on or off since the check" in site.move(f"--cut={late}", status=1)
+    assert "enabled or disabled during the migration" in site.move(f"--cut={late}", status=1)
     assert site.raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).phase == "following"

@@ -216,7 +216,7 @@ def changed_setting(lab: Lab) -> None:
     for host in (1, 2, 3):
         assert "audited/key" in lab.on(host, "raftkv get audited/key; cat /var/log/raftkv/audit.jsonl")
     assert "stall_s = 99.0" in lab.on(3, f"cat {CONFIG}")
-    assert "from a newer copy of this folder" in lab.run("! raftkv deploy stale --yes")
+    assert "from a newer copy of this cluster directory" in lab.run("! raftkv deploy stale --yes")
 
 
 def misspelt_setting(lab: Lab) -> None:

@@ -175,7 +175,7 @@ class Operations:
         one.put("key", b"value")
         two.configure(join=one.management)
         two.start(wait=False)
-        two.wait_for_output("the store's epoch")
+        two.wait_for_output("recorded the cluster id and history id")
         for pid in one.pids():
             os.kill(pid, signal.SIGSTOP)
         wait_for(lambda: two.ready_status() and two.status()["applied_index"], "the copy of the store")

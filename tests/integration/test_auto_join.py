@@ -279,7 +279,7 @@ def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) ->
     assert "does not exist" in begin(node).stderr
     (target / ("ab" * 16)).mkdir(parents=True)
     assert "backups of an earlier cluster (epoch abababab)" in begin(node).stderr
-    assert "this node is not" in begin(node, "--anew", "--node", "another").stderr
+    assert "this node's id is not" in begin(node, "--anew", "--node", "another").stderr
     assert not node.data.exists()
     assert begin(node, "--anew").returncode == 0
     assert (node.data / "beginning").exists()

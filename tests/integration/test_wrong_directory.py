@@ -109,7 +109,8 @@ def test_folders_of_two_histories_are_refused(lives: Path, data: Path, tmp_path:
     node = Deployment(tmp_path, storage="lmdb", data=data)
     shutil.move(data / "log", tmp_path / "log")
     shutil.copytree(lives / "second" / "log", data / "log")
-    assert f"has epoch {other_log}, but the store has {log}; replace this node" in refused(node)
+    mismatch = f"(epoch {other_log}) is from another cluster or restore than the store (epoch {log})"
+    assert f"{mismatch}; replace this node" in refused(node)
     shutil.rmtree(data / "log")
     shutil.move(tmp_path / "log", data / "log")
     shutil.rmtree(data / "storage")

@@ -52,7 +52,7 @@ class KeyCache:
             self._is_early_fetch, self._early_fetch_at = True, monotonic()
             self._wake.set_result(None)
         if self._is_early_fetch:
-            raise Unavailable("this node is fetching the issuer's keys; retry", code="issuer_keys_missing")
+            raise Unavailable("this node is fetching the JWT issuer's keys; retry", code="issuer_keys_missing")
         return []
 
     async def refresh(self) -> None:
@@ -84,4 +84,4 @@ class KeyCache:
         try:
             return await asyncio.wait_for(asyncio.wrap_future(result), 2 * FETCH_TIMEOUT_S)
         except asyncio.TimeoutError:
-            raise ConfigError(f"the issuer's keys did not arrive within {2 * FETCH_TIMEOUT_S:g} s") from None
+            raise ConfigError(f"the JWT issuer's keys did not arrive within {2 * FETCH_TIMEOUT_S:g} s") from None

@@ -62,10 +62,10 @@ def _discover(settings: IssuerSettings) -> str:
     match json.loads(_fetch(settings, settings.issuer.rstrip("/") + "/.well-known/openid-configuration")):
         case {"issuer": settings.issuer, "jwks_uri": str(url)}:
             if not (url.startswith("https:") or is_local(settings.issuer)):
-                raise ValueError("its jwks_uri is not https")
+                raise ValueError("the jwks_uri in the OIDC discovery document is not an https URL")
             check_url(url, "its jwks_uri")
             return url
-    raise ValueError("its discovery document names another issuer, or no jwks_uri; correct issuer, or set jwks_url")
+    raise ValueError("OIDC discovery gave another issuer or no jwks_uri; correct `issuer`, or set jwks_url")
 
 
 def _fetch(settings: IssuerSettings, url: str) -> bytes:
@@ -81,7 +81,7 @@ def _fetch(settings: IssuerSettings, url: str) -> bytes:
     with opener.open(request, timeout=FETCH_TIMEOUT_S) as answer:
         data: bytes = answer.read(JWKS_BYTES_MAX + 1)
     if len(data) > JWKS_BYTES_MAX:
-        raise ValueError(f"its response has more than {JWKS_BYTES_MAX} bytes")
+        raise ValueError(f"the issuer's response has more than {JWKS_BYTES_MAX} bytes")
     return data
 
 

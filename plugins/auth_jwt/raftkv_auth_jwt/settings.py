@@ -54,11 +54,11 @@ class IssuerSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     def check(self) -> None:
         """Raise ValueError if the issuer's settings are incomplete or contradictory."""
         if not (self.issuer and self.audience and (self.names or self.match)):
-            raise ValueError("each issuer needs issuer, audience, and names or match")
+            raise ValueError("each JWT issuer needs the settings `issuer`, `audience`, and `names` or `match`")
         if any(isinstance(wanted, dict) for match in self.match for wanted in match.claims.values()):
             raise ValueError('write the path of a nested claim in quotes, as in "realm_access.roles" = ["ops"]')
         if self.keys_file and self.jwks_url:
-            raise ValueError("set either keys_file or jwks_url")
+            raise ValueError("keys_file and jwks_url are both set; remove one")
         if self.jwks_url:
             check_url(self.jwks_url, "jwks_url")
         elif not self.keys_file:

@@ -151,14 +151,14 @@ def test_https_is_verified_and_carries_the_bearer_token(tmp_path):
 
 
 def test_discovery_finds_the_keys_while_another_issuer_fails(issuer):
-    """A document that names another issuer is not trusted."""
+    """A document that gave another issuer is not trusted."""
 
     async def scenario():
         with Issuer() as directory:
             name = directory.url
             directory.answer = 200, {}, json.dumps({"issuer": name, "jwks_uri": issuer.url}).encode()
             sign_in = JwtSignIn(JwtSettings(issuers=(settings(issuer=f"{name}/other"), settings(issuer=name))))
-            with pytest.raises(ConfigError, match="names another issuer"):
+            with pytest.raises(ConfigError, match="gave another issuer"):
                 await sign_in.run()
             assert await name_of(sign_in, token(iss=name)) == "deploy"
             assert issuer.requests[0]["User-Agent"].startswith("raftkv/")

@@ -122,7 +122,7 @@ def test_keys_that_must_not_verify_are_skipped(with_keys):
         ({"issuer": "http://issuer.example"}, "only on loopback"),
         ({"issuers": [table()]}, "listed twice"),
         ({"match": [{"name": "all", "claims": {}}]}, "claims"),
-        ({"keys_file": "a", "jwks_url": "https://issuer.example/keys"}, "set either"),
+        ({"keys_file": "a", "jwks_url": "https://issuer.example/keys"}, "are both set"),
         ({"jwks_url": "http://issuer.example/keys"}, "only on loopback"),
         ({"jwks_url": "http://127.0.0.1.example/keys"}, "only on loopback"),
         ({"jwks_url": "file://localhost/keys"}, "must be https"),

@@ -50,8 +50,9 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
     revision, status = db.txn().revision, ask_node(db).own
     if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
         raise BackupError(
-            f"{fetched} does not match the history of the running cluster (epoch {status['history_id'][:8]}, "
-            f"revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify it anyway"
+            f"{fetched} is from another cluster or restore, or ahead of this cluster (epoch "
+            f"{status['history_id'][:8]}, revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify "
+            "it anyway"
         )
     is_recent = due <= fetched.time <= datetime.now(timezone.utc)  # a date in the future proves nothing
     if not is_recent and fetched.revision < revision:
@@ -117,7 +118,7 @@ def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> It
     """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
     address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
     if not (address and key_file):
-        raise ConfigError("set RAFTKV_BACKUP_TARGET and RAFTKV_BACKUP_KEY_FILE, or source the cluster's admin.env")
+        raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
     status = ask_node(db).own
     with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
         try:

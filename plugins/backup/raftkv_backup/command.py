@@ -212,7 +212,7 @@ def _facts(fetched: Any) -> dict[str, Any]:
 
 def _required(value: str | Path | None, flag: str) -> str:
     if not value:
-        raise ConfigError(f"give {flag}, or source the admin.env that `raftkv init --backup` wrote")
+        raise ConfigError(f"{flag} is missing; pass it, or source the admin.env that `raftkv init --backup` wrote")
     return str(value)
 
 

@@ -76,7 +76,7 @@ def read_epochs(target: Target, prefix: str = "") -> list[Epoch]:
             oldest = next((cut for cut in cuts if cut.time_ms <= time.time() * 1_000), cuts[0])
             found.append(Epoch(epoch, cluster, time_of(oldest), time_of(cuts[-1]), revision, catalog))
     if not found and prefix:
-        raise BackupError(f"{target.address} has no epoch {prefix!r}; `raftkv backups list` shows those that it has")
+        raise BackupError(f"{target.address} has no backups for --epoch {prefix!r}; see `raftkv backups list`")
     if not found:
         raise BackupError(f"{target.address} has no backups; check the address, and what `raftkv doctor` says")
     return sorted(found, key=lambda epoch: epoch.newest, reverse=True)
@@ -90,7 +90,9 @@ def choose_epoch(epochs: Sequence[Epoch], ask: Callable[[Sequence[Epoch]], Epoch
     if len(epochs) == 1:
         return epochs[0]
     if ask is None:
-        raise ConfigError(f"the target has several epochs; choose one with --epoch ID: {'; '.join(map(str, epochs))}")
+        raise ConfigError(
+            f"the backups are of several clusters or restores; pass --epoch ID: {'; '.join(map(str, epochs))}"
+        )
     return ask(epochs)
 
 

@@ -156,7 +156,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
                 return manifest
         except msgspec.DecodeError:
             pass
-        raise BackupError(f"{cut.name} has an unknown format; read it with the release that wrote it")
+        raise BackupError(f"backup {cut.name} has an unknown file format; read it with the release that wrote it")
 
 
 def _checksum(data: bytes) -> str:

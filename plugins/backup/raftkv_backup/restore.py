@@ -101,7 +101,7 @@ def fetch(
     following = next(cut for cut in cuts if cut.log_index > start)
     cause = ", ".join(causes[:3]) or f"the backup that {following.name} builds on is missing, or still uploading"
     if reached is None:
-        raise Damaged(f"{cause}; nothing up to that moment can be restored")
+        raise Damaged(f"{cause}; no backup at or before the requested time can be restored")
     moment = time_of(reached).astimezone().isoformat(" ", "milliseconds")
     raise Damaged(f'{cause}; the latest time that can still be restored is --at "{moment}"')
 
@@ -184,7 +184,7 @@ def _merge(
             raise _Unusable(path[0], Damaged(f"{path[0].name} is damaged ({error})")) from None
         _merge(target, path[:1], identities, file, progress)  # raises if the full backup is to blame
         remedy = f'try the full backup alone, with --at "{format_time(time_of(path[0]))}"'
-        raise Damaged(f"the objects up to {path[-1].name} are inconsistent ({error}); {remedy}") from None
+        raise Damaged(f"the backups up to {path[-1].name} are inconsistent ({error}); {remedy}") from None
     finally:
         pool.shutdown(cancel_futures=True)
     check_position(merged, manifests[path[-1]].position)

@@ -32,8 +32,8 @@ def parse_rules(text: str) -> list[Rule]:
     for each in text.split(","):
         if not (found := re.fullmatch(_RULE, " ".join(each.split()))):
             raise ValueError(
-                f'keep must read like "all for 2 days, daily for a month", with {", ".join(_PERIODS_S)}, and a '
-                "number of hours, days, weeks, months or years"
+                'the setting `keep` is invalid; expected a value such as "all for 2 days, daily for a month", with '
+                f"{', '.join(_PERIODS_S)}, and a number of hours, days, weeks, months or years"
             )
         rules.append(Rule(_PERIODS_S[found[1]], (int(found[2]) if found[2].isdigit() else 1) * _UNITS_S[found[3]]))
     return rules

@@ -77,7 +77,7 @@ class Target:
                 for each in (Path(name), *Path(name).parents):
                     _sync(self._folder / each)
         if self.get(name) != data:
-            raise TargetError(f"{self.address} does not return {name} as it was uploaded")
+            raise TargetError(f"{self.address} returns other data for {name} than was uploaded")
 
     def get(self, name: str) -> bytes | None:
         """Return an object; None if it does not exist."""

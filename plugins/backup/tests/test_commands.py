@@ -94,7 +94,7 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
     assert rig.answer("fetch", str(rig.folder / "file"))["faults"] == [f"{newer} is damaged"]
     assert rig.command("backups", "verify")[0] == 1
     flip(rig.target / older)
-    assert "nothing up to that moment can be restored" in rig.command("backups", "verify")[1]
+    assert "no backup at or before the requested time can be restored" in rig.command("backups", "verify")[1]
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

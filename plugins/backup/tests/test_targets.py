@@ -81,7 +81,7 @@ def test_errors_give_the_reason_and_no_credential(port: int, tmp_path: Path, cap
 
 def test_an_upload_is_read_back(port: int, tmp_path: Path) -> None:
     """A target that says yes is not believed."""
-    with pytest.raises(TargetError, match="does not return a as it was uploaded"):
+    with pytest.raises(TargetError, match="returns other data for a than was uploaded"):
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port)).put("a", b"1")
 
 

@@ -53,7 +53,7 @@ def set_from_model(
 ) -> None:
     """Set a prefix's schema from a pydantic model, and list what it cannot check. Needs an admin."""
     if not prefix.endswith("/"):
-        raise InvalidRequest(f"the prefix must name a folder, such as 'shop/', not {prefix!r}")
+        raise InvalidRequest(f"the prefix must end with a slash, as in 'shop/', not {prefix!r}")
     model = import_model(name)
     _set(connect, prefix, json.dumps(schema_of(model), indent=2).encode(), dry_run=dry_run, as_json=as_json)
     for gap in unchecked(model):

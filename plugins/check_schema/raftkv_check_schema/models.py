@@ -41,7 +41,7 @@ def schema_of(model: Any) -> dict[str, Any]:
     try:
         root = model.model_json_schema()
     except (TypeError, RuntimeError) as error:
-        raise InvalidRequest(f"the model has no JSON Schema; mark that field SkipJsonSchema: {error}") from error
+        raise InvalidRequest(f"a model field has no JSON Schema; mark it SkipJsonSchema: {error}") from error
     folds = not model.model_config.get("case_sensitive")
     definitions = {
         name + _PART * is_part: _convert(each, is_part=is_part, folds=folds)

@@ -117,7 +117,7 @@ class FsmService(StateMachineServicer):
         `kind` and `message` are the type and payload of a frame (see frames.py). Raises CallFailed.
         """
         if kind != pb.FRAME_APPLY_ENTRIES:
-            raise CallFailed(f"the node does not accept frames of kind {kind}", grpc.StatusCode.INVALID_ARGUMENT)
+            raise CallFailed(f"unexpected sidecar message type {kind}", grpc.StatusCode.INVALID_ARGUMENT)
         machine = self.machine
         if machine is None:
             raise CallFailed(STARTING, grpc.StatusCode.UNAVAILABLE)
@@ -131,7 +131,7 @@ class FsmService(StateMachineServicer):
     async def MakeDurable(self, request: pb.MakeDurableRequest, context: Context) -> pb.NodeState:
         async def make(machine: Machine) -> pb.NodeState:
             if request.index > machine.applied.index:
-                raise _Refused(f"index {request.index} is not applied here; the last is {machine.applied.index}")
+                raise _Refused(f"log entry {request.index} is not applied yet; the last is {machine.applied.index}")
             await machine.make_durable(request.index)
             return node_state(machine)
 
@@ -250,9 +250,9 @@ def _missing_entries(machine: Machine, entries: Sequence[Entry]) -> list[Entry]:
     applied = machine.applied
     indexes = [entry.index for entry in entries]
     if not indexes or indexes != list(range(indexes[0], indexes[0] + len(indexes))):
-        raise _Refused(f"entries {indexes} are not consecutive")
+        raise _Refused(f"Raft log entries {indexes} are not consecutive")
     if indexes[0] > applied.index + 1:
-        raise _Refused(f"entries from {indexes[0]} on leave a gap: the last entry applied here is {applied.index}")
+        raise _Refused(f"Raft log gap: got entry {indexes[0]}, but the last applied entry is {applied.index}")
     for entry in entries:
         if entry.index == applied.index and entry.term != applied.term:
             raise _Refused(

@@ -108,7 +108,7 @@ class _MemoryRestore(Restore):
 
     def _filling(self) -> MemoryTables:
         if self._activated:
-            raise StorageError("memory: the restored store is active now: use the storage itself")
+            raise StorageError("memory: this restore is already activated; use the storage object instead")
         self._tables.check_open()
         return self._tables
 

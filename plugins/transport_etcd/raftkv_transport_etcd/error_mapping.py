@@ -116,7 +116,7 @@ def failure_of(error: Exception, *, is_write: bool = False) -> Failure:
     can fail. Only then does `node_away` prove that the whole call may be repeated.
     """
     if not isinstance(error, (errors.RequestError, errors.StorageDamaged)):  # the storage reader has reported it
-        _logger.error("a request failed", exc_info=error)
+        _logger.error("internal error in an etcd API request", exc_info=error)
     request_error = to_request_error(error)
     detail = str(request_error)[:TEXT_CHARACTERS_MAX]
     if request_error.code == "too_large" and "touches more than" in detail:

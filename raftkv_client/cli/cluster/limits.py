@@ -16,7 +16,7 @@ def parse_limits(**given: str | None) -> dict[str, int | None]:
     """Return the limits that were given, with None for `none`. Raises InvalidRequest."""
     limits = {kind: _parse(kind, text) for kind, text in given.items() if text is not None}
     if not limits:
-        raise InvalidRequest("give a limit, such as --writes 200/s; `raftkv token list` shows those that are set")
+        raise InvalidRequest("no limit given, such as --writes 200/s; `raftkv token list` shows the current limits")
     return limits
 
 

@@ -26,7 +26,9 @@ def team_rules(teams: Iterable[str]) -> list[str]:
                 f"team names have 1 to 64 letters, digits and . _ @ -, and begin with a letter or digit; got {team!r}"
             )
         if team in _KINDS:
-            raise InvalidRequest(f"the keys below {team}/ hold the {team} of all teams; call the team something else")
+            raise InvalidRequest(
+                f"the prefix {team}/ is reserved for the {team} of all teams; choose another team name"
+            )
         rules += [f"{team}/*", *(f"{kind}/{team}%2F*" for kind in _KINDS)]
     return rules
 

@@ -63,7 +63,7 @@ def set_quota(
     """
     prefixes = _prefixes(prefix, team)
     if bytes_max is None and keys_max is None:
-        raise InvalidRequest("give a limit, such as --bytes 1GiB or --keys 100000")
+        raise InvalidRequest("no limit given; pass one, such as --bytes 1GiB or --keys 100000")
     keys, most_bytes = _limit(keys_max, _parse_keys), _limit(bytes_max, parse_size)
     if prefix and prefix.endswith("*"):
         warning = f"a prefix is not a pattern: only keys that begin with {prefix!r} count, with the star"
@@ -74,7 +74,7 @@ def set_quota(
         try:
             quotas = db.quotas()
         except RequestError as error:  # its exit code would say that nothing was applied
-            raise ClientError(f"the limits are set, but their use cannot be shown: {error}") from error
+            raise ClientError(f"the quota was set, but its usage cannot be shown: {error}") from error
     _show([each for each in quotas if octets(each.prefix) in prefixes], as_json=as_json)
 
 
@@ -133,7 +133,7 @@ def _cells(quota: Quota) -> tuple[str, ...]:
 def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
     if team is None:
         if prefix is None:
-            raise InvalidRequest("give a prefix such as red/, or --team red")
+            raise InvalidRequest("no prefix given; pass one such as red/, or --team red")
         return [os.fsencode(prefix)]
     if prefix not in (None, f"{team}/"):
         raise InvalidRequest(f"--team stands for the prefix {team + '/'!r}; leave out {prefix!r}, or the option")

@@ -180,7 +180,7 @@ def revoke(
     """
     given = {part: text for part, text in (("issuer", issuer), ("person", person)) if text is not None}
     if not given or not all(given.values()):  # an unset shell variable must not widen the choice
-        raise InvalidRequest("give --issuer, --person or both, and leave neither empty")
+        raise InvalidRequest("--issuer or --person is required, and neither may be empty")
     request = Request("DELETE", "/v1/tokens", given)
     done = ask_node(connect, context, config, request, lambda users: users.revoke(**given))
     print_result(done, "the tokens are removed", as_json=as_json)

@@ -25,7 +25,7 @@ def finish_upgrade(
         form = db.ask("POST", "/v1/upgrade", read=lambda answer: int(answer.headers.get("raftkv-format", 5)))
     if form < NEWEST_FORMAT:
         raise ClientError(
-            f"the node that answered runs an older release, so the store has only format {form}; upgrade and restart "
-            "every node, then run this again"
+            f"the node that answered runs an older release, so the store stays at data format {form}; upgrade and "
+            "restart every node, then run this again"
         )
     print_result({"finished": True}, "the store has the newest format", as_json=as_json)

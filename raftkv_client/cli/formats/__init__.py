@@ -47,7 +47,7 @@ def read(data: bytes, name: str, given: Format | None, *, typed: bool = False) -
                 hint += f". Line {line} has {what}"
         raise BadFile(f"{error}{hint}") from error
     if typed and contents.rows and not found.has_types:
-        raise BadFile(f"it was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
+        raise BadFile(f"the file was read as {found.value}, which has no types; --typed needs JSON, YAML or TOML")
     if found is Format.ndjson and not given and (warning := warn_of_base64(text)):
         contents.notes.append(warning)
     is_handwritten = found.is_relative or found.is_line_based  # unlike an export
@@ -70,7 +70,7 @@ def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
     if (text := _write_exactly(rows, chosen, typed=typed)) is not None:
         return text.encode()
     row = next((row for row in rows if _write_exactly([row], chosen, typed=typed) is None), rows[0])
-    raise Unfit(row.key, "it would be read back differently")
+    raise Unfit(row.key, "the key or its value would change on import")
 
 
 def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:
@@ -94,7 +94,7 @@ def _parse(text: str, chosen: Format, *, typed: bool) -> Contents:
     try:
         contents: Contents = _module(chosen).read(text, **_options(chosen, typed=typed))
     except RecursionError as error:
-        raise BadFile("it is nested too deeply, or contains itself") from error
+        raise BadFile("the document is nested too deeply, or contains itself") from error
     except UnicodeEncodeError as error:
         raise BadFile(f"{error.object[:60]!r} has an unpaired surrogate escape; correct it") from error
     return contents

@@ -71,7 +71,7 @@ class Row(NamedTuple):
         try:
             return self.key.decode(), self.value.decode()
         except UnicodeDecodeError:
-            raise Unfit(self.key, "it or its value is not UTF-8 text") from None
+            raise Unfit(self.key, "the key or its value is not UTF-8 text") from None
 
 
 class Contents:

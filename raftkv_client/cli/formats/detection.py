@@ -81,7 +81,7 @@ def decode(data: bytes) -> str:
         raise BadFile(cause, line) from error
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise BadFile("it has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
+        raise BadFile("the file has a zero byte, so it is binary, damaged or UTF-16; save the file as UTF-8", line)
     return text
 
 
@@ -163,7 +163,7 @@ def _format_of_start(text: str) -> Format:
         if re.match(pattern, first):
             return Format.toml if found is Format.env and re.search(r"(?m)^\[[\w.-]+\]\s*$", text) else found
     raise BadFile(
-        f"neither its name nor its first line, {first[:40]!r}, shows its format; pass --format with one of "
+        f"cannot detect the file's format from its name or first line, {first[:40]!r}; pass --format with one of "
         f"{', '.join(each.value for each in Format)}. From etcd, use `etcdctl get -w json`"
     )
 

@@ -49,13 +49,13 @@ def _line(row: Row) -> str:
     """Format a key as a `NAME=value` line, quoted so that a shell that sources the file executes nothing."""
     name, value = row.texts()
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_.-]*", name):
-        raise Unfit(row.key, f"{name!r} is not the name of a variable")
+        raise Unfit(row.key, f"{name!r} is not a valid environment variable name")
     if "\0" in value:
-        raise Unfit(row.key, "its value has a zero byte")
+        raise Unfit(row.key, "the key's value has a zero byte")
     if re.fullmatch(r"[\w./:@,+%=-]*", value):
         return f"{name}={value}\n"
     if not re.search(r"['\r]|\\(\\|\Z)", value):
         return f"{name}='{value}'\n"
     if re.search(r"[$`]", value):
-        raise Unfit(row.key, "its value needs double quotes, in which a shell would run its $ or `")
+        raise Unfit(row.key, "the value needs double quotes, where a shell would expand $ or `")
     return f'{name}="{value.translate(_ESCAPES)}"\n'

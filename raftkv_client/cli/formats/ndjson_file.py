@@ -32,7 +32,7 @@ def read(text: str) -> Contents:
             last = row_object(value, line)
             contents.rows.append(_row(last, line))
     if "mod_revision" in last:
-        raise BadFile(f"it is an export without its end line, so it is truncated. {_BY_HAND}")
+        raise BadFile(f"the export file is truncated: its end line is missing. {_BY_HAND}")
     if "end" not in last:
         contents.maybe_cut = f"it has no end line. {_BY_HAND}"
     return contents
@@ -40,7 +40,7 @@ def read(text: str) -> Contents:
 
 def _row(fields: dict[str, Any], line: int) -> Row:
     if unknown := fields.keys() - FIELDS:
-        raise BadFile(f"a row has no field {min(unknown)!r}; it needs key and value, one object per line", line)
+        raise BadFile(f"unknown field {min(unknown)!r}; a row needs key and value, one object per line", line)
     options = {"content_type": fields.get("content_type") or ""}
     if "ttl_s" in fields:
         options["ttl_s"] = fields["ttl_s"]

@@ -43,7 +43,7 @@ def flatten(tree: Any, *, typed: bool) -> list[Row]:
     """Flatten a nested mapping into one row per leaf, joining names with `/`. Raises BadFile for a non-mapping."""
     if not isinstance(tree, dict):
         kind = "a list" if isinstance(tree, list) else "a single value"
-        raise BadFile(f"it holds {kind}, but the top level must map names to values")
+        raise BadFile(f"the file holds {kind}, but the top level must map names to values")
     return list(_rows(tree, "", typed=typed))
 
 
@@ -118,7 +118,7 @@ def nest(rows: Sequence[Row], *, typed: bool) -> dict[str, Any]:
         branch = tree
         for depth, folder in enumerate(folders, 1):
             if (above := "/".join(folders[:depth]).encode()) in keys:
-                raise Unfit(above, "it has both a value and keys below it")
+                raise Unfit(above, "the key has a value and is also the parent of other keys")
             branch = branch.setdefault(folder, {})
         branch[name] = _parsed(row.key, value) if typed else _guessed(value)
     return tree
@@ -131,7 +131,7 @@ def _parsed(key: bytes, text: str) -> Any:
         _strict(value, "")  # NaN and Infinity are no JSON
         _json(value).encode()  # an escape may be half of a character
     except (BadFile, ValueError, RecursionError):
-        raise Unfit(key, "its value is not JSON, which --typed needs") from None
+        raise Unfit(key, "the key's value is not JSON, which --typed needs") from None
     return value
 
 

@@ -44,7 +44,7 @@ def read(text: str, *, typed: bool) -> Contents:
         line = text.count("\n", 0, error.position) + 1
         raise BadFile(f"YAML allows no control character {text[error.position]!r}; remove it", line) from error
     if len(documents) > 1:
-        raise BadFile("a second document begins; import each from a file of its own", _line(documents[1]))
+        raise BadFile("the file has several YAML documents; import each from a file of its own", _line(documents[1]))
     converter = _Converter(_GROWTH_MAX * max(len(text), 5_000))
     contents = Contents(Format.yaml, flatten(converter.convert(documents[0]), typed=typed) if documents else [])
     if found := re.search(r"(?m)^ *[\w.-]+:\xa0", text):
@@ -83,11 +83,11 @@ class _Converter:
         merged: dict[str, Any] = {}
         for name, value in node.value:
             if not isinstance(name, yaml.ScalarNode):
-                raise BadFile("a name must be text; put a value that begins with {{ in quotes", _line(name))
+                raise BadFile("a YAML key must be text; put a value that begins with {{ in quotes", _line(name))
             if name.tag == f"{_TAG}merge":
                 for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                     if not isinstance(source, yaml.MappingNode):
-                        raise BadFile("<< needs a mapping, or a list of them", _line(name))
+                        raise BadFile("the YAML merge key << needs a mapping, or a list of them", _line(name))
                     merged = self.convert(source, in_list=in_list) | merged
             elif name.value in own:
                 raise BadFile(f"{name.value!r} occurs twice in one mapping; remove one", _line(name))

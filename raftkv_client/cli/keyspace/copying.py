@@ -84,7 +84,7 @@ def _names(source: str, destination: str, *, prefix: bool) -> _Names:
         raise InvalidRequest("neither the source nor the destination may be empty")
     is_prefix = prefix or old.endswith(b"/")
     if not prefix and is_prefix and not new.endswith(b"/"):
-        raise InvalidRequest(f"{key_name(old)} is a folder, so give one as destination: {key_name(new + b'/')}")
+        raise InvalidRequest(f"{key_name(old)} is a prefix, so the destination must be too: {key_name(new + b'/')}")
     if not is_prefix and new.endswith(b"/"):
         new += old.rpartition(b"/")[2]
     if old == new or (is_prefix and (old.startswith(new) or new.startswith(old))):
@@ -162,7 +162,7 @@ def _read_sources(db: CliClient, names: _Names) -> list[Entry]:
         raise ClientError(f"no key begins with {key_name(names.source)}; nothing was changed")
     if entry := db.get(names.source):
         return [entry]
-    raise ClientError(f"{key_name(names.source)}: the key does not exist; for a folder, end both names with /")
+    raise ClientError(f"{key_name(names.source)}: the key does not exist; for a prefix, end both names with /")
 
 
 def _format_subject(entries: list[Entry]) -> str:

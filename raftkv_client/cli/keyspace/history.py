@@ -52,8 +52,8 @@ def history(
             return
     if not versions:
         raise ClientError(
-            f"the key {key!r} has no version in the kept history; older ones are only in backups. For a folder, "
-            "end the name with /"
+            f"the key {key!r} has no version in the kept history; older ones are only in backups. For a prefix, end "
+            "the name with /"
         )
     if as_json:
         for version in versions:

@@ -57,7 +57,7 @@ def stream_export(db: CliClient, prefix: bytes, revision: int | None) -> int:
         with progress("exporting", is_shown=not sys.stdout.isatty()) as report:
             db.transfer(transfer, f"/v1/export{query(prefix=prefix, revision=revision)}", {}, lambda _answer: None)
             if not bytes(last).startswith(b'{"end":'):
-                raise Unavailable("the response has no end line")
+                raise Unavailable("the response is truncated: it has no end line")
     except Unavailable as error:
         if not transfer.has_begun:
             raise

@@ -90,7 +90,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
         raise BadFile(f"--prune needs a whole file, and this one may be truncated: {contents.maybe_cut}")
     if not (contents.rows or allow_empty) and (prune or contents.format is not Format.ndjson):
         raise BadFile(
-            "it is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
+            "the file is empty: it has no keys. If an export wrote it, that export may have failed; otherwise pass "
             f"--allow-empty{', which lets --prune remove all keys' * prune}"
         )
     if prefix and contents.rows and not contents.format.is_relative:

@@ -253,21 +253,21 @@ class Genesis(NodeOperation, frozen=True):
         check_id("a history's id", self.history_id)
         if type(self.row_format) is not int or self.row_format not in limits.FORMATS_READABLE:
             raise InvalidRequest(
-                f"format {safe_repr(self.row_format)} is unknown to this release", code="bad_formats"
+                f"data format {safe_repr(self.row_format)} is unknown to this release", code="bad_formats"
             )
         _check_settings(self.settings)
         if self.settings.keys() != SETTINGS.keys():
             raise InvalidRequest("the bootstrap command must include every setting", code="bad_setting")
         check_number("a base revision", self.base_revision, "bad_revision")
         if type(self.base) not in (list, tuple, Base) or len(self.base) != len(Base._fields):
-            raise InvalidRequest("an epoch's base must be a revision, a clock and two digests", code="bad_base")
+            raise InvalidRequest("bootstrap `base` must hold a revision, a clock and two digests", code="bad_base")
         revision, clock_ms, *digests = self.base
         check_number("the base's revision", revision, "bad_base")
         check_number("the base's clock", clock_ms, "bad_base")
         check_digests(digests, "bad_base")
         if revision > self.base_revision:
             raise InvalidRequest(
-                f"an epoch cannot start at revision {self.base_revision}, below that of its data ({revision})",
+                f"a cluster cannot start at revision {self.base_revision}, below that of its data ({revision})",
                 code="bad_base",
             )
 

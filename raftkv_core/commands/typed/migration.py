@@ -168,7 +168,7 @@ class MoveReplay(_KeysMove, frozen=True):
     def check(self) -> None:
         super().check()
         if not self.keys:
-            raise InvalidRequest("a replayed revision needs at least one change", code="bad_revision")
+            raise InvalidRequest("a revision copied from etcd needs at least one change", code="bad_revision")
 
 
 @describes(Op.MOVE_LEASES)

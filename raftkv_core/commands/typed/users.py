@@ -186,7 +186,7 @@ class NameLimit(UserChange, frozen=True):
     def check(self) -> None:
         _check_name(self.name)
         if type(self.limits) is not dict or not self.limits or not self.limits.keys() <= LIMITS.keys():
-            raise InvalidRequest(f"give one or more of the limits {', '.join(LIMITS)}", code="bad_limit")
+            raise InvalidRequest(f"expected one or more of the limits {', '.join(LIMITS)}", code="bad_limit")
         for kind, most in self.limits.items():
             if most is not None and not (type(most) is int and LIMITS[kind] <= most <= 1 << 40):
                 wanted = f"a whole number from {LIMITS[kind]} to 2**40, or none"
@@ -280,4 +280,4 @@ def _check_date(date_s: int) -> None:
 def _check_origin(issuer: str, person: str) -> None:
     is_text = all(type(each) is str and _TEXT.fullmatch(each) for each in (issuer, person))
     if not (is_text and (issuer or person)):
-        raise InvalidRequest("give the token's issuer or person, in at most 1,024 characters", code="bad_token")
+        raise InvalidRequest("`issuer` or `person` is required, with up to 1,024 characters", code="bad_token")

@@ -112,7 +112,7 @@ class _FixedView:
 
 
 def _refuse_write(*_write: Any) -> NoReturn:
-    raise AssertionError("a query has no writes")
+    raise AssertionError("internal error: a read-only transaction tried to write")
 
 
 class _Budget:

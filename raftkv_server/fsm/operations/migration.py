@@ -28,7 +28,7 @@ def current_move(context: ApplyContext, command: migration.Move) -> MoveState:
     if move is None or move.source != command.source:
         raise CommandRefused(Status.INVALID, f"this store is not mirroring etcd {command.source}; use a new cluster")
     if move.phase == "ended":
-        raise CommandRefused(Status.INVALID, "another run has ended the move, and the store takes writes")
+        raise CommandRefused(Status.INVALID, "another run has finished the migration from etcd already")
     return move
 
 
@@ -95,7 +95,11 @@ def _replay(context: ApplyContext, replay: migration.MoveReplay) -> None:
             _adopt_lease(context, each.lease)
             context.keys.set(each.key, each.value, each.lease, None)
         else:
-            raise CommandRefused(Status.INVALID, f"etcd revision {replay.revision} conflicts with the copied keys")
+            raise CommandRefused(
+                Status.INVALID,
+                f"cannot replay etcd revision {replay.revision}: a key that it changes is missing or has another "
+                "version in RaftKV; migrate again into a new cluster",
+            )
 
 
 @applies(migration.MoveLeases)

@@ -166,7 +166,7 @@ def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> 
     if len(rows.records) < len(keys):
         rows.deleted = [key for key in keys if key not in rows.records]
         if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
-            raise StorageDamaged("the store is inconsistent: a key is missing that was not deleted")
+            raise StorageDamaged("the store is inconsistent: a key is missing although it was not deleted")
     leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
     leases = txn.get_many("lease", [*set(leased.values())])
     rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}

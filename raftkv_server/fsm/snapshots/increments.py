@@ -93,7 +93,7 @@ def read_frames(chunks: Iterable[bytes]) -> Iterator[Begin | Rows | End]:
         raise StreamInvalid("not a RaftKV incremental backup: its first bytes are wrong")
     if format_version != INCREMENT_FORMAT:
         raise StreamInvalid(
-            f"the file has format {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
+            f"the file has format version {format_version}, and this release reads {INCREMENT_FORMAT}: upgrade raftkv"
         )
     frame = None
     while not isinstance(frame, End):

@@ -149,7 +149,7 @@ class SnapshotSource:
         with suppress(*UNREADABLE):
             if all(len(at) == CHANGE_KEY.size and len(decode_change(row).key) in key_lengths for at, row in rows):
                 return
-        raise StorageDamaged("the store is damaged: a change cannot be decoded")
+        raise StorageDamaged("the store is damaged: a history record cannot be decoded")
 
 
 def encode_header(meta: Meta, length_bytes: int) -> bytes:
@@ -271,7 +271,7 @@ class SnapshotInstaller:
             header.length_bytes,
         )
         if stated != header:
-            raise StreamInvalid("the snapshot's header and data differ in epoch or log position")
+            raise StreamInvalid("the snapshot's header and data differ in cluster history id or log position")
         return meta
 
     def close(self) -> None:

@@ -331,8 +331,11 @@ class ConsensusParts:
             known = self._log.history_id
             if known and known != history_id:
                 raise IdentityMismatch(
-                    f"log epoch {known.hex()} does not match store epoch {history_id.hex()}; replace this node"
+                    f"the Raft log (epoch {known.hex()}) and the store (epoch {history_id.hex()}) are from different "
+                    "clusters or restores; replace this node"
                 )
             self._log.set_history(history_id)
         self.engine.set_history(history_id)
-        self._env.logger.info("the store's epoch", cluster_id=cluster_id.hex(), history_id=history_id.hex())
+        self._env.logger.info(
+            "recorded the cluster id and history id", cluster_id=cluster_id.hex(), history_id=history_id.hex()
+        )

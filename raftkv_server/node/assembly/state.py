@@ -108,7 +108,7 @@ class StateParts:
 
     def _warn_of_excess(self) -> None:
         self.env.logger.warning(
-            "the store's file exceeds its size limit to hold acknowledged writes; `raftkv shrink` returns the excess"
+            "the store's file grew past its size limit to keep acknowledged writes; run `raftkv shrink` to reduce it"
         )
 
     def _check_identity(self) -> None:

@@ -201,7 +201,7 @@ class Repair:
         deadline = self.clock.monotonic() + PATIENCE_S
         while not self._stand_in.continues(label):
             if self.clock.monotonic() > deadline or label.index < self._stand_in.durable.index:
-                raise Unavailable("this member's log does not line up with the snapshot yet")
+                raise Unavailable("this member's Raft log does not continue from the snapshot's index yet")
             await self.clock.sleep(POLL_INTERVAL_S / 10)
 
     async def _install(self, chunks: AsyncIterator[bytes]) -> Position:
@@ -217,7 +217,10 @@ class Repair:
 
     def _finish(self) -> None:
         if self._files.is_set_aside:
-            self.logger.warning("no repair is possible now, so the node uses its damaged store again")
+            self.logger.warning(
+                "no member supplied a repair snapshot in time, so the node reopens its damaged store; run `raftkv "
+                "doctor`"
+            )
             self._files.put_back()
 
     # ---------------------------------------------------------------- with either

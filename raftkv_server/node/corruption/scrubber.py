@@ -155,7 +155,7 @@ class Scrubber:
         began, is_urgent = self._clock.monotonic(), self._is_suspected
         self._triage.met, self._is_suspected = "", False
         if (scrub := await self._read_store(is_urgent=is_urgent)).damage:
-            self._logger.warning("the store seems damaged, so the scrub reads it again", damage=scrub.damage)
+            self._logger.warning("the store seems damaged, so the integrity check is repeated", damage=scrub.damage)
             scrub = await self._read_store(is_urgent=True)
         # Anybody may read why a node is not ready, and only admins may see its digests.
         self.damage = "its rows do not match its digests" if scrub.miscount else scrub.damage

@@ -107,7 +107,7 @@ class Triage:
             return False
         self._failures += 1
         if self._failures < FAILURES_MAX:
-            self._logger.warning("the store seems damaged, so the node tries once more", damage=damage)
+            self._logger.warning("the store seems damaged, so the node retries to confirm it", damage=damage)
         else:
             self._quarantine_store(damage)
         return True

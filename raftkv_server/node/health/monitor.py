@@ -53,11 +53,11 @@ class HealthMonitor:
         now = self._clock.monotonic()
         if self.impairment is None:
             if self._has_warned:
-                self._logger.info("this member is no longer impaired")
+                self._logger.info("this member is no longer impaired: its health checks pass")
             self._has_warned = False
         elif now - self._warned_at.get(self.reason, -inf) >= LOG_INTERVAL_S:
             self._warned_at[self.reason], self._has_warned = now, True
-            self._logger.warning("this member is impaired", **self.impairment._asdict())
+            self._logger.warning("this member is impaired: a health check failed", **self.impairment._asdict())
 
     def findings(self) -> Iterator[Finding]:
         if self.impairment and self.reason != "hung_storage":  # `HangMonitor` reports that

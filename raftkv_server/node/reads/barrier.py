@@ -79,7 +79,7 @@ class ReadBarrier:
         Unlike with `reach`, the future is shared with other readers, so the caller must not cancel it.
         """
         if level == "stale":
-            raise InvalidRequest("a stale read needs no barrier", code="bad_level")
+            raise InvalidRequest("internal error: a read index was requested for a stale read", code="bad_level")
         self._readers += 1
         deadline = self._loop.time() + timeout_s
         joined = self._gathering.get(level)

@@ -80,7 +80,7 @@ def check_core_log(log: Log, directory: Path, store: Position, store_history: by
     """
     name = f"the log in {directory}"
     if store_history and not log.history_id:
-        raise _lost(name, "has no epoch id", store)
+        raise _lost(name, "does not record which cluster it belongs to", store)
     check_log(describe_log(log), name, store, store_history)
     term = log.term_at(store.index)
     if term is None or term < store.term:  # a leader of a newer term has every committed entry
@@ -96,7 +96,8 @@ def check_log(log: SurvivingLog, name: str, store: Position, store_history: byte
     """
     if store_history and log.history_id and log.history_id != store_history:
         raise IdentityMismatch(
-            f"{name} has epoch {log.history_id.hex()}, but the store has {store_history.hex()}; {REPLACE}"
+            f"{name} (epoch {log.history_id.hex()}) is from another cluster or restore than the store (epoch "
+            f"{store_history.hex()}); {REPLACE}"
         )
     if store.index + 1 < log.first_index:
         raise (DataDirectoryError if store.index else StoreLost)(

@@ -43,8 +43,8 @@ def test_a_team_gets_its_quotas_and_sees_only_those(cluster: Cluster) -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (("--keys", "1"), "give a prefix"),
-        (("red/",), "give a limit"),
+        (("--keys", "1"), "no prefix given"),
+        (("red/",), "no limit given"),
         (("red/", "--bytes", "1G"), "a size is"),
         (("red/", "--keys", "1e3"), "whole number"),
         (("blue/", "--team", "red", "--keys", "1"), "leave out 'blue/'"),
@@ -61,7 +61,7 @@ def test_a_quota_that_is_set_is_not_reported_as_not_applied(cluster: Cluster) ->
     """Only the read of its use fails."""
     cluster.served.store.quotas = AsyncMock(side_effect=Unavailable("no leader", retryable=False))
     status, _out, error = cluster.run("quota", "set", "red/", "--keys", "1")
-    assert (status, "the limits are set" in error) == (ExitCode.ERROR, True)
+    assert (status, "the quota was set" in error) == (ExitCode.ERROR, True)
 
 
 def test_sizes_have_binary_and_decimal_units() -> None:

@@ -97,8 +97,8 @@ def test_cli_finds_a_plugin_file(
         ("my_plugin.py", "import not_installed", "module 'not_installed' is missing; install it"),
         ("my_plugin.py", "", "the plugin implements no hook; mark one with @hookimpl of raftkv_core.hookspecs"),
         ("json.py", PLUGIN, "the file would shadow the module 'json'"),
-        ("my-plugin.py", PLUGIN, "name it like a Python module"),
-        ("my_plugin.txt", PLUGIN, "name it like a Python module"),
+        ("my-plugin.py", PLUGIN, "a plugin file needs a module name"),
+        ("my_plugin.txt", PLUGIN, "a plugin file needs a module name"),
     ],
     ids=["raises", "syntax", "import", "no hook", "hides", "dash", "suffix"],
 )
@@ -113,7 +113,7 @@ def test_a_broken_file_stops_the_start(name: str, code: str, reason: str, tmp_pa
 @pytest.mark.parametrize(
     ("text", "remedy"),
     [
-        ('plugins = ["elsewhere.py"]', "there is no such file; correct the path"),
+        ('plugins = ["elsewhere.py"]', "the plugin file does not exist; correct the path"),
         ('[node]\nplugins = ["my_plugin.py"]', "above the first table"),
         ('plugins = ["my_plugin.py"]\n[plugins]\ndisabled = []', "as `files = "),
     ],

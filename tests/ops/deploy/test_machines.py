@@ -135,7 +135,7 @@ def test_a_removed_host_that_hangs_is_not_waited_for(
     monkeypatch.setattr(Ssh, "_command", lambda _ssh, _script: ["tail", "-f", "/dev/null"])
     monkeypatch.setattr("raftkv_ops.deploy.ssh.HUNG_S", 0.01)
     machines.retire(Cluster.read(tmp_path), "node4", Ssh("kv4", ""))
-    assert "node4: not stopped (it does not answer)" in capsys.readouterr().out
+    assert "node4: not stopped (the host does not answer over SSH)" in capsys.readouterr().out
 
 
 def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
@@ -200,7 +200,7 @@ def test_only_a_voters_broken_host_blocks_a_deployment(
     monkeypatch.setattr(Host, "keep_history", Mock())
     monkeypatch.setattr(Rollout, "carry_out", lambda rollout: changed.extend(each.id for each in rollout.changing))
     broken = "node1"
-    with pytest.raises(RaftkvError, match=r"Input/output error|the check failed"):
+    with pytest.raises(RaftkvError, match=r"Input/output error|the pre-deployment check failed"):
         deploy_machines(Cluster.read(tmp_path), [wheel], "", [], dry_run=False, yes=True)
     broken = "node2"
     deploy_machines(Cluster.read(tmp_path), [wheel], "", [], dry_run=False, yes=True)

@@ -116,7 +116,7 @@ def test_a_folder_that_lacks_a_pod_is_refused(site):
     files = kubernetes.objects["configmap/c-nodes"]["data"]
     files["c-3.toml"] = files["c-2.toml"].replace('id = "node3"', 'id = "node4"')
     before = deepcopy(kubernetes.objects)
-    with pytest.raises(ConfigError, match=r"does not know node4.*Pull the newest folder"):
+    with pytest.raises(ConfigError, match=r"lacks node4.*Pull the newest copy"):
         deploy(first)
     assert kubernetes.objects == before
 
@@ -135,7 +135,7 @@ def test_a_folder_that_missed_a_replacement_is_refused(site):
     kubernetes, first, second = site
     init(first, "--add", "c-1")
     kubernetes.objects["configmap/c-nodes"] = yaml.safe_load((first / "kubernetes/nodes.yaml").read_text())
-    with pytest.raises(ConfigError, match=r"does not know node4.*Pull the newest folder"):
+    with pytest.raises(ConfigError, match=r"lacks node4.*Pull the newest copy"):
         deploy(second)
 
 
@@ -165,7 +165,7 @@ def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     init(first, "--rotate-backup-key")
     deploy(first)
     before = deepcopy(kubernetes.objects)
-    with pytest.raises(ConfigError, match=r"backup key.*Pull the newest folder"):
+    with pytest.raises(ConfigError, match=r"backup key.*Pull the newest copy"):
         deploy(stale)
     assert kubernetes.objects == before
     init(stale, "--rotate-backup-key")

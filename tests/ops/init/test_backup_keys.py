@@ -68,7 +68,11 @@ def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
         (folder / "backup.key").write_text(api.make_key()[0])
     before = contents(folder)
     done = said_here("init", folder, *(["--backup", "/mnt/backups"] if is_lost else ["--rotate-backup-key"]))
-    assert (done.returncode, "recipients of its own" in done.stderr, contents(folder)) == (2, True, before)
+    assert (done.returncode, "overrides the setting `recipients`" in done.stderr, contents(folder)) == (
+        2,
+        True,
+        before,
+    )
 
 
 @pytest.mark.parametrize("lack", ["the current key", "the file", "all recipients"])
@@ -105,7 +109,7 @@ def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: P
     file.write_text(file.read_text() + private_key)
     assert f"{other} is no longer a recipient" in init(folder, "--rotate-backup-key").stderr
     file.write_text(private_key)
-    assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
+    assert "before a backup key rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
 
 
 @pytest.mark.long

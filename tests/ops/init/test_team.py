@@ -41,7 +41,7 @@ def test_a_stale_or_missing_backup_key_changes_nothing(folder):
     key.write_bytes(stale)
     before = contents(folder)
     assert "lacks the current key" in said_here("init", folder, "--rotate-backup-key").stderr
-    assert "before a rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
+    assert "before a backup key rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
     assert contents(folder) == before
     private, public = api.make_key()
     key.write_bytes(stale + private.encode())

@@ -31,7 +31,7 @@ def test_store_addresses_are_parsed(monkeypatch: pytest.MonkeyPatch) -> None:
     for url, remedy in (("file:", "a folder"), ("file://host/a", "a folder"), ("memory:,host:1", "only one")):
         with pytest.raises(ValueError, match=remedy):
             Client(url)
-    assert b"private to this command" in run_here("lock", "job", "--url", "memory:", environ={}).stderr
+    assert b"loses its data when the command ends" in run_here("lock", "job", "--url", "memory:", environ={}).stderr
     monkeypatch.setattr(metadata, "entry_points", lambda **_options: ())
     with pytest.raises(ValueError, match="install the package `raftkv`"):
         Client("memory:without the server")
@@ -69,7 +69,7 @@ def test_directories_of_nodes_are_refused(tmp_path: Path) -> None:
     """A member of a cluster does not start alone, and no store is made inside a node's own directory."""
     lay_out(tmp_path / "cluster", ClusterOptions(nodes=3, http_port=free_http_port(3)), Registry.discover(), {})
     (tmp_path / "identity.json").touch()
-    for name, why in (("cluster", "raftkv up"), ("", "data directory of a node"), ("identity.json", "unusable")):
+    for name, why in (("cluster", "raftkv up"), ("", "a node's data directory"), ("identity.json", "unusable")):
         with pytest.raises(Unavailable, match=why):
             Client(f"file:{tmp_path / name}").get("a")
 

@@ -238,11 +238,11 @@ async def test_a_merge_names_what_is_wrong_and_writes_nothing(node, store, tmp_p
         ((full, one + two), "increment 1: .* more bytes follow"),
         ((full, one[:-1] + bytes([one[-1] ^ 1])), "increment 1: .* checksum"),
         ((full, full), "increment 1: not a RaftKV incremental backup"),
-        ((full, one[:9] + b"\x02" + one[10:]), "increment 1: the file has format 2"),
+        ((full, one[:9] + b"\x02" + one[10:]), "increment 1: the file has format version 2"),
         ((full[:-1], one), "the full backup: .* truncated"),
         ((full.replace(b"in the", b"IN THE"), one), "the full backup: .* checksum"),
         ((full.replace(b"in the", b"IN THE"),), "the full backup: .* checksum"),
-        ((foreign, one), "different cluster epochs"),
+        ((foreign, one), "different clusters or restores"),
     ]:
         with pytest.raises(StreamInvalid, match=said):
             merged(folder, *given)

@@ -102,7 +102,7 @@ def test_a_later_copy_wins_and_must_be_complete(node):
 def test_second_run_reports_that_the_move_has_finished(node):
     """It must not advise a new cluster, as this one has the clients' writes."""
     node.do(c.move_end("etcd", 50))
-    assert "has ended the move" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
+    assert "has finished the migration" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
 
 
 def test_a_move_needs_a_store_without_keys(storages):

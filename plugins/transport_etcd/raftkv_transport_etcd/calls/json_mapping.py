@@ -89,7 +89,7 @@ def _arguments(descriptor: Any, document: Any, depth: int) -> dict[str, Any]:
     if not isinstance(document, dict):
         raise InvalidRequest(f"a {descriptor.name} must be a JSON object", code="malformed")
     if depth > DEPTH_MAX:
-        raise InvalidRequest(f"the request has more than {DEPTH_MAX} levels", code="malformed")
+        raise InvalidRequest(f"the request is nested more than {DEPTH_MAX} levels deep", code="malformed")
     fields, arguments = _fields(descriptor), {}
     for name, value in document.items():
         field = fields.get(name)

@@ -64,11 +64,9 @@ class _Unknown(BaseRoute):
         if remedy := remedy_for(head.path.decode("latin-1")) if head.method == b"POST" else "":
             raise InvalidRequest(remedy, code="unimplemented")
         if head.is_grpc:
-            raise InvalidRequest(
-                "unknown service or method; this port serves those of etcd 3.6", code="unimplemented"
-            )
+            raise InvalidRequest("unknown service or method; this port serves the etcd 3.6 API", code="unimplemented")
         raise InvalidRequest(
-            "no such route; this port serves etcd's, such as POST /v3/kv/range", code="no_such_route"
+            "no such route; this port serves the etcd API, such as POST /v3/kv/range", code="no_such_route"
         )
 
     async def run(self, exchange: Exchange) -> None:

@@ -100,7 +100,7 @@ class BaseRoute:
         Any web page can make a browser send a POST, even to loopback and with a client certificate.
         """
         if head.is_from_browser and (self._authenticator.is_open or not head.token):
-            raise InvalidRequest("browsers need a token, and a listener that requires one", code="foreign_origin")
+            raise InvalidRequest("browser requests need authentication enabled, and a token", code="foreign_origin")
 
     def refuse(self, exchange: Exchange, error: Exception) -> None:
         exchange.worker.metrics["failures_total"] += 1

@@ -68,5 +68,5 @@ def unpadded(flags: int, payload: bytes, skip: int = 0) -> bytes:
         skip += 1
         end -= payload[0] if payload else 0
     if end < skip:
-        raise ProtocolViolation(Code.PROTOCOL_ERROR, "a frame is shorter than its padding")
+        raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 frame is shorter than its padding")
     return payload[skip:end]

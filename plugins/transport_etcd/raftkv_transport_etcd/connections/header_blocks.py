@@ -69,7 +69,7 @@ class HeaderBlocks:
                 Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes"
             ) from None
         except HPACKError:
-            raise ProtocolViolation(Code.COMPRESSION_ERROR, "a header block cannot be decoded") from None
+            raise ProtocolViolation(Code.COMPRESSION_ERROR, "an HTTP/2 header block cannot be decoded") from None
 
     def _clear_cache(self) -> None:
         self.cache.clear()

@@ -101,7 +101,9 @@ class Http2(Sender):
                 both, flags, stream_id = _unpack(data, at)
                 kind, after = both & 255, at + 9 + (both >> 8)
                 if both >> 8 > FRAME_BYTES_MAX:
-                    raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
+                    raise ProtocolViolation(
+                        Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame has more than {FRAME_BYTES_MAX} bytes"
+                    )
                 if after > end:
                     break
                 payload, at = data[at + 9 : after], after
@@ -172,7 +174,7 @@ class Http2(Sender):
         assert self._partial_headers is not None
         (expected_id, first_flags, block), self._partial_headers = self._partial_headers, None
         if kind != CONTINUATION or stream_id != expected_id:
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts a header block")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "another frame interrupts an HTTP/2 header block")
         if len(block) + len(more) > HEAD_BYTES_MAX:
             raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, f"headers have more than {HEAD_BYTES_MAX} bytes")
         self._spend_credit(1)
@@ -218,10 +220,10 @@ class Http2(Sender):
     def _control(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
         self._spend_credit(1)
         if len(payload) != _LENGTHS.get(kind, len(payload)):
-            raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"a frame of type {kind} has the wrong length")
+            raise ProtocolViolation(Code.FRAME_SIZE_ERROR, f"an HTTP/2 frame of type {kind} has the wrong length")
         is_misplaced = stream_id and kind in (frames.PING, frames.SETTINGS, frames.GOAWAY)
         if is_misplaced or kind in (frames.PUSH_PROMISE, CONTINUATION):
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, f"a frame of type {kind} is not allowed here")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, f"an HTTP/2 frame of type {kind} is not allowed here")
         if kind == frames.WINDOW_UPDATE:
             self._update_window(stream_id, NUMBER.unpack(payload)[0] & NUMBER_MAX)
         elif kind == frames.PING and not flags & ACK:
@@ -258,7 +260,7 @@ class Http2(Sender):
         theirs = dict(SETTING.iter_unpack(payload))
         frame_bytes = theirs.get(frames.MAX_FRAME_SIZE, FRAME_BYTES_MAX)
         if theirs.get(frames.ENABLE_PUSH, 0) > 1 or not FRAME_BYTES_MAX <= frame_bytes < 1 << 24:
-            raise ProtocolViolation(Code.PROTOCOL_ERROR, "a setting is out of range")
+            raise ProtocolViolation(Code.PROTOCOL_ERROR, "an HTTP/2 SETTINGS value is out of range")
         more = _checked(theirs.get(frames.INITIAL_WINDOW, self.first_window)) - self.first_window
         self.first_window += more
         self.connection.flush()  # the buffered data was framed under the old settings
@@ -281,7 +283,7 @@ class Http2(Sender):
         before, self._credited_at = self._credited_at, self.connection.worker.loop.time()
         self.credit += min(CREDIT_MAX, int((self._credited_at - before) * CREDIT_PER_S))
         if self.credit < 0:
-            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many frames that make no request")
+            raise ProtocolViolation(Code.ENHANCE_YOUR_CALM, "too many HTTP/2 frames without a request")
 
     def _go_away(self, code: Code, reason: str) -> None:
         payload = NUMBER.pack(self._last_id) + NUMBER.pack(code) + reason.encode()
@@ -290,5 +292,5 @@ class Http2(Sender):
 
 def _checked(window: int) -> int:
     if window > NUMBER_MAX:
-        raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "a flow-control window is too large")
+        raise ProtocolViolation(Code.FLOW_CONTROL_ERROR, "an HTTP/2 flow-control window is too large")
     return window

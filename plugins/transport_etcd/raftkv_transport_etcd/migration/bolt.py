@@ -104,12 +104,12 @@ class Bolt:
         for offset in range(0, size, 1 << 20):
             digest.update(self.read(offset, min(1 << 20, size - offset)))
         if digest.digest() != self.read(size, _CHECKSUM_BYTES):
-            raise self.damaged("its checksum differs")
+            raise self.damaged("the file's checksum does not match")
 
     def _read_page(self, number: int) -> tuple[bytes, int]:
         """Return a page and its offset."""
         if not 2 <= number < self._pages:
-            raise self.damaged(f"it refers to page {number}, which does not exist")
+            raise self.damaged(f"the file refers to page {number}, which does not exist")
         offset = number * self._page_bytes
         own_number, _kind, _count, further = _PAGE.unpack(self.read(offset, _PAGE.size))
         length = (1 + further) * self._page_bytes

@@ -177,7 +177,7 @@ def _client_writes(etcd: Server, after: int, until: int) -> Iterator[tuple[int, 
         with closing(Revisions(etcd, after, with_previous=True)) as watch:
             while watch.is_open and after < until:
                 if time.monotonic() > deadline:
-                    raise RaftkvError(f"etcd does not send revision {after + 1}; check its members")
+                    raise RaftkvError(f"timed out waiting for revision {after + 1} from etcd; check etcd's health")
                 for after, events in watch.take(0.1):  # noqa: PLR1704 - a new watch resumes there
                     deadline = time.monotonic() + PATIENCE_S
                     if not _ends_lease(etcd, events):

@@ -149,7 +149,7 @@ class Follower:
 
     def _raise_if_ended(self) -> None:
         if self._raftkv.call(MOVE, pb.MoveRequest(), pb.MoveResponse).phase == "ended":
-            raise RaftkvError("another run has ended the move, and RaftKV takes writes")
+            raise RaftkvError("another `raftkv etcd move` has finished the migration; RaftKV now accepts writes")
 
     def _report(self, line: str) -> None:
         say(line)

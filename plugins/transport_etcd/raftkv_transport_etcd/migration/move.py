@@ -66,7 +66,7 @@ class Move:
         if header.cluster_id == state.header.cluster_id:
             raise ConfigError("--from and --to lead to the same cluster; pass etcd's own members as --from")
         if state.source and state.source != source:
-            raise ConfigError(f"RaftKV has the keys of {state.source}, but --from is {source}; use a new cluster")
+            raise ConfigError(f"RaftKV was copied from {state.source}, but --from is {source}; use a new cluster")
         if state.phase == "ended":
             say(f"the move has ended at revision {state.revision}, and RaftKV takes writes")
             if self.switch and not self.only_checks:  # the previous run may have died before --switch
@@ -75,7 +75,7 @@ class Move:
             self._linger(state.revision)
             return
         if state.header.revision > self.etcd.header().revision or (not state.source and self._has_keys(state)):
-            raise ConfigError("RaftKV has keys of its own, or later revisions than etcd; use a new cluster")
+            raise ConfigError("RaftKV already has keys, or a higher revision than etcd; migrate to a new cluster")
         revision = state.header.revision * (state.phase == "following")
         follower = Follower(self.etcd, self.raftkv, source, revision, self.history)
         with closing(follower):
@@ -152,7 +152,7 @@ class Move:
             self._announce_streams()
         findings.show()
         if findings.obstacles:
-            raise ConfigError("nothing was changed. Remove what cannot be migrated, and repeat this command")
+            raise ConfigError("some etcd data cannot be migrated, so nothing was changed. Remove it, and retry")
         if not findings.differences:
             say("everything can be migrated")
         return findings
@@ -197,8 +197,8 @@ class Move:
             with download(self.etcd) as snapshot:
                 if snapshot.has_auth != had_auth:
                     raise RaftkvError(
-                        "etcd's logins were switched on or off since the check, so RaftKV stays read-only. Point the "
-                        "proxy at etcd again, and repeat this command"
+                        "etcd's auth was enabled or disabled during the migration, so RaftKV stays read-only. Point "
+                        "the proxy at etcd again, and repeat this command"
                     )
                 users = plan_users(snapshot, is_accepted, with_subjects=self.with_subjects, with_roles=with_roles)
             self._send_users(follower, users)
@@ -239,7 +239,7 @@ def _ask_for_cut() -> None:
 def _run(option: str, command: str) -> None:
     if status := subprocess.run(command, shell=True, check=False).returncode:  # noqa: S602 - operator's command
         state = "RaftKV stays read-only" if option == "--cut" else "RaftKV takes writes, so send the clients there"
-        raise RaftkvError(f"the command of {option} has failed with status {status}; {state}")
+        raise RaftkvError(f"the command given as {option} exited with status {status}; {state}")
 
 
 def _in_background(action: Callable[[], None], done: Future[None]) -> None:

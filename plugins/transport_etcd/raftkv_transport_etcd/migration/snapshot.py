@@ -128,4 +128,4 @@ class Snapshot:
         try:
             return kind.FromString(data)
         except DecodeError:
-            raise self._bolt.damaged("a row cannot be decoded") from None
+            raise self._bolt.damaged("a key-value record cannot be decoded") from None

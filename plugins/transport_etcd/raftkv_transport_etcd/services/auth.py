@@ -34,7 +34,7 @@ class Auth:
         RaftKV token where that is allowed.
         """
         if self._authenticator.is_open:
-            raise InvalidRequest("this listener needs no user and password", code="auth_off")
+            raise InvalidRequest("authentication is not enabled on this port", code="auth_off")
         try:
             name, token = await self._sign_in_with_newest_users(request.name, request.password.encode(), address)
         except Unauthorized as error:

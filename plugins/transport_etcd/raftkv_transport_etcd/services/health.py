@@ -65,7 +65,7 @@ class Health:
         As in etcd, only the server as a whole has a status.
         """
         if request.service:
-            raise InvalidRequest('unknown service; ask for "", the whole server', code="no_such_route")
+            raise InvalidRequest("unknown service; use the empty name to check the server", code="no_such_route")
         is_down = await self.failure_of("serializable_read")
         return HealthCheckResponse(status=HealthCheckResponse.NOT_SERVING if is_down else HealthCheckResponse.SERVING)
 

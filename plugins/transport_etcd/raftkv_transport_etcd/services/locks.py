@@ -73,7 +73,7 @@ class Locks:
     async def observe(self, store: LimitedStore, call: Call[pb.LeaderRequest]) -> None:
         """Serve the election's Observe RPC: send the leader, then each new leader and each proclaimed value."""
         if not (requests := await call.receive()):
-            raise InvalidRequest("the request is missing", code="malformed")
+            raise InvalidRequest("the Observe stream ended before its request was sent", code="malformed")
         name = requests[0].name
         await store.wait_for_rate("reads")
         claims, after = await _read_claims(store, name)
@@ -175,7 +175,7 @@ async def _until_deleted(store: LimitedStore, key: bytes, after: int) -> None:
 
 def _checked(claim: pb.LeaderKey) -> pb.LeaderKey:
     if not claim.key or claim.rev <= 0:
-        raise InvalidRequest('"leader" must be what the campaign returned', code="malformed")
+        raise InvalidRequest('"leader" must be the leader key returned by Campaign', code="malformed")
     return claim
 
 

@@ -145,7 +145,7 @@ async def _read_again(selection: Selection, request: pb.RangeRequest, size: int)
             break
         yield part
     if size:
-        raise RuntimeError(f"a range changed within revision {selection.revision}")
+        raise RuntimeError(f"internal error: two reads of a range at revision {selection.revision} differ")
 
 
 def _as_stream_response(response: bytes) -> bytes:

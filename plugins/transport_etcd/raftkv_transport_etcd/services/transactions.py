@@ -88,7 +88,7 @@ def _count(request: pb.TxnRequest, operations_max: int) -> int:
     lengths = len(request.compare), len(request.success), len(request.failure)
     if max(lengths) > operations_max:
         raise InvalidRequest(
-            "a branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
+            "a txn branch has more operations than transport.etcd.txn_operations_max", code="txn_too_large"
         )
     total = sum(lengths)
     for each in (*request.success, *request.failure):

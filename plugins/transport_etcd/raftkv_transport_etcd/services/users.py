@@ -137,7 +137,7 @@ class Users:
     ) -> pb.AuthChangeResponse:
         store.require("admin")
         if not request.HasField("perm"):
-            raise InvalidRequest("give the permission in `perm`", code="no_permission")
+            raise InvalidRequest("the permission field `perm` is missing", code="no_permission")
         given = request.perm
         if given.permType not in (pb.Permission.READ, pb.Permission.READWRITE):
             message = "write-only permissions are not supported; grant read or readwrite"

@@ -86,7 +86,7 @@ class AccessControl:
         except Unauthorized as error:
             if subject:
                 raise
-            raise Unauthorized(f"{error}: Authorization: Bearer TOKEN") from None
+            raise Unauthorized(f"{error}; send the header Authorization: Bearer TOKEN") from None
 
     def _check_host(self, host: bytes) -> None:
         name = _host_name(host.decode("latin-1").strip(" \t"))
@@ -94,7 +94,8 @@ class AccessControl:
             raise Problem(
                 421,
                 "unknown_host",
-                f"this listener does not serve the host {name!r}; use its address, or add the name to hosts",
+                f"this listener does not serve the host {name!r}; use its address, or add the name to the setting "
+                "`hosts`",
             )
         if len(self._good_hosts) < _CACHED_HOSTS_MAX:
             self._good_hosts.add(host)
@@ -105,7 +106,7 @@ class AccessControl:
         authority = None if origin is None else origin.rpartition(b"://")[2].strip(b" \t").lower()
         host = fields.get(b"host", b"").strip(b" \t").lower()
         if site.strip(b" \t") not in (b"same-origin", b"none") or authority not in (None, host):
-            raise Problem(403, "cross_origin", "requests from web pages of other origins cannot change anything")
+            raise Problem(403, "cross_origin", "cross-origin browser requests may not write")
 
 
 def _host_name(host: str) -> str:

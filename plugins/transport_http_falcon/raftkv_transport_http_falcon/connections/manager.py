@@ -55,7 +55,7 @@ class ConnectionManager(WorkerState):
         deadline = loop.time() + timeout_s
         while self.connections or self.tasks:
             if loop.time() > deadline:
-                _logger.error("%d requests outlasted graceful_timeout_s", len(self.connections | self.tasks))
+                _logger.error("%d requests exceeded graceful_timeout_s", len(self.connections | self.tasks))
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
 

@@ -279,7 +279,7 @@ class Reader:
 
     def on_message_begin(self) -> None:
         if self.phase == DISCARDING:  # the owner ignores this error, as it already has the last request
-            raise Problem(400, "connection_closing", "the connection closes after the previous request")
+            raise Problem(400, "connection_closing", "request not processed: the connection is closing")
         self.phase = HEAD
         self.deadline = 0.0
         self._head_bytes = 0
@@ -314,7 +314,7 @@ class Reader:
         elif value.strip(b" \t").lower() == b"100-continue":
             self._expect = self._parser.get_http_version() == "1.1"
         else:
-            raise Problem(417, "expectation_failed", "the only supported expectation is 100-continue")
+            raise Problem(417, "expectation_failed", "the Expect header supports only 100-continue")
 
     def on_headers_complete(self) -> None:
         limits = self._limits
@@ -336,7 +336,7 @@ class Reader:
         self._keep_alive = parser.should_keep_alive() and version == "1.1"
         target = self._target if self._target.startswith(b"/") else _path_of(self._target)
         if b"#" in target:
-            raise Problem(400, "bad_target", "write # as %23 in a request target")
+            raise Problem(400, "bad_target", "the URL contains a #; write it as %23")
         raw_path, _, query = target.partition(b"?")
         path = raw_path.decode("ascii")
         self._scope = {

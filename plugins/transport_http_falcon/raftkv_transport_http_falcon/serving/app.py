@@ -118,7 +118,7 @@ async def _on_error(req: Request, resp: Response, error: Exception, _parameters:
 
 
 async def _receive() -> Any:
-    raise AssertionError("a request has its whole body")
+    raise AssertionError("internal error: the request body was already received in full")
 
 
 class Site:

@@ -223,7 +223,7 @@ class Router:
         """Add a route, with the description of each method. Raises ValueError if its path is taken."""
         before, brace, parameter = route.path.partition("{")
         if before.encode() in (self._with_rest if brace else self._exact):
-            raise ValueError(f"the path {route.path} is taken")
+            raise ValueError(f"the URL path {route.path} is already used by another route")
         about = self._number(f"{route.listener}:{route.path}"), route.path, resource
         responders = cast("dict[str, Responder]", map_http_methods(resource))
         set_default_responders(responders, asgi=True)  # type: ignore[arg-type]
@@ -254,7 +254,7 @@ class Router:
         path = files.path.encode()
         taken = (*self._exact, *self._with_rest)
         if any((other + b"/").startswith(path) for other in taken) or path.startswith((*self._with_rest,)):
-            raise ValueError(f"the path {files.path} is taken")
+            raise ValueError(f"the URL path {files.path} is already used by another route")
         number = self._number(f"http:{files.path}")
 
         def open_to_all(resource: FilesResource | RedirectResource) -> _Methods:
@@ -320,7 +320,7 @@ class Router:
             hint = f"it is on the listener at [transport.http] {key}"
         else:
             hint = "known paths: " + ", ".join(self._paths)
-        raise Problem(404, "not_found", f"there is no such path here; {hint}")
+        raise Problem(404, "not_found", f"unknown URL path; {hint}")
 
 
 def _matches(route: str, path: str) -> bool:

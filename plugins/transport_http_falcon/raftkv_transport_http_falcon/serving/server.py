@@ -140,7 +140,7 @@ class HttpServer(BaseApplication):  # type: ignore[misc]  # gunicorn is not type
     def _after_exit(self, arbiter: Arbiter, worker: HttpWorker) -> None:
         self.counters.release(worker.slot)
         if arbiter.LISTENERS and len(arbiter.WORKERS) < arbiter.num_workers:  # neither a stop nor a reload
-            _logger.error("a worker exited", extra={"check": "crashes"})
+            _logger.error("an HTTP worker exited", extra={"check": "crashes"})
 
 
 class _Master(Arbiter):  # type: ignore[misc]  # gunicorn is not typed

@@ -56,12 +56,12 @@ class FilesResource:
             if path.suffix in _TYPES and path.is_file()
         }
         if _INDEX not in self._files:
-            raise ValueError(f"the folder {folder} has no index.html")
+            raise ValueError(f"the static files directory {folder} has no index.html")
 
     async def on_get(self, _req: Request, resp: Response, file: bytes) -> None:
         found = self._files.get(file or _INDEX)
         if found is None:
-            raise Problem(404, "not_found", "there is no such file here")
+            raise Problem(404, "not_found", "no static file exists at this URL path")
         resp.content_type, resp.data = found
         resp.set_headers(_HEADERS)
 

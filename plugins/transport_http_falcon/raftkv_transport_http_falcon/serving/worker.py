@@ -49,7 +49,7 @@ class HttpWorker(Worker):  # type: ignore[misc]  # gunicorn is not typed
             config = site.service.config
             await site.open(list(make_middleware(config, node_registry(config.disabled)).values()))
         except Exception:
-            _logger.exception("a worker cannot start")
+            _logger.exception("an HTTP worker process failed to start")
             sys.exit(Arbiter.WORKER_BOOT_ERROR)
         add_routes(site.data.router, site.service)
         tune_gc()

@@ -68,7 +68,7 @@ def test_a_store_may_be_ahead_of_its_log_in_the_same_history() -> None:
 
 def test_a_lost_log_is_refused(tmp_path: Path) -> None:
     """The last acknowledged writes are lost with the log, and the error names the remedy."""
-    with pytest.raises(DataDirectoryError, match=r"data/log has no epoch id.*replace this node"):
+    with pytest.raises(DataDirectoryError, match=r"data/log does not record which cluster.*replace this node"):
         check(Log(last_index=0, history_id=b""), 7)
     check_log_exists(RealDisk(), tmp_path, NOTHING)
     with pytest.raises(DataDirectoryError, match=r"is missing.*replace this node"):

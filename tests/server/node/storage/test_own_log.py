@@ -71,7 +71,7 @@ def test_a_whole_journal_goes_on(run: Any, start: Start) -> None:
     [
         ("deleted", DataDirectoryError, "is missing or empty, but the store holds data"),
         ("shortened", DataDirectoryError, "ends at 1, but the store holds data"),
-        ("foreign", IdentityMismatch, f"has epoch {'78' * 16}"),
+        ("foreign", IdentityMismatch, rf"\(epoch {'78' * 16}\) is from another cluster"),
         ("later", DataDirectoryError, "begins after 100"),
     ],
 )

@@ -140,7 +140,7 @@ def test_before_format_10_an_expired_lease_exceeds_the_size_limit(run, full_node
             await expire(node)
             assert (node.parts.machine.revision, node.parts.machine.state.format_version) == (revision + 1, 9)
             assert await check_recovery(node) > SIZE_MAX
-            assert logger.said("exceeds its size limit")
+            assert logger.said("grew past its size limit")
 
     run(work())
 

@@ -266,4 +266,4 @@ func (e *Engine) ReadLog(from uint64, send func(*raft.Log) error) error {
 }
 
 // ErrOutOfRange reports an index that the log no longer has.
-var ErrOutOfRange = errors.New("out of range")
+var ErrOutOfRange = errors.New("the index is outside the Raft log")

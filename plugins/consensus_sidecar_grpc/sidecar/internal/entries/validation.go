@@ -30,10 +30,10 @@ func Check(data []byte) error {
 		return fmt.Errorf("invalid log entry: %d bytes is shorter than its header", len(data))
 	}
 	if len(data) > BytesMax {
-		return fmt.Errorf("an entry has %d bytes; the limit is %d", len(data), BytesMax)
+		return fmt.Errorf("a log entry has %d bytes; the limit is %d", len(data), BytesMax)
 	}
 	if data[0] < FormatMin || data[0] > FormatMax || data[1] != 0 || data[2] != 0 || data[3] != 0 {
-		return fmt.Errorf("an entry of format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatMin, FormatMax)
+		return fmt.Errorf("log entry format %d is unknown to this release (it reads %d to %d); upgrade raftkv", data[0], FormatMin, FormatMax)
 	}
 	sum := crc32.Update(crc32.ChecksumIEEE(data[:headerBytes]), crc32.IEEETable, data[bodyOffset:])
 	if sum != binary.BigEndian.Uint32(data[headerBytes:]) {

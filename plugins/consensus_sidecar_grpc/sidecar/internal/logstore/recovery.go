@@ -17,7 +17,7 @@ import (
 )
 
 // ErrCorrupt: something that was synced cannot be read back, so this member must neither vote nor lead.
-var ErrCorrupt = errors.New("the log is damaged")
+var ErrCorrupt = errors.New("the Raft log is damaged")
 
 func corruptionError(path, format string, arguments ...any) error {
 	return fmt.Errorf("%w: %s: %s; %s", ErrCorrupt, path, fmt.Sprintf(format, arguments...), report.ReplaceAdvice)

@@ -27,7 +27,7 @@ func HandleFrame(e *engine.Engine, kind pb.Frame, message []byte) (proto.Message
 		}
 		return e.ReadIndex(context.Background(), request.GetTimeoutMs()), nil
 	}
-	return nil, status.Errorf(codes.InvalidArgument, "the sidecar does not accept frames of kind %v", kind)
+	return nil, status.Errorf(codes.InvalidArgument, "the node sent a message of the unexpected type %v", kind)
 }
 
 func read(message []byte, into proto.Message) error {

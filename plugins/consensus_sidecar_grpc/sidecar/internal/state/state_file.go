@@ -64,7 +64,7 @@ func Open(directory string) (*File, error) {
 		return nil, fmt.Errorf("%s is damaged (%w), so this member's log cannot be trusted; %s", f.path, err, report.ReplaceAdvice)
 	}
 	if f.current.Format != format {
-		return nil, fmt.Errorf("%s has format %d; this release reads %d", f.path, f.current.Format, format)
+		return nil, fmt.Errorf("%s has file format version %d, but this release reads only version %d", f.path, f.current.Format, format)
 	}
 	// A killed process may have left its rename unsynced, and the log is about to be trimmed by what the file says.
 	return f, syncParent(f.path)

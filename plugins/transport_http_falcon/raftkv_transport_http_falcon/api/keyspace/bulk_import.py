@@ -77,7 +77,7 @@ class ImportResource(Resource):
     async def on_post(self, req: Request, resp: Response) -> None:
         """Import the body. Raises Problem with `line` and `written`."""
         if req.text_field(b"content-type").partition(";")[0].strip().lower() != NDJSON:
-            raise Problem(415, "content_type", f"send one line per key, with Content-Type {NDJSON}")
+            raise Problem(415, "content_type", f"Content-Type must be {NDJSON}, with one key per line")
         req.check_encoding()
         if b"idempotency-key" in req.fields:
             detail = "an import takes no Idempotency-Key; repeating it writes the same values again"

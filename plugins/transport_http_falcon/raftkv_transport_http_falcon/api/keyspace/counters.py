@@ -35,7 +35,7 @@ class CounterResource(Resource):
         query = req.query()
         delta = query.get("add") or b"1"
         if not _NUMBER.fullmatch(delta):
-            raise Problem(400, "bad_parameter", f"add must be an integer, not {query.text('add')[:40]!r}")
+            raise Problem(400, "bad_parameter", f"`add` must be an integer, not {query.text('add')[:40]!r}")
         command = commands.add(key, int(delta), idempotency_key=req.fields.get(b"idempotency-key"))
         outcome = await req.propose(command, timeout_s=query.seconds("timeout_s"))
         revision = str(outcome.revision)
@@ -54,7 +54,8 @@ class CounterResource(Resource):
             )
         except RequestError as error:
             raise OutcomeUnknown(
-                f"an earlier attempt added the number, but its sum is no longer known ({error}); read the key",
+                f"an earlier attempt incremented the counter, but the result is no longer known ({error}); read the "
+                "key",
                 code="outcome_forgotten",
                 retryable=False,
             ) from error

@@ -41,10 +41,10 @@ class Folders:
             raise Problem(
                 400,
                 "bad_parameter",
-                "delimiter must not be empty; give the end of folder names, such as /, or omit it",
+                "the parameter `delimiter` is empty; give a key separator, such as /, or omit it",
             )
         if query.flag("count"):
-            raise Problem(400, "bad_parameter", "count cannot be combined with delimiter")
+            raise Problem(400, "bad_parameter", "the parameters `count` and `delimiter` cannot be combined")
         return cls(query.get("prefix") or b"", delimiter)
 
     def of(self, key: bytes) -> bytes | None:

@@ -88,7 +88,7 @@ class RevisionResource(Resource):
     )
     async def on_post(self, req: Request, resp: Response) -> None:
         if (revision := req.query().number("revision")) is None:
-            raise Problem(400, "bad_parameter", "give the revision at which to continue: revision=…")
+            raise Problem(400, "bad_parameter", "missing parameter `revision`: the revision to continue at")
         outcome = await req.store.propose(commands.skip_revisions(revision), timeout_s=req.timeout_s)
         respond(req, resp, {"revision": raise_for_status(outcome).revision})
 

@@ -204,7 +204,7 @@ def _get_options(text: bytes) -> tuple[Mapping[str, Any], bool]:
     """
     query = Query(text, limits_of((*READ, "left")))
     if query.flag("left") and "revision" in query:
-        raise Problem(400, "bad_parameter", "older revisions have no remaining TTL; give either left or revision")
+        raise Problem(400, "bad_parameter", "`left` (remaining TTL) cannot be combined with `revision`")
     return read_options(query), query.flag("left")
 
 

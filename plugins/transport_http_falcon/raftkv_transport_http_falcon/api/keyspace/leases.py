@@ -88,7 +88,7 @@ class LeasesResource(Resource):
         query = req.query()
         ttl_ms = read_ttl_ms(query)
         if not ttl_ms:
-            raise Problem(400, "bad_parameter", "give the time to live in seconds: ?ttl_s=30")
+            raise Problem(400, "bad_parameter", "missing parameter `ttl_s`: the TTL in seconds, such as 30")
         lease = req.lease_ids()()
         command = commands.lease_grant(lease, ttl_ms, idempotency_key=req.fields.get(b"idempotency-key"))
         await req.propose(command, timeout_s=query.seconds("timeout_s"))
@@ -138,7 +138,7 @@ class KeepaliveResource(Resource):
         body = await read_document(req)
         names = body.get("leases") if isinstance(body, dict) and len(body) == 1 else None
         if not isinstance(names, list) or not names or not all(isinstance(name, str) for name in names):
-            raise Problem(400, "malformed_body", 'the body must list leases: {"leases": ["5d1c", …]}')
+            raise Problem(400, "malformed_body", 'the body must list lease ids, as in {"leases": ["5d1c", …]}')
         leases = await build_from(names, lambda: [read_lease(name) for name in names])
         found: list[int] = []
         for at in range(0, len(leases), COMMAND_KEYS_MAX):

@@ -77,7 +77,7 @@ class LockResource(Resource):
         text = _name(name)
         holders = query.number("holders") or 1
         if self.IS_SEMAPHORE and "holders" not in query:
-            raise Problem(400, "bad_parameter", "give the number of holders allowed at a time: ?holders=3")
+            raise Problem(400, "bad_parameter", "missing parameter `holders`: how many may hold it at once")
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await req.store.claims(self.KIND).claim(
             text,
@@ -98,9 +98,9 @@ class LockResource(Resource):
     async def on_delete(self, req: Request, resp: Response, name: bytes) -> None:
         query = req.query()
         if "lease" not in query:
-            raise Problem(400, "bad_parameter", "give the lease of the claim, from the response to POST: ?lease=5d1c")
+            raise Problem(400, "bad_parameter", "missing parameter `lease`: the lease id returned by POST")
         if not await req.store.claims(self.KIND).release(_name(name), read_lease(query.text("lease"))):
-            raise Problem(404, "claim_not_found", "there is no such claim; it has expired, or was already released")
+            raise Problem(404, "claim_not_found", "no holder or waiter has this lease; it expired or was released")
         resp.status = 204
 
     @classmethod
@@ -162,11 +162,11 @@ def _name(name: bytes) -> str:
     try:
         return name.decode()
     except UnicodeDecodeError:
-        raise Problem(400, "bad_name", "the name must be UTF-8 text") from None
+        raise Problem(400, "bad_name", "the lock or election name must be UTF-8 text") from None
 
 
 def _holder(query: Query) -> str:
     holder = query.get("holder") or b""
     if len(holder) > _HOLDER_BYTES_MAX:
-        raise Problem(400, "bad_parameter", f"holder must have at most {_HOLDER_BYTES_MAX} bytes")
+        raise Problem(400, "bad_parameter", f"parameter `holder` must have at most {_HOLDER_BYTES_MAX} bytes")
     return holder.decode(errors="replace")

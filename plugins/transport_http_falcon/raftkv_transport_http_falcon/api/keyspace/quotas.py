@@ -103,7 +103,7 @@ def _prefix(query: Query) -> bytes:
     Raises Problem 400 if it is missing, so that an oversight cannot put a quota on the whole store.
     """
     if (prefix := query.get("prefix")) is None:
-        raise Problem(400, "bad_parameter", "give the quota's prefix: ?prefix=red/, or ?prefix= for the whole store")
+        raise Problem(400, "bad_parameter", "missing parameter `prefix`, such as red/; empty means all keys")
     return prefix
 
 

@@ -75,7 +75,7 @@ class RevertResource(Resource):
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)
         if "revision" not in query:
-            raise Problem(400, "bad_parameter", "give the revision of the diff that GET returned: revision=…")
+            raise Problem(400, "bad_parameter", "missing parameter `revision`: use the one in the diff from GET")
         timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
         try:
             part = await _read_part(req)
@@ -100,7 +100,7 @@ class RevertResource(Resource):
 def _prefix_range(req: Request) -> tuple[bytes, bytes | None]:
     prefix = req.query().get("prefix")
     if prefix is None:
-        raise Problem(400, "bad_parameter", "give the keys to revert: prefix=…; an empty prefix means all keys")
+        raise Problem(400, "bad_parameter", "missing parameter `prefix`: the keys to revert; empty means all")
     commands.check_range(prefix, b"")
     return prefix, above_prefix(prefix)
 
@@ -112,9 +112,11 @@ async def _read_part(req: Request) -> RevertPart:
     req.store.require_range("read", prefix, end)
     to, revision, start = query.number("to"), query.number("revision"), query.get("start") or prefix
     if to is None:
-        raise Problem(400, "bad_parameter", "give the revision to go back to: to=…; /v1/revision finds it for a time")
+        raise Problem(
+            400, "bad_parameter", "missing parameter `to`, the target revision; /v1/revision maps a time to one"
+        )
     if not start.startswith(prefix):
-        raise Problem(400, "bad_parameter", "start must begin with the prefix; follow the link in `next`")
+        raise Problem(400, "bad_parameter", "`start` must begin with `prefix`; follow the link in `next`")
     timeout_s = query.seconds("timeout_s")
     newest = (await req.store.range(start, end, limit=0, timeout_s=timeout_s)).info.revision
     revision = newest if revision is None else revision

@@ -46,10 +46,10 @@ class SearchResource(Resource):
         req.store.require_range("read", start, end)  # all of it, not only the part after `after`
         wanted = _folded(query.get("contains") or b"")
         if not wanted:
-            raise Problem(400, "bad_parameter", "give the text to look for: ?contains=timeout")
+            raise Problem(400, "bad_parameter", "missing parameter `contains`: the text to search for")
         folder = (query.get("folder") or b"") if "folder" in query else start
         if not start.startswith(folder):
-            raise Problem(400, "bad_parameter", "the parameter prefix must start with the parameter folder")
+            raise Problem(400, "bad_parameter", "the parameter `prefix` must start with the value of `folder`")
         limit, timeout_s = query.number("limit") or _LIMIT, query.seconds("timeout_s")
         last, in_values = query.get("after"), query.flag("values")
         rest = (start, end) if last is None else continued(start, end, last, reverse=False)

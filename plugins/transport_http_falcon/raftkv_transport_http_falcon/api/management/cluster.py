@@ -127,7 +127,7 @@ class MembersAdminResource(MembersResource):
         query = req.query()
         node_id, force, timeout_s = query.text("node_id"), query.flag("force"), _timeout_s(query, CHANGE_S)
         if not node_id:
-            raise InvalidRequest("give the member to remove: ?node_id=…", code="bad_parameter")
+            raise InvalidRequest("missing parameter `node_id`: the member to remove", code="bad_parameter")
         await remove_member(req.store, node_id, force=force, timeout_s=timeout_s)
         resp.status = 204
 

@@ -145,7 +145,7 @@ class LimitsResource(Resource):
         req.query()
         changes = await read_document(req)
         if not isinstance(changes, dict):
-            raise Problem(400, "malformed_body", 'the body must name limits, as in {"writes": 200, "leases": null}')
+            raise Problem(400, "malformed_body", 'the body sets no limits; example: {"writes": 200, "leases": null}')
         respond(req, resp, await Administration(req.store).limit(_text(caller), changes))
 
 
@@ -188,7 +188,7 @@ class ExchangeResource(Resource):
         req.query()
         credential = req.fields.get(b"authorization", b"")[len(b"bearer ") :].strip()
         if (made := await self._service.authenticator.exchange(credential, req.scope[ADDRESS])) is None:
-            raise Problem(409, "no_exchange", "only a token of an issuer with exchange_s can be exchanged")
+            raise Problem(409, "no_exchange", "token exchange needs a JWT whose issuer has exchange_s configured")
         respond(req, resp, {"name": made.name, "token": made.token.decode(), "expires": made.expires_s})
 
 
@@ -203,7 +203,7 @@ async def _read_fields(req: Request, schema: type[msgspec.Struct]) -> dict[str, 
 
 def _role_in_query(req: Request) -> str:
     if not (role := req.query().get("role")):
-        raise Problem(400, "bad_parameter", "name the role, as in ?role=readers")
+        raise Problem(400, "bad_parameter", "missing parameter `role`, as in ?role=readers")
     return _text(role)
 
 
@@ -218,7 +218,7 @@ def _parts(req: Request) -> dict[str, Any]:
         for name, value in query:
             selected = query.flag(name) if name in _FLAGS else _text(value)
             if not selected:
-                raise Problem(400, "bad_parameter", f"{name} selects nothing; give it a value, or leave it out")
+                raise Problem(400, "bad_parameter", f"parameter {name} is empty or false; set it, or leave it out")
             if name in ("read", "write"):
                 parts[name].append(selected)
             elif parts.setdefault("token_id" if name == "id" else name, selected) != selected:

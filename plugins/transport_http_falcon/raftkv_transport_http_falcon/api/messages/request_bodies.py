@@ -89,9 +89,11 @@ def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int 
     if maps > _MAPS_MAX:
         raise Problem(413, "txn_too_large", f"a document may contain at most {_MAPS_MAX} maps")
     if lists > _MAPS_MAX:
-        raise ValueError(f"it has more than {_MAPS_MAX} lists")
+        raise ValueError(f"the body has more than {_MAPS_MAX} lists")
     if fields > _ALL_FIELDS_MAX or elements > _ELEMENTS_MAX:
-        raise ValueError(f"it has more than {_ALL_FIELDS_MAX} fields or {_ELEMENTS_MAX} elements; send it in parts")
+        raise ValueError(
+            f"the body has more than {_ALL_FIELDS_MAX} fields or {_ELEMENTS_MAX} elements; send it in parts"
+        )
 
 
 def unique_fields(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:

@@ -140,7 +140,7 @@ class Query:
             name = decode_key(raw_name.replace(b"+", b" ")).decode("latin-1")
             if known is not None and name not in known:
                 expected = ", ".join(sorted(known)) or "none"
-                raise Problem(400, "unknown_parameter", f"there is no parameter {name!r} here; known: {expected}")
+                raise Problem(400, "unknown_parameter", f"unknown query parameter {name!r}; known: {expected}")
             if name in self._values:
                 raise Problem(400, "repeated_parameter", f"the parameter {name!r} is given twice")
             self._values[name] = decode_key(raw_value.replace(b"+", b" "))
