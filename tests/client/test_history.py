@@ -281,7 +281,7 @@ def test_large_revert_is_split_into_guarded_parts(served: Any, db: Client) -> No
     apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(2)))
     apply(served, c.txn([], [c.op_delete_range(b"k/", b"k0")]))
     plan = db.plan_revert("k/", 2)
-    with pytest.raises(ValueError, match="takes 2 transactions"):
+    with pytest.raises(ValueError, match="needs 2 transactions"):
         db.revert(plan)
     propose = served.store.propose
 

@@ -302,7 +302,7 @@ class TestFiles:
         """The log says why they are not served."""
         wrong = [("/metrics/", folder), ("/v1/", folder), ("/guide", folder), ("/empty/", folder / "lib")]
         install(*(plugin(f"p{number}", each) for number, each in enumerate(wrong)))
-        for reason in ("/metrics/ is taken", "not '/v1/'", "not '/guide'", "has no index.html"):
+        for reason in ("/metrics/ is already used", "not '/v1/'", "not '/guide'", "has no index.html"):
             assert reason in caplog.text
         assert served.get("/metrics").status == 401
 
@@ -324,7 +324,7 @@ def test_broken_plugin_is_logged_and_does_not_affect_others(
         )
     told = "\n".join(record.getMessage() for record in caplog.records)
     for name, reason in (
-        ("taken", "/get-val is taken"),
+        ("taken", "/get-val is already used"),
         ("below", "/v1/ is reserved"),
         ("missing", "no_such_module"),
     ):

@@ -58,7 +58,7 @@ def test_correct_files_get_no_warning(tmp_path: Path) -> None:
     [
         ("checked:Hello", "checked:Helo", 0, "is not served: AttributeError"),
         ("/hello", "/v1/kv", 0, "/v1/ is reserved"),
-        ("/hello", "/metrics", 0, "/metrics is taken"),
+        ("/hello", "/metrics", 0, "/metrics is already used"),
         ("async def on_get", "def on_get", 0, "`async def on_get`"),
         ("http_routes", "http_route", 0, "Did you mean raftkv_register_http_routes?"),
         ("process_response", "process_responce", 0, "Did you mean process_response?"),

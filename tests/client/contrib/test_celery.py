@@ -232,7 +232,7 @@ def test_schedule_that_raises_does_not_affect_other_tasks(hosts: Hosts, caplog: 
         for minutes in (0, 30, 61):
             hosts.tick(minutes, beat)
     assert (hosts.sent, hosts.db.get(RECORD).json()["total_run_count"]) == ([beat], 1)
-    assert "the schedule of the task 'bad' fails" in caplog.text
+    assert "cannot evaluate the schedule of the task 'bad'" in caplog.text
     hosts.tick(63, beat)
     assert hosts.sent == [beat, beat]
 
