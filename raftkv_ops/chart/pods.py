@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv_client.cli.connection_options import CliClient
+from raftkv_client.cli.plugins import CliClient
 from raftkv_client.errors import ClientError
 from raftkv_core.errors import RaftkvError
 from raftkv_ops.chart.kubernetes_client import OwnNamespace

@@ -7,12 +7,12 @@ from typing import BinaryIO, Final
 
 import xxhash
 
-# The old path of `connection_options`, because a separately installed client may be older than the server.
+# The old paths of `connection_options` and `streamed_bodies`, because a separately installed client may be older.
 from raftkv_client.cli.asking import MOVED_URL, CliClient  # type: ignore[import-not-found]
+from raftkv_client.connections.transfers import Transfer  # type: ignore[import-not-found]
 
 from raftkv_client import ClientError, Unavailable
 from raftkv_client.cli.failures import reported
-from raftkv_client.connections.streamed_bodies import Transfer
 from raftkv_core._util.files import saving
 from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, read_header

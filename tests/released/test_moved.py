@@ -54,6 +54,15 @@ def test_an_old_path_may_be_the_first_import(tmp_path: Path, package: str) -> No
     python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)
 
 
+def test_server_imports_renamed_client_modules_by_their_released_paths() -> None:
+    """A separately installed client of the last release lacks the new paths."""
+    root = Path(__file__).parents[2]
+    unreleased = {*raftkv_client._moved.MOVED.values()} - {*MODULES}
+    for file in (*root.glob("raftkv_*/**/*.py"), *root.glob("plugins/*/raftkv_*/**/*.py")):
+        if not file.is_relative_to(root / "raftkv_client"):
+            assert not unreleased.intersection(file.read_text(encoding="utf-8").split()), file
+
+
 def test_a_second_thread_gets_the_names_too(tmp_path: Path) -> None:
     """It takes the module from `sys.modules` while the first thread still imports it."""
     code = """
