@@ -180,7 +180,7 @@ class NodeStatus:
         if copying := self.incoming.reason():
             reasons.append(copying)
         if not self.machine.history_id:
-            reasons.append("the cluster is not bootstrapped yet")
+            reasons.append("this node does not have the cluster's data yet")
         if why := self.why_not_joined():
             reasons.append(why)
         if self.digest_check.faulty:

@@ -188,7 +188,7 @@ class SnapshotReceiver:
                 "copy_failed",
                 "warning",
                 f"{self._failures} snapshot transfers to the node have failed in a row; the last: {self._failure}",
-                "Each restarts from zero. The leader's log says why: check its free space, and the link",
+                "Each starts over. If they are interrupted, check the leader's log, its free space, and the link",
             )
         remedy = "A member keeps its old store until a snapshot is complete. Give it more space; no restart is needed"
         if self._is_refusing:
