@@ -89,7 +89,7 @@ def test_suspended_sidecar_is_detected(place: OneNode, monkeypatch: pytest.Monke
             assert place.machine.roles[-1][0] == "starting"
             assert place.said("the sidecar is not responding")
             sent = place.engine.proposals.sent
-            with pytest.raises(NotApplied, match="is silent; retry"):  # it would append the entry when it resumes
+            with pytest.raises(NotApplied, match="is not responding; retry"):  # it would append it on resuming
                 await place.engine.submit(place.entry(), 60.0)
             assert place.engine.proposals.sent == sent
             before = len(place.said("the sidecar is responding again"))  # a slow machine can cause silence as well

@@ -78,7 +78,7 @@ def test_a_changed_file_counts_at_once(on_a_node: Any, tmp_path: Path) -> None:
         ('node.id = "node9"', "belongs to node 'node1', not to 'node9'"),
         ('node.data_dir = "elsewhere"', "elsewhere, which is empty"),
         ('cluster.secret_file = "secret"', "secret cannot be read"),
-        ('security = { audit_file = "log", audit_prefixes = ["a*b"] }', "audit_prefixes: a rule is"),
+        ('security = { audit_file = "log", audit_prefixes = ["a*b"] }', "audit_prefixes: a permission rule"),
         ('security.audit_file = "audit"', "is a folder"),
         ('transport.http.bind = "192.0.2.1:8080"', "does not have: 192.0.2.1:8080"),
     ],
