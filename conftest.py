@@ -33,8 +33,8 @@ try:
     import psutil
     from hypothesis import HealthCheck, Phase, settings
 
-    from raftkv_core.registry.files import files_in_environment
     from raftkv_core.registry.loading import PluginEntryPoint, installed_entry_points, load_entry_point
+    from raftkv_core.registry.single_file_plugins import files_in_environment
     from tools.testing.needs import MACHINE, missing
 
     metadata.distribution("raftkv")

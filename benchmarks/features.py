@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftkv_backup.api import make_key
+from raftkv_backup.cli_operations import make_key
 
 from benchmarks.growth import load
 from benchmarks.rig.arms import Arm

@@ -12,27 +12,32 @@ __all__ = ["MOVED", "Finder"]
 _BY_PACKAGE = {
     ("raftkv_client", "raftkv_client"): "blocks=context_managers ownership=lock_ownership",
     ("raftkv_client", "raftkv_client.connections"): """
-        addresses async_pool attempts diagnosis nodes places=semaphore sockets transfers=streamed_bodies
-        turns=idempotency wire""",
+        addresses=happy_eyeballs async_pool attempts=retry_loop diagnosis nodes places=semaphore sockets=blocking_pool
+        transfers=streamed_bodies turns=idempotency wire=http_codec""",
     ("raftkv_client", "raftkv_client.steps"): """
-        batches bulk following=mirror history holding=leases keeping=keepalive operations""",
+        batches=pagination bulk following=view_sync history holding=leases keeping=keepalive operations""",
     ("raftkv_client.background", "raftkv_client.background"): "abandoned=abandoned_locks",
-    ("raftkv_client.cli", "raftkv_client.cli"): "asking=connection_options difference=diff past=point_in_time",
+    ("raftkv_client.cli", "raftkv_client.cli"): """
+        asking=connection_options backups=backup_reader_loading difference=diff past=point_in_time""",
     ("raftkv_client.cli", "raftkv_client.cli.cluster"): """
         compact doctor member_commands=members rules=permission_patterns settings status surveying=member_statuses
         tokens upgrade""",
     ("raftkv_client.cli", "raftkv_client.cli.keyspace"): """
-        bulk delete history keys ls streaming=ndjson_streams syncing watch""",
+        bulk=import_export delete history keys ls streaming=ndjson_streams syncing watch""",
     ("raftkv_client.cli", "raftkv_client.cli.locks"): "hold lease reaper running=child_process",
     ("raftkv_client.cli.cluster", "raftkv_client.cli.cluster"): """
         administration=auth_options folder_remedies=doctor_remedies newcomer=join_progress rules=permission_patterns
         surveying=member_statuses""",
-    ("raftkv_client.cli.keyspace", "raftkv_client.cli.keyspace"): "preview=dry_run streaming=ndjson_streams",
+    ("raftkv_client.cli.formats", "raftkv_client.cli.formats"): "contents=shared_types",
+    ("raftkv_client.cli.keyspace", "raftkv_client.cli.keyspace"): """
+        bulk=import_export preview=dry_run streaming=ndjson_streams""",
     ("raftkv_client.cli.locks", "raftkv_client.cli.locks"): "running=child_process",
     ("raftkv_client.connections", "raftkv_client.connections"): """
-        overdue=hedging routes=address_failover transfers=streamed_bodies""",
+        addresses=happy_eyeballs attempts=retry_loop overdue=hedging routes=address_failover sockets=blocking_pool
+        transfers=streamed_bodies wire=http_codec""",
     ("raftkv_client.health", "raftkv_client.health"): """
-        copies=snapshot_transfers reported=node_findings shared_options=config_drift""",
+        copies=snapshot_transfers reported=node_findings shared_options=config_drift survey=models""",
+    ("raftkv_client.steps", "raftkv_client.steps"): "batches=pagination mirror=view_sync",
 }
 """Maps (old package, new package) to the modules that moved, each as `name` or `old_name=new_name`."""
 

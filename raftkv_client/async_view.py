@@ -13,7 +13,7 @@ from raftkv_client.connections.async_pool import AsyncPool
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.snapshots import Snapshot
-from raftkv_client.steps.mirror import Follower
+from raftkv_client.steps.view_sync import Follower
 
 __all__ = ["AsyncView"]
 

@@ -10,11 +10,11 @@ from contextvars import ContextVar
 from typing import Any, Final, TypeVar, cast
 from weakref import WeakValueDictionary
 
-from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.retry_loop import clock
 from raftkv_client.errors import RequestError, Unavailable
 from raftkv_client.forks import call_after_fork, is_uwsgi_master
 from raftkv_client.snapshots import Snapshot
-from raftkv_client.steps.mirror import Follower, State, log
+from raftkv_client.steps.view_sync import Follower, State, log
 
 __all__ = ["VIEWS", "BaseView", "F"]
 

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 from raftkv_client.background.abandoned_locks import limit_releases, wait_for_releases
 from raftkv_client.background.probes import start_checks, start_uplink_probe
 from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.request_log import is_logging_requests
-from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.handles import Flag, Lease, Lock, Stream, Watch
-from raftkv_client.steps import batches, bulk, history, quotas
+from raftkv_client.steps import bulk, history, pagination, quotas
 from raftkv_client.steps.history import RevertPlan, Time, Version
 from raftkv_client.steps.keepalive import Renewers
 from raftkv_client.steps.leases import Claim, Hold
@@ -256,7 +256,7 @@ class Client:
 
         They are sorted by the bytes of their keys, and all as of one revision. `timeout` is for each page.
         """
-        source = batches.range(
+        source = pagination.range(
             self._operations,
             prefix,
             start=start,
@@ -288,7 +288,7 @@ class Client:
             with `Change.caught_up`. For this, the client lists the keys of the range at the beginning and remembers
             them. If False, the watch raises Compacted.
         """
-        source = batches.watch(
+        source = pagination.watch(
             self._operations, prefix, key=key, start=start, end=end, after=after, catch_up=catch_up
         )
         watch = Watch(BlockingPool(), source)
@@ -363,7 +363,7 @@ class Client:
             the key keeps its last good value.
         interval: seconds between the checks that the view is current. Its `age` is about that much at most.
         """
-        from raftkv_client.steps.mirror import Follower  # noqa: PLC0415 - `logging` would slow down every start
+        from raftkv_client.steps.view_sync import Follower  # noqa: PLC0415 - `logging` would slow down every start
         from raftkv_client.view import View  # noqa: PLC0415
 
         return View(Follower(self._operations, prefix, decode, interval))

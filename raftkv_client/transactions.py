@@ -13,7 +13,7 @@ from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from raftkv_client.connections.wire import Response, document
+from raftkv_client.connections.http_codec import Response, document
 from raftkv_client.errors import OutcomeUnknown
 from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, lease_id, put_octets, seconds, value_of
 

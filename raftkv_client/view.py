@@ -11,12 +11,12 @@ from inspect import iscoroutinefunction
 from typing import Final, TypeVar
 
 from raftkv_client.base_view import BaseView, F
-from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.blocking_pool import BlockingPool, Stopped
 from raftkv_client.connections.local import background_work
-from raftkv_client.connections.sockets import BlockingPool, Stopped
+from raftkv_client.connections.retry_loop import clock
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import is_uwsgi_master, start_daemon
-from raftkv_client.steps.mirror import Follower
+from raftkv_client.steps.view_sync import Follower
 
 __all__ = ["View"]
 

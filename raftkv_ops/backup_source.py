@@ -67,9 +67,9 @@ class BackupSource:
             if file.is_file() and (at, epoch) != (None, None):
                 raise ConfigError(f"--at and --epoch need a backup target; the file {text!r} holds a single backup")
             return cls(file)
-        from raftkv_backup import api  # noqa: PLC0415 - it would slow down every `raftkv up`
+        from raftkv_backup import cli_operations  # noqa: PLC0415 - it would slow down every `raftkv up`
 
-        address = api.check_address(text)
+        address = cli_operations.check_address(text)
         if (key_file := key_file or _path_in(KEY_VARIABLE)) is None:
             raise ConfigError(
                 f"the backups at {address} are encrypted; pass --key-file with their key, which `raftkv init "
@@ -86,18 +86,18 @@ class BackupSource:
             if not self.file.is_file():  # no ConfigError: a missing file has exit status 1 in all commands
                 raise RaftkvError(f"{self.file} is neither a backup file, nor a directory or URL of backups")
             return _as_backup(self.file, folder)
-        from raftkv_backup import api  # noqa: PLC0415
+        from raftkv_backup import cli_operations  # noqa: PLC0415
 
         assert self.key_file is not None
         file = folder / "fetched.backup"
-        fetched = api.fetch(
+        fetched = cli_operations.fetch(
             self.address,
             file,
             key_file=self.key_file,
             credentials_file=self.credentials_file,
             at=self.at,
             epoch=self.epoch,
-            choose=api.ask_epoch,
+            choose=cli_operations.ask_epoch,
         )
         typer.echo(f"Fetched {fetched}")
         return file

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from raftkv_server.process import socketdir
-from raftkv_server.process.launch import RESOLVED
+from raftkv_server.process.launch_commands import RESOLVED
 from raftkv_testing.mounts import Mounts
 from raftkv_testing.namespaces import entered
 from raftkv_testing.ports import free_ports

@@ -28,7 +28,7 @@ from raftkv_core.config import Config, Selected
 from raftkv_core.errors import PluginError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Administration
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 __all__ = ["HttpApp"]
 

@@ -23,7 +23,7 @@ from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.hookspecs import ServicePlugin
 from raftkv_core.values import Finding
 from raftkv_testing.extension_kit import ExtensionKit
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 __all__ = ["ServiceContract"]
 

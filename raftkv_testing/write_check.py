@@ -24,7 +24,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.limits import VALUE_BYTES_MAX
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_testing.extension_kit import ExtensionKit
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 __all__ = ["WriteCheckContract"]
 

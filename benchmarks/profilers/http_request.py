@@ -29,7 +29,7 @@ from raftkv_core.config import Config, Selected
 from raftkv_core.interfaces.transport import ReadInfo, Record, Store
 from raftkv_server.auth import Administration
 from raftkv_server.process.python_build import this_python
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 CONNECTIONS = 64
 VALUE = b"v" * 256

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from benchmarks.rig.peers import answer
 from benchmarks.rig.processes import command_line, count_wakeups, cpu_seconds, processes, proportional_memory_mib
 from benchmarks.rig.work import Server, Work
-from raftkv_server.process.launch import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_LABEL
 
 __all__ = ["CPU_US", "Sample", "measure_memory_mib", "take_sample"]
 

@@ -20,7 +20,7 @@ import grpc
 from benchmarks.rig.large_data import Data
 from benchmarks.rig.large_nodes import Member
 from benchmarks.rig.processes import command_line, cpu_seconds, processes, proportional_memory_mib
-from raftkv_server.process.launch import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_LABEL
 
 __all__ = ["COMMAND", "Meter", "Step", "measuring"]
 

@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from raftkv_server.process.launch import NODE_LABEL
+from raftkv_server.process.launch_commands import NODE_LABEL
 
 __all__ = [
     "command_line",

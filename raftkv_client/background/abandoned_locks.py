@@ -14,8 +14,8 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.local import background_work
-from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import process_mutex, start_daemon
 from raftkv_client.latch import Latch

@@ -15,8 +15,8 @@ from typing import Final
 
 from raftkv_client.background.renewal import renew_on_thread
 from raftkv_client.connections.async_pool import AsyncPool
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.local import background_work
-from raftkv_client.connections.sockets import BlockingPool
 from raftkv_client.steps.keepalive import Renewer
 from raftkv_client.system import clock
 

@@ -7,10 +7,10 @@ from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.hedging import RepeatBudget
+from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Node, Nodes
-from raftkv_client.connections.sockets import BlockingPool
-from raftkv_client.connections.wire import Request
 from raftkv_client.forks import is_uwsgi_master, start_daemon
 from raftkv_client.system import clock
 

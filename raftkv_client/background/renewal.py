@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from raftkv_client.connections.blocking_pool import BlockingPool, Stopped
 from raftkv_client.connections.local import background_work
-from raftkv_client.connections.sockets import BlockingPool, Stopped
 from raftkv_client.forks import start_daemon
 from raftkv_client.latch import Latch
 from raftkv_client.steps.keepalive import Renewer

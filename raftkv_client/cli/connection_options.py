@@ -27,10 +27,10 @@ from raftkv_client.cli.failures import reported
 from raftkv_client.cli.missing_store import IfMissing, choose_store
 from raftkv_client.cli.printing import printable
 from raftkv_client.client import Client
-from raftkv_client.connections.attempts import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
+from raftkv_client.connections.http_codec import NotSent, Request, Response, document
 from raftkv_client.connections.local import SERVE_IT, CannotOpen
 from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
-from raftkv_client.connections.wire import NotSent, Request, Response, document
+from raftkv_client.connections.retry_loop import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
 from raftkv_client.steps.bulk import in_parts
 from raftkv_client.steps.quotas import Quota, known_quotas
 from raftkv_client.transactions import Operation

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from raftkv_client.connections.wire import Request
+from raftkv_client.connections.http_codec import Request
 
 __all__ = ["NODE_TIMEOUT_S", "PATIENCE", "REFUSAL_S", "retry_needs_s", "with_deadline"]
 

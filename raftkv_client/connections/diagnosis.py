@@ -5,8 +5,8 @@ from __future__ import annotations
 import socket
 from typing import Final
 
+from raftkv_client.connections.http_codec import NoHttp, NotSent, SpeaksTls
 from raftkv_client.connections.nodes import CERTIFICATE_FILE, Node
-from raftkv_client.connections.wire import NoHttp, NotSent, SpeaksTls
 
 __all__ = ["diagnose", "speaks_tls"]
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, Literal, Protocol
 
 from raftkv_client.connections.address_failover import Route
-from raftkv_client.connections.wire import Request, Response
+from raftkv_client.connections.http_codec import Request, Response
 from raftkv_client.errors import error_of
 from raftkv_client.forks import process_mutex
 from raftkv_client.system import clock

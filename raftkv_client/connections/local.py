@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from typing import Final, Protocol
 
 from raftkv_client import system
-from raftkv_client.connections.wire import NotSent
+from raftkv_client.connections.http_codec import NotSent
 from raftkv_client.values import Entry
 
 __all__ = [

@@ -12,11 +12,11 @@ from urllib.parse import urlsplit
 
 from raftkv_client.connections.address_failover import MoveBudget, Route, Routes
 from raftkv_client.connections.hedging import OpenConnection, Overdue, Repeat, RepeatBudget
+from raftkv_client.connections.http_codec import NotSent, Response
 from raftkv_client.connections.idempotency import SequenceNumbers
 from raftkv_client.connections.local import LocalStore, is_local
 from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, OutageLog, log_change_of_node
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
-from raftkv_client.connections.wire import NotSent, Response
 from raftkv_client.system import clock
 
 __all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]

@@ -10,7 +10,7 @@ import sys
 from functools import cache
 from typing import TYPE_CHECKING, Final
 
-from raftkv_client.connections.wire import Request, Response
+from raftkv_client.connections.http_codec import Request, Response
 from raftkv_client.errors import error_of
 from raftkv_client.system import clock
 

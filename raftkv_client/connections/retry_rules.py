@@ -1,4 +1,4 @@
-"""Decides whether a failed request may be sent again. `attempts.py` gathers the facts, and acts on the result.
+"""Decides whether a failed request may be sent again. `retry_loop.py` gathers the facts, and acts on the result.
 
 Sending a write again is safe while the store remembers its sequence number, and would thus not apply it twice.
 """

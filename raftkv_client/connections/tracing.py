@@ -10,8 +10,8 @@ import sys
 from collections.abc import Callable, Generator
 from typing import Any
 
+from raftkv_client.connections.http_codec import Request, Response
 from raftkv_client.connections.nodes import Node
-from raftkv_client.connections.wire import Request, Response
 
 __all__ = ["is_tracing", "leave_trace", "trace_attempt"]
 

@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from typing import Any
 
 from raftkv_client.health import backups, cluster_checks, config_drift, node_checks, node_findings
+from raftkv_client.health.models import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 from raftkv_client.health.older_releases import add_findings
 from raftkv_client.health.snapshot_transfers import copy_to
-from raftkv_client.health.survey import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
 
 __all__ = ["Finding", "Survey", "report", "size"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv_client.health.survey import Survey, figure
+from raftkv_client.health.models import Survey, figure
 
 __all__ = ["summary"]
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from typing import Final
 
-from raftkv_client.health.survey import Finding, Survey, figure, listed
+from raftkv_client.health.models import Finding, Survey, figure, listed
 
 __all__ = ["findings", "without_settled_alarms"]
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from raftkv_client.health.survey import Finding, Status, Survey, listed
+from raftkv_client.health.models import Finding, Status, Survey, listed
 
 __all__ = ["findings"]
 

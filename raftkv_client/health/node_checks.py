@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv_client.health.survey import Finding, Status, Survey, figure, listed, log_syncs, size
+from raftkv_client.health.models import Finding, Status, Survey, figure, listed, log_syncs, size
 
 __all__ = ["findings"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from raftkv_client.health.survey import Finding, Survey, listed
+from raftkv_client.health.models import Finding, Survey, listed
 
 __all__ = ["findings"]
 

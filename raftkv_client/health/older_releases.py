@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raftkv_client.health.survey import Status, Survey
+from raftkv_client.health.models import Status, Survey
 
 __all__ = ["add_findings"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv_client.health.survey import Survey
+from raftkv_client.health.models import Survey
 
 __all__ = ["copy_to"]
 

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 from raftkv_client import transactions
-from raftkv_client.connections.attempts import Steps
+from raftkv_client.connections.retry_loop import Steps
 from raftkv_client.errors import InvalidRequest, RequestError
-from raftkv_client.steps.batches import PAGE, Pages, bounds
 from raftkv_client.steps.operations import Operations
+from raftkv_client.steps.pagination import PAGE, Pages, bounds
 from raftkv_client.transactions import Operation
 from raftkv_client.values import Data, Leased, octets
 

@@ -8,11 +8,11 @@ from itertools import count
 from operator import index
 from typing import Any, NamedTuple
 
-from raftkv_client.connections.attempts import Call, Steps, attempts
-from raftkv_client.connections.wire import Request, document
+from raftkv_client.connections.http_codec import Request, document
+from raftkv_client.connections.retry_loop import Call, Steps, attempts
 from raftkv_client.errors import Compacted, RequestError
-from raftkv_client.steps.batches import PAGE
 from raftkv_client.steps.operations import Operations, query, quoted
+from raftkv_client.steps.pagination import PAGE
 from raftkv_client.steps.quotas import Quota, known_quotas, require_room
 from raftkv_client.values import Data, field_of, octets, warn_of_truth
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftkv_client.connections.attempts import Pause, Steps
+from raftkv_client.connections.retry_loop import Pause, Steps
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.errors import RequestError
 from raftkv_client.forks import is_uwsgi_master

@@ -23,8 +23,8 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from raftkv_client.connections.attempts import Call, Pause, Steps, attempts, clock
-from raftkv_client.connections.wire import Request, Response, document
+from raftkv_client.connections.http_codec import Request, Response, document
+from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Held, RequestError, Unauthorized, Unavailable
 from raftkv_client.forks import shared_float
 from raftkv_client.steps.operations import Operations, query, quoted

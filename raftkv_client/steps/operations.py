@@ -18,9 +18,9 @@ from typing import Any, Final, Literal, TypeVar
 from urllib.parse import quote_from_bytes, urlencode
 
 from raftkv_client import transactions
-from raftkv_client.connections.attempts import Call, Steps, attempts
+from raftkv_client.connections.http_codec import Request, Response, document
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.connections.wire import Request, Response, document
+from raftkv_client.connections.retry_loop import Call, Steps, attempts
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
 

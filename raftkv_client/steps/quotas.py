@@ -8,8 +8,8 @@ from json import dumps
 from types import EllipsisType
 from typing import Any, NamedTuple
 
-from raftkv_client.connections.attempts import Call, Steps, attempts
-from raftkv_client.connections.wire import Request, document
+from raftkv_client.connections.http_codec import Request, document
+from raftkv_client.connections.retry_loop import Call, Steps, attempts
 from raftkv_client.errors import QuotaExceeded, RequestError
 from raftkv_client.steps.operations import Operations, query
 from raftkv_client.values import Data, field_of, octets

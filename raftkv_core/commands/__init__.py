@@ -26,9 +26,9 @@ from raftkv_core import limits
 from raftkv_core.commands.arguments import check_idempotency_key, check_key, check_range
 from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.commands.entries import check_entry
+from raftkv_core.commands.key_permissions import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
 from raftkv_core.commands.lease_ids import LeaseIdGenerator
-from raftkv_core.commands.operations import NO_BASE, Base, Op, Operator, Target
-from raftkv_core.commands.permissions import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
+from raftkv_core.commands.opcodes import NO_BASE, Base, Op, Operator, Target
 from raftkv_core.commands.plain_puts import are_plain, is_plain_put
 from raftkv_core.commands.row_encoding import decode_record
 from raftkv_core.commands.safe_repr import safe_repr

@@ -13,7 +13,7 @@ from msgspec import Meta, MsgspecError
 from msgspec.msgpack import Decoder
 
 from raftkv_core import limits
-from raftkv_core.commands.operations import Op, Operator, Target
+from raftkv_core.commands.opcodes import Op, Operator, Target
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET
 
 __all__ = [

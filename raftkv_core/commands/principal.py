@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 
 __all__ = [
     "LABELS_FORMAT",

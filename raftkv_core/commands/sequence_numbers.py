@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 
 __all__ = ["INNER_OFFSET", "SEQUENCED_HEAD", "SEQUENCE_MARK", "split_sequence_number"]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
-from raftkv_backup import api
+from raftkv_backup import cli_operations
 
 from raftkv_core.config import Config, load_config
 from raftkv_core.errors import ConfigError
@@ -76,6 +76,6 @@ def describe_backups(config: Config) -> str:
     for service in config.extensions.get("service", ()):
         if service.name == SERVICE:
             target, credentials = service.settings["target"], service.settings["credentials_file"]
-            if epochs := api.list_epoch_ids(target, Path(credentials) if credentials else None):
+            if epochs := cli_operations.list_epoch_ids(target, Path(credentials) if credentials else None):
                 return f"{target} has backups of an earlier cluster (epoch {', '.join(each[:8] for each in epochs)})"
     return ""

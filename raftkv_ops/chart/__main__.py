@@ -20,7 +20,7 @@ from raftkv_ops.chart.pods import StatefulSet
 from raftkv_ops.chart.rollout import roll_out
 from raftkv_ops.chart.secrets import Secrets
 from raftkv_ops.init.cluster_directory import CONFIGURATION
-from raftkv_ops.init.options import ETC
+from raftkv_ops.init.toml_editing import ETC
 from raftkv_server.cli.config import check
 from raftkv_server.cli.errors import report
 

@@ -21,8 +21,8 @@ from raftkv_ops.deploy.rollout import say
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster_directory import CHAIN, KEY, ROOT, ROOT_KEY, TOKEN, Files
 from raftkv_ops.init.kubernetes import certified_hosts
-from raftkv_server.auth.tokens import make_token
-from raftkv_server.cli.config_text import SECRET_FILE
+from raftkv_server.auth.token_format import make_token
+from raftkv_server.cli.config_rendering import SECRET_FILE
 
 __all__ = ["Secrets"]
 

@@ -11,7 +11,7 @@ from cryptography.exceptions import InvalidSignature
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.init.cluster_directory import CONFIGURATION, Files
-from raftkv_ops.init.options import describe, differing, parse, reordered_tables
+from raftkv_ops.init.toml_editing import describe, differing, parse, reordered_tables
 
 __all__ = ["check_peers", "check_rolling", "describe_changes"]
 

@@ -9,7 +9,7 @@ from tempfile import NamedTemporaryFile
 from raftkv_core.config import PLUGIN_SECTIONS, load_config
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.rollout import say
-from raftkv_ops.init.options import PLUGIN_FILES, dump, parse
+from raftkv_ops.init.toml_editing import PLUGIN_FILES, dump, parse
 from raftkv_server.cli.lazy import installed_plugins
 
 __all__ = ["check_options"]

@@ -9,7 +9,7 @@ from typing import Final, Literal
 from raftkv_ops.deploy.rollout import CommandFailed, Node, say
 from raftkv_ops.deploy.ssh import UPLOADS, Ssh
 from raftkv_ops.init.cluster_directory import CONFIGURATION, Files
-from raftkv_ops.init.options import ETC, Options, named_files, parse
+from raftkv_ops.init.toml_editing import ETC, Options, named_files, parse
 
 __all__ = ["PLACES", "Host"]
 

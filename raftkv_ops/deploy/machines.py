@@ -22,14 +22,14 @@ from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.host import PLACES, Host
 from raftkv_ops.deploy.manual_edits import adopt_edits, choose_key
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout, on_all, say
-from raftkv_ops.deploy.secret_history import SecretHistory
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.deploy.stale_secrets import SecretHistory
 from raftkv_ops.init.backups import refuse_retired_keys
 from raftkv_ops.init.cluster_directory import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
 from raftkv_ops.init.machines import BEGUN, Machines
-from raftkv_ops.init.options import ETC, named_files
 from raftkv_ops.init.restore import BACKUP
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import ETC, named_files
 from raftkv_server.node.writes.format_gate import OBSERVERS_FORMAT
 
 __all__ = ["deploy_machines", "inspect_host", "make_hosts", "retire"]

@@ -10,9 +10,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from raftkv_core.errors import ConfigError
 from raftkv_ops.deploy.host import PLACES, Host
 from raftkv_ops.init.cluster_directory import CHAIN, CONFIGURATION, KEY, ROOT
-from raftkv_ops.init.options import ETC, Options, describe, differing, edit, is_founding, parse
 from raftkv_ops.init.shared_config import first_options, is_released
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import ETC, Options, describe, differing, edit, is_founding, parse
 
 __all__ = ["adopt_edits", "choose_key"]
 

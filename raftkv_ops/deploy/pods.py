@@ -19,12 +19,12 @@ from raftkv_ops.deploy.config_diff import check_peers, check_rolling, describe_c
 from raftkv_ops.deploy.dry_run import check_options
 from raftkv_ops.deploy.pod import CHART_JOB, REVISION, Namespace, Pod, is_ready
 from raftkv_ops.deploy.rollout import CommandFailed, Node, Rollout, on_all, run, say
-from raftkv_ops.deploy.secret_history import SecretHistory
+from raftkv_ops.deploy.stale_secrets import SecretHistory
 from raftkv_ops.init.backups import RETIRED_KEYS, refuse_retired_keys
 from raftkv_ops.init.cluster_directory import CERTIFICATES, CONFIGURATION, Cluster, Files
 from raftkv_ops.init.kubernetes import MANIFESTS, NODES, WORKLOAD, Kubernetes
-from raftkv_ops.init.options import ETC, parse
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import ETC, parse
 
 __all__ = ["deploy_pods"]
 

@@ -32,13 +32,13 @@ from raftkv_ops.deploy.site_failover_source import (
     find_suspects,
 )
 from raftkv_ops.deploy.ssh import Ssh
+from raftkv_ops.init.action_helpers import save
 from raftkv_ops.init.ca_loading import check_authority, trusted_authority
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.cluster_directory import Cluster, Files
 from raftkv_ops.init.existing_cluster import make_node, zone_of
 from raftkv_ops.init.machines import Machines
 from raftkv_ops.init.staged_files import Draft
-from raftkv_ops.init.steps import save
 from raftkv_server.cli.terminal import confirm_by_name
 
 __all__ = ["take_over"]

@@ -8,15 +8,15 @@ from typing import Final
 
 import msgspec
 import typer
-from raftkv_backup import api
+from raftkv_backup import cli_operations
 from raftkv_backup.settings import KEEP, parse_rules
 
 from raftkv_core._util.files import write_file
 from raftkv_core.errors import ConfigError
+from raftkv_ops.init.action_helpers import become_admin, print_steps, target_of, warn
 from raftkv_ops.init.backups import RECIPIENTS, check_recipients, replace_key
 from raftkv_ops.init.cluster_directory import BACKUP_KEY, CONFIGURATION, Cluster
 from raftkv_ops.init.staged_files import Draft
-from raftkv_ops.init.steps import become_admin, print_steps, target_of, warn
 
 __all__ = ["rotate_key"]
 
@@ -30,8 +30,12 @@ def rotate_key(cluster: Cluster) -> None:
     """
     if not cluster.choices.backup:
         raise ConfigError(f"the cluster in {cluster.folder} makes no backups; set them up with --backup ADDRESS")
-    target, key_file, (private_key, recipient) = target_of(cluster), cluster.folder / BACKUP_KEY, api.make_key()
-    retired = api.public_keys(key_file) if key_file.exists() else []
+    target, key_file, (private_key, recipient) = (
+        target_of(cluster),
+        cluster.folder / BACKUP_KEY,
+        cli_operations.make_key(),
+    )
+    retired = cli_operations.public_keys(key_file) if key_file.exists() else []
     if cluster.choices.backup_recipient not in retired:
         raise ConfigError(
             f"{key_file} lacks the current key, which the retained backups need; nothing was changed. Put the newest "

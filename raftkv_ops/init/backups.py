@@ -10,14 +10,14 @@ from typing import Final
 
 import msgspec
 import typer
-from raftkv_backup import api
+from raftkv_backup import cli_operations
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
+from raftkv_ops.init.action_helpers import warn
 from raftkv_ops.init.cluster_directory import BACKUP_KEY, CHOICES, CONFIGURATION, CREDENTIALS, Cluster, Files
-from raftkv_ops.init.options import edit
 from raftkv_ops.init.staged_files import Draft
-from raftkv_ops.init.steps import warn
+from raftkv_ops.init.toml_editing import edit
 
 __all__ = [
     "RECIPIENTS",
@@ -58,17 +58,17 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     that are not retired. If there is neither file, a key is generated.
     """
     cluster, own_key = draft.cluster, draft.cluster.folder / BACKUP_KEY
-    address, recipient, written = api.check_address(address), cluster.choices.backup_recipient, Files()
+    address, recipient, written = cli_operations.check_address(address), cluster.choices.backup_recipient, Files()
     if not recipient and own_key.is_symlink() and not own_key.exists():
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
     if not recipient and (file := own_key if own_key.exists() else key_file):
-        held, written[BACKUP_KEY] = api.public_keys(file), api.read_secret(file)
+        held, written[BACKUP_KEY] = cli_operations.public_keys(file), cli_operations.read_secret(file)
         recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
     elif not recipient:
-        private_key, recipient = api.make_key()
+        private_key, recipient = cli_operations.make_key()
         written[BACKUP_KEY] = private_key.encode()
     elif needs_new_key(draft, key_file):
-        held = api.public_keys(own_key)
+        held = cli_operations.public_keys(own_key)
         if held[-1] in _retired_keys(draft):
             raise ConfigError(
                 f"{own_key} is from before a backup key rotation; nothing was changed. Get its newest copy. If that "
@@ -81,7 +81,9 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
     if not cluster.choices.backup_folder:
         source = credentials_file or cluster.folder / CREDENTIALS
         is_new = not (credentials_file or source.exists())
-        content = api.credentials_template(address).encode() if is_new else api.read_secret(source)
+        content = (
+            cli_operations.credentials_template(address).encode() if is_new else cli_operations.read_secret(source)
+        )
         if b"AGE-SECRET-KEY" in content:
             raise ConfigError(f"{source} holds a private key, which must not be sent to hosts; pass it as --key-file")
         written[CREDENTIALS] = cluster.shared[CREDENTIALS] = content
@@ -96,10 +98,10 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     """
     if not (source.address and source.key_file):
         return {}
-    known = [*api.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
+    known = [*cli_operations.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
     with suppress(ConfigError):  # the key file may be unreadable on purpose
         known += _keys_in(draft.cluster.folder / BACKUP_KEY)
-    keys = api.find_replaced_keys(source.address, known, source.credentials_file)
+    keys = cli_operations.find_replaced_keys(source.address, known, source.credentials_file)
     return _retire(draft, keys) if keys else {}
 
 
@@ -137,7 +139,7 @@ def refuse_retired_keys(draft: Draft) -> None:
 
 
 def check_key(cluster: Cluster, key_file: Path | None) -> None:
-    if key_file and cluster.choices.backup_recipient not in api.public_keys(key_file):
+    if key_file and cluster.choices.backup_recipient not in cli_operations.public_keys(key_file):
         raise ConfigError(
             f"{cluster.folder} has another key for its backups than {key_file}; leave out --key-file, or use "
             "--rotate-backup-key"
@@ -194,7 +196,7 @@ def _rerun_command(cluster: Cluster) -> str:
 
 
 def _keys_in(file: Path | None) -> list[str]:
-    return api.public_keys(file) if file and file.exists() else []
+    return cli_operations.public_keys(file) if file and file.exists() else []
 
 
 def _reads_uploads(file: Path | None, draft: Draft) -> bool:

@@ -8,9 +8,9 @@ from pathlib import Path
 import typer
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.init.action_helpers import warn
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.cluster_directory import ROOT, ROOT_KEY, Choices, Cluster
-from raftkv_ops.init.steps import warn
 
 __all__ = ["check_authority", "load_authority", "trusted_authority", "trusted_roots"]
 

@@ -32,10 +32,10 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import CREDENTIALS_VARIABLE, KEY_VARIABLE, SERVICE
 from raftkv_ops.init.certificates import new_key
 from raftkv_ops.init.host_names import address, is_loopback, parse_host
-from raftkv_ops.init.options import ETC
+from raftkv_ops.init.toml_editing import ETC
 from raftkv_ops.up.layout import HTTP_PORT
-from raftkv_server.auth.tokens import make_token
-from raftkv_server.cli.config_text import SECRET_FILE, toml_value
+from raftkv_server.auth.token_format import make_token
+from raftkv_server.cli.config_rendering import SECRET_FILE, toml_value
 from raftkv_server.process.preflight import BY_INIT
 
 __all__ = [

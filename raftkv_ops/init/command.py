@@ -19,7 +19,7 @@ from raftkv_ops.init.kubernetes import WORKLOAD, check_names, check_workload, po
 from raftkv_ops.init.new_cluster import BackupOptions, begin_cluster, choose_storage, new_cluster, reopen_cluster
 from raftkv_ops.up.layout import HTTP_PORT
 from raftkv_server.cli.backup import MinRevision, ShortRevisions
-from raftkv_server.cli.config_text import fresh_cluster_id
+from raftkv_server.cli.config_rendering import fresh_cluster_id
 from raftkv_server.cli.lazy import names_of
 
 __all__ = ["init"]

@@ -9,6 +9,7 @@ import typer
 from msgspec.structs import replace as replace_field
 
 from raftkv_core.errors import ConfigError
+from raftkv_ops.init.action_helpers import become_admin, print_steps, save, target_of, validity
 from raftkv_ops.init.backups import (
     check_key,
     check_recipients,
@@ -21,10 +22,9 @@ from raftkv_ops.init.ca_loading import check_authority, load_authority, trusted_
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.cluster_directory import CHOICES, CONFIGURATION, CREDENTIALS, ROOT, Cluster, Files
 from raftkv_ops.init.host_names import parse_host
-from raftkv_ops.init.options import ZONE, edit
 from raftkv_ops.init.staged_files import Draft
-from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity
-from raftkv_server.cli.config_text import consensus_engines
+from raftkv_ops.init.toml_editing import ZONE, edit
+from raftkv_server.cli.config_rendering import consensus_engines
 from raftkv_server.cli.lazy import installed_plugins
 
 __all__ = ["add_node", "make_node", "remove_host", "renew_certificates", "set_backups", "update_nodes", "zone_of"]

@@ -26,10 +26,10 @@ from raftkv_core.errors import ConfigError
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster_directory import CHAIN, CONFIGURATION, KEY, ROOT, Choices, Cluster, Files, template
 from raftkv_ops.init.host_names import ANY_ADDRESS, address
-from raftkv_ops.init.options import ETC, parse
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.shared_config import merge_files, merge_options, shared_files
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import ETC, parse
 
 __all__ = [
     "MANIFESTS",

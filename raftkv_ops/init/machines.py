@@ -21,10 +21,10 @@ from raftkv_ops.backup_source import SERVICE
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster_directory import CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
 from raftkv_ops.init.host_names import ANY_ADDRESS, address, check_together, ip_of, is_loopback, parse_host
-from raftkv_ops.init.options import Options, parse
 from raftkv_ops.init.restore import Restore
 from raftkv_ops.init.shared_config import merge_files, merge_options, record_of, shared_files
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import Options, parse
 from raftkv_server.process.datadir import Layout
 
 __all__ = ["BEGUN", "Machines"]

@@ -15,6 +15,7 @@ import typer
 
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import BackupSource
+from raftkv_ops.init.action_helpers import become_admin, print_steps, save, target_of, validity, warn
 from raftkv_ops.init.backups import check_key, credential_steps, print_key_advice, recover_retired_keys, set_target
 from raftkv_ops.init.ca_loading import check_authority, load_authority, trusted_authority
 from raftkv_ops.init.certificates import Authority, new_key
@@ -29,13 +30,12 @@ from raftkv_ops.init.cluster_directory import (
     template,
 )
 from raftkv_ops.init.machines import Machines
-from raftkv_ops.init.options import edit
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.staged_files import Draft
-from raftkv_ops.init.steps import become_admin, print_steps, save, target_of, validity, warn
+from raftkv_ops.init.toml_editing import edit
 from raftkv_server._util.scratch_folders import SCRATCH_PREFIX
 from raftkv_server.cli.backup import fewer_members
-from raftkv_server.cli.config_text import consensus_engines
+from raftkv_server.cli.config_rendering import consensus_engines
 from raftkv_server.cli.lazy import installed_plugins
 from raftkv_server.process.signals import exiting_on_sigterm
 

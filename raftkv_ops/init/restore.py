@@ -18,7 +18,7 @@ from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.cli.lazy import installed_plugins
 from raftkv_server.fsm.snapshots.snapshot import read_rows
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members, restore, snapshot_in
-from raftkv_server.node.storage.snapshot_file import chunks_of
+from raftkv_server.node.storage.non_durable_storage import chunks_of
 
 __all__ = ["BACKUP", "Restore"]
 

@@ -16,7 +16,8 @@ from typing import Final
 from raftkv_core.errors import ConfigError
 from raftkv_ops.backup_source import SERVICE
 from raftkv_ops.init.cluster_directory import CERTIFICATES, CONFIGURATION, Files, template
-from raftkv_ops.init.options import (
+from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import (
     PLUGIN_FILES,
     ZONE,
     Options,
@@ -31,7 +32,6 @@ from raftkv_ops.init.options import (
     parse,
     reorder,
 )
-from raftkv_ops.init.staged_files import Draft
 
 __all__ = ["first_options", "is_released", "merge_files", "merge_options", "record_of", "shared_files"]
 

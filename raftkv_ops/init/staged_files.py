@@ -8,7 +8,7 @@ import typer
 
 from raftkv_client.cli.printing import printable
 from raftkv_ops.init.cluster_directory import Cluster
-from raftkv_ops.init.options import Options, parse
+from raftkv_ops.init.toml_editing import Options, parse
 
 __all__ = ["Draft"]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv_core import system
-from raftkv_ops.local.folder import StoreFolder
+from raftkv_ops.local.store_layout import StoreFolder
 
 __all__ = ["STARTED", "find_python", "is_closed_to_owner", "launch_server"]
 

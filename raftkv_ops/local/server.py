@@ -27,10 +27,18 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_ops.local.code_change_detection import LoadedCode
-from raftkv_ops.local.folder import StoreFolder
-from raftkv_ops.local.handshake import OUTDATED, Listener, Purpose, dial, is_outdated, is_served, retire_server
 from raftkv_ops.local.launch import STARTED
+from raftkv_ops.local.server_connection import (
+    OUTDATED,
+    Listener,
+    Purpose,
+    dial,
+    is_outdated,
+    is_served,
+    retire_server,
+)
 from raftkv_ops.local.session import Session
+from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock
 

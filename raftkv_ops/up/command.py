@@ -39,10 +39,10 @@ from raftkv_ops.up.single_process import one_node, serve
 from raftkv_ops.up.view import Plain, Row, Table, open_view
 from raftkv_ops.up.workers import with_one_worker
 from raftkv_server._util.scratch_folders import scratch_folder
-from raftkv_server.cli.config_text import consensus_engines
+from raftkv_server.cli.config_rendering import consensus_engines
 from raftkv_server.cli.errors import report
 from raftkv_server.cli.lazy import installed_plugins, names_of
-from raftkv_server.process.addresses import bound
+from raftkv_server.process.address_wait import bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.forks import is_fork_unsafe, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking

@@ -32,7 +32,7 @@ from raftkv_core.config.sources import SHORT_VARIABLES, File, variable
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry
 from raftkv_core.system import IS_LINUX
-from raftkv_server.cli.config_text import SECRET_FILE, consensus_engines, fresh_cluster_id, render
+from raftkv_server.cli.config_rendering import SECRET_FILE, consensus_engines, fresh_cluster_id, render
 from raftkv_server.process.datadir import DirectoryLock, Layout
 
 __all__ = [

@@ -11,9 +11,9 @@ from raftkv_ops.up.layout import Node
 from raftkv_ops.up.metrics import Samples, next_round
 from raftkv_ops.up.ports import accepts, url
 from raftkv_ops.up.view import Row
-from raftkv_server.process.addresses import bound
+from raftkv_server.process.address_wait import bound
 from raftkv_server.process.datadir import Layout
-from raftkv_server.process.launch import prepare
+from raftkv_server.process.launch_commands import prepare
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.supervisor import REFUSALS, NodeSupervisor, Phase
 

@@ -13,7 +13,7 @@ from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
 from raftkv_ops.up.layout import HTTP_PORT, Node
-from raftkv_server.process.addresses import Bound, bind_error, bound
+from raftkv_server.process.address_wait import Bound, bind_error, bound
 
 __all__ = ["accepts", "check", "moved", "url"]
 

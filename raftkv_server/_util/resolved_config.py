@@ -12,7 +12,7 @@ import msgspec
 from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_core.registry.files import files_in_environment
+from raftkv_core.registry.single_file_plugins import files_in_environment
 
 __all__ = ["RESOLVED", "keep_registry", "node_registry", "own_config", "resolved_config"]
 

@@ -8,14 +8,14 @@
 A user has a name, permissions and credentials. Routes, settings and released methods call users "names".
 """
 
-from raftkv_server.auth.access import Access, Authenticator, subject_of
 from raftkv_server.auth.administration import Administration
+from raftkv_server.auth.authenticator import Access, Authenticator, subject_of
 from raftkv_server.auth.authorized_store import LimitedStore
 from raftkv_server.auth.callers import Forbidden, SignInPending, Unauthorized
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.user_cache import VisibleRoles
-from raftkv_server.rates.allowance import RateLimited
 from raftkv_server.rates.watch_count import OpenWatch
+from raftkv_server.rates.worker_credit import RateLimited
 
 __all__ = [
     "Access",

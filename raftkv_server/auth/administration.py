@@ -9,14 +9,14 @@ from math import inf
 from typing import Any, Final, cast, get_args
 
 from raftkv_core import commands
-from raftkv_core.commands.permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.key_permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailable
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import Caller, Right, Validity
-from raftkv_server.auth.tokens import digest_of, make_token
+from raftkv_server.auth.token_format import digest_of, make_token
 from raftkv_server.fsm.user_records import Role, Token, User, UserTable, decode_users
 
 __all__ = ["Administration", "await_reachable"]

@@ -11,7 +11,7 @@ from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server.auth.callers import SignInPending
-from raftkv_server.auth.tokens import digest_of
+from raftkv_server.auth.token_format import digest_of
 
 __all__ = ["WaitingSignIn"]
 

@@ -12,7 +12,7 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, Literal, TypeVar, cast
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Member, MemberStatus, Snapshot
@@ -43,9 +43,9 @@ from raftkv_server.fsm.parsed_command import Command
 from raftkv_server.locks import Claims
 from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, reads_of_values
 from raftkv_server.rates.messages import Use
-from raftkv_server.rates.meter import Meter
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
 from raftkv_server.rates.top import top_of
+from raftkv_server.rates.usage_reporter import Meter
 from raftkv_server.rates.watch_count import OpenWatch
 from raftkv_server.reads.status import Audience, visible_to
 

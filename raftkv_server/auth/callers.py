@@ -10,7 +10,7 @@ from time import time
 from types import MappingProxyType
 from typing import Any, Final, Literal
 
-from raftkv_core.commands.permissions import Permission, Rules, rule_for
+from raftkv_core.commands.key_permissions import Permission, Rules, rule_for
 from raftkv_core.commands.principal import encode_principal, principal_head
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_server.fsm.user_records import Role, Token, User

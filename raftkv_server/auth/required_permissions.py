@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftkv_core.commands.decode import MALFORMED, WRONG_TYPE, BadCommand
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.commands.typed.base import Sender, TypedOperation
 from raftkv_core.commands.typed.transactions import Transaction

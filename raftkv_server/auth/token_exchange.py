@@ -18,8 +18,8 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Status, raise_for_status
 from raftkv_server.auth.administration import await_reachable
 from raftkv_server.auth.authorized_store import await_new_rights
-from raftkv_server.auth.sign_ins import EXPIRES_MAX_S, require_unexpired
-from raftkv_server.auth.tokens import derive_token, derive_tokens, digest_of
+from raftkv_server.auth.plugin_runner import EXPIRES_MAX_S, require_unexpired
+from raftkv_server.auth.token_format import derive_token, derive_tokens, digest_of
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.user_records import Token
 

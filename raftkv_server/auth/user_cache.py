@@ -12,7 +12,7 @@ from time import time
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from raftkv_core.commands.permissions import Permission
+from raftkv_core.commands.key_permissions import Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.extensions import SignedIn
@@ -20,7 +20,7 @@ from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.watch_guards import Guard
 from raftkv_server.auth.callers import Caller, Unauthorized, Validity
-from raftkv_server.auth.tokens import digest_of, person_in, refusal_of
+from raftkv_server.auth.token_format import digest_of, person_in, refusal_of
 from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 
 __all__ = ["UserCache", "VisibleRoles"]

@@ -17,7 +17,7 @@ from raftkv_server.backups.key_reader import read_records
 from raftkv_server.backups.merge import merge_backup
 from raftkv_server.backups.offline_builder import build_backup
 from raftkv_server.backups.verify import verify_backup
-from raftkv_server.fsm.snapshots.increments import BackupPosition
+from raftkv_server.fsm.snapshots.incremental_backup_format import BackupPosition
 
 __all__ = [
     "BackupGap",

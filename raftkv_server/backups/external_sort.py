@@ -12,8 +12,8 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from raftkv_server.fsm.snapshots.increment_pages import LEASE_OF_RECORD
-from raftkv_server.fsm.snapshots.increments import Rows, TableRow
+from raftkv_server.fsm.snapshots.incremental_backup_format import Rows, TableRow
+from raftkv_server.fsm.snapshots.incremental_backup_pages import LEASE_OF_RECORD
 
 __all__ = ["Row", "Scratch", "open_scratch"]
 

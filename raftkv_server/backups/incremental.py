@@ -19,8 +19,8 @@ from raftkv_core.commands.row_encoding import CHANGE_KEY, change_key
 from raftkv_core.errors import NotApplied, RaftkvError
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.backups.meta_rows import meta_from
-from raftkv_server.fsm.snapshots.increment_pages import Page, PageRequest, contents_of
-from raftkv_server.fsm.snapshots.increments import BackupPosition, End, begin_increment, encode_frame
+from raftkv_server.fsm.snapshots.incremental_backup_format import BackupPosition, End, begin_increment, encode_frame
+from raftkv_server.fsm.snapshots.incremental_backup_pages import Page, PageRequest, contents_of
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLES, SnapshotReader, encode_header
 from raftkv_server.fsm.snapshots.unversioned_rows import position_of
 from raftkv_server.fsm.storage.meta import STATE_KEY, TIMES_START

@@ -24,8 +24,8 @@ from raftkv_server.backups.external_sort import Row, Scratch, open_scratch
 from raftkv_server.backups.meta_rows import meta_from
 from raftkv_server.fsm.leases import decode_lease, effective_ttl_ms
 from raftkv_server.fsm.snapshots.backup_timestamps import LABEL_BYTES_MAX, Label, encode_label, read_label
-from raftkv_server.fsm.snapshots.increment_pages import LEASE_OF_RECORD, NO_LEASE, ROWS_AT_ONCE
-from raftkv_server.fsm.snapshots.increments import BackupPosition, Begin, End, Rows, read_frames
+from raftkv_server.fsm.snapshots.incremental_backup_format import BackupPosition, Begin, End, Rows, read_frames
+from raftkv_server.fsm.snapshots.incremental_backup_pages import LEASE_OF_RECORD, NO_LEASE, ROWS_AT_ONCE
 from raftkv_server.fsm.snapshots.snapshot import (
     END,
     END_MARK,

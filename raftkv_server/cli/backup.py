@@ -117,7 +117,7 @@ def backup(
                 if config:
                     made = asyncio.run(make_backup(_resolve(config)[0], path, progress, stale=stale, replace=force))
                 else:
-                    from raftkv_server.cli.download import download  # noqa: PLC0415 - only this needs the client
+                    from raftkv_server.cli.backup_download import download  # noqa: PLC0415 - only this needs the client
 
                     made = download(url, token_file, ca_file, path, progress, stale=stale, replace=force)
         except FileExistsError:  # another backup finished first

@@ -18,7 +18,14 @@ from raftkv_core.config.json_schema import config_schema
 from raftkv_core.config.loading import choose_plugins
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.cli.config_text import SECRET_FILE, as_tables, consensus_engines, fresh_cluster_id, render, show
+from raftkv_server.cli.config_rendering import (
+    SECRET_FILE,
+    as_tables,
+    consensus_engines,
+    fresh_cluster_id,
+    render,
+    show,
+)
 from raftkv_server.cli.lazy import installed_plugins, names_of
 from raftkv_server.process.preflight import check_start
 from raftkv_server.tls.monitor import TlsMonitor

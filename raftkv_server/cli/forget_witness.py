@@ -15,7 +15,7 @@ from raftkv_core.interfaces.consensus import Refusal
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.corruption.triage import Triage
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory

@@ -18,7 +18,7 @@ from raftkv_core.registry import Registry
 from raftkv_core.values import Record
 from raftkv_server.cli.offline.salvage import Salvage
 from raftkv_server.node.corruption.repair_files import RepairFiles
-from raftkv_server.node.storage.snapshot_file import FILE_NAME
+from raftkv_server.node.storage.non_durable_storage import FILE_NAME
 from raftkv_server.process.datadir import DataDirectory, Layout, read_identity
 
 __all__ = ["salvage"]

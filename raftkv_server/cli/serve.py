@@ -18,9 +18,9 @@ import typer
 from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_server.process.addresses import wait_for_addresses
+from raftkv_server.process.address_wait import wait_for_addresses
 from raftkv_server.process.forks import is_fork_unsafe, preload
-from raftkv_server.process.launch import prepare
+from raftkv_server.process.launch_commands import prepare
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.preflight import ORIGIN, Origin

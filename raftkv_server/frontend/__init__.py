@@ -16,12 +16,12 @@ Transports with a server of their own also use `worker`, `connections`, `request
 from typing import TYPE_CHECKING, Any
 
 from raftkv_core.values import raise_for_status
-from raftkv_server.frontend.failures import to_request_error
+from raftkv_server.frontend.error_mapping import to_request_error
 from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S, ListenerSettings, Seconds
 from raftkv_server.frontend.settings import ServingSettings, in_workers
 
 if TYPE_CHECKING:
-    from raftkv_server.frontend.streams import Client, StreamTransport
+    from raftkv_server.frontend.stream_transport import Client, StreamTransport
 
 __all__ = [
     "EXIT_TIMEOUT_S",
@@ -43,6 +43,6 @@ def __getattr__(name: str) -> Any:
     """
     if name not in ("Client", "StreamTransport"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from raftkv_server.frontend import streams  # noqa: PLC0415
+    from raftkv_server.frontend import stream_transport  # noqa: PLC0415
 
-    return getattr(streams, name)
+    return getattr(stream_transport, name)

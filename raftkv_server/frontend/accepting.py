@@ -20,7 +20,7 @@ from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server.frontend.credential_file_cache import follow_certificate
 from raftkv_server.frontend.listener_settings import ListenerSettings
 from raftkv_server.frontend.sockets import allow_files
-from raftkv_server.frontend.tcp import silent_s
+from raftkv_server.frontend.tcp_state import silent_s
 from raftkv_server.frontend.tls_failures import FailureLog, ReportingContext
 
 __all__ = ["DISCONNECT_DELAY_S", "Acceptor"]

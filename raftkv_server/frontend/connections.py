@@ -19,7 +19,7 @@ from raftkv_server.frontend.flow_control import STEP_BYTES, TIME_SLICE_S, Input,
 from raftkv_server.frontend.http_upgrade import head_without_upgrade
 from raftkv_server.frontend.send_buffer_limit import Backlog, UnreadBudget
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
-from raftkv_server.frontend.tcp import ESTABLISHED, RESET, STATE_CACHE_S, state_of
+from raftkv_server.frontend.tcp_state import ESTABLISHED, RESET, STATE_CACHE_S, state_of
 
 __all__ = [
     "CROWDED",

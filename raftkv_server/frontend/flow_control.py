@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Final
 
 from raftkv_server.frontend.send_buffer_limit import Account, Backlog, UnreadBudget
-from raftkv_server.frontend.tcp import queued_bytes
+from raftkv_server.frontend.tcp_state import queued_bytes
 
 __all__ = ["STEP_BYTES", "TIME_SLICE_S", "Input", "Output"]
 

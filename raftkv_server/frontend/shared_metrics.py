@@ -10,7 +10,7 @@ import mmap
 from collections.abc import Sequence
 
 from raftkv_server._util.safe_logger import SafeLogger
-from raftkv_server.process.incidents import report
+from raftkv_server.process.error_forwarding import report
 
 __all__ = ["SharedMetrics", "SharedRows", "report_refused"]
 

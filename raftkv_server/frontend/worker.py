@@ -50,8 +50,8 @@ from raftkv_server.ipc.client import NodeClient
 from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
+from raftkv_server.process.error_forwarding import report
 from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, start_heartbeat
-from raftkv_server.process.incidents import report
 from raftkv_server.process.structured_logging import configure_logging, keep_logging
 from raftkv_server.process.temporary import temporary_places
 from raftkv_server.rates.messages import Use, Waiver

@@ -1,6 +1,6 @@
 """Executes commands: checks the sender, deduplicates retries, calls the handler, and rolls back on rejection.
 
-`operations/` has the handlers. Only runs of plain puts skip them, by the fast path in `keys/puts.py`.
+`operations/` has the handlers. Only runs of plain puts skip them, by the fast path in `keys/put_fast_path.py`.
 
 A command either changes something and returns OK, returns OK without a change (a delete that finds no key, a
 transaction without writes), or is refused and has no effect.
@@ -12,13 +12,13 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from raftkv_core.commands.decode import BadCommand, DecodedCommand, decode_command
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.principal import LABELS_FORMAT, split_principal, split_user, user_of
 from raftkv_core.commands.typed import users
 from raftkv_core.values import Outcome, Position, Status
 from raftkv_server.fsm.context import ApplyContext, FormatRaise
 from raftkv_server.fsm.format_1 import upgrade
-from raftkv_server.fsm.keys.puts import apply_put_run
+from raftkv_server.fsm.keys.put_fast_path import apply_put_run
 from raftkv_server.fsm.keys.range_txn import ROW_BYTES, Steps
 from raftkv_server.fsm.operations import HANDLERS, PAUSING
 from raftkv_server.fsm.operations.migration import conflicts_with_move

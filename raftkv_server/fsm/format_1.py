@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftkv_core.commands.cluster_settings import SETTINGS_ADDED
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_server.fsm.storage.meta import State
 
 __all__ = ["upgrade"]

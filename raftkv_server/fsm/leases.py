@@ -31,7 +31,7 @@ from struct import Struct
 from typing import Final, NamedTuple
 
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX, WIDE_WEIGHT_MAX
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.principal import encode_principal, is_label, user_of
 from raftkv_core.commands.row_encoding import RECORD_HEAD, check_head, table_key
 from raftkv_core.commands.typed.base import TypedCompare

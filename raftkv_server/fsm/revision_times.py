@@ -18,7 +18,7 @@ from itertools import islice
 from struct import Struct
 from typing import Final
 
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.row_encoding import check_head
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.limits import FORMAT

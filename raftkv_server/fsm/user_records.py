@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftkv_core.commands.permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
+from raftkv_core.commands.key_permissions import ROOT_ROLE, TOKEN_ID_BYTES, Permission
 from raftkv_core.commands.row_encoding import check_head
 from raftkv_core.limits import FORMAT
 

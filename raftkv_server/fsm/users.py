@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from raftkv_core.commands.permissions import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
+from raftkv_core.commands.key_permissions import LIMITS, RULES_MAX, TOKEN_ID_BYTES, Rules
 from raftkv_core.commands.principal import encode_principal
 from raftkv_core.commands.row_encoding import encode_attributes, row_hash
 from raftkv_core.commands.safe_repr import safe_repr

@@ -21,7 +21,7 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError, RaftkvError, debugging
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved_config import node_registry
-from raftkv_server.node.corruption.crashes import recording_crashes
+from raftkv_server.node.corruption.crash_detection import recording_crashes
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.systemd import report_start
 from raftkv_server.process.children import follow_supervisor, notify_ready

@@ -17,8 +17,8 @@ from typing import Any, Final, NamedTuple
 
 from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import DecodedEntry, operation_of
-from raftkv_core.commands.operations import Op, format_of
-from raftkv_core.commands.permissions import Rules
+from raftkv_core.commands.key_permissions import Rules
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.principal import person_of, split_principal, user_of
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.cluster import RaiseFormat

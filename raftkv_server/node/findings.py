@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Literal
 
 from raftkv_core.values import Finding
-from raftkv_server.process.incidents import LASTING, WINDOW_S
+from raftkv_server.process.error_forwarding import LASTING, WINDOW_S
 
 __all__ = ["Findings", "summaries"]
 

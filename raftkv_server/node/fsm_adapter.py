@@ -30,7 +30,7 @@ from raftkv_server.fsm.storage.meta import EpochIdentity, Meta
 from raftkv_server.node.plugin_errors import Blame, Fatal
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.snapshot_receiver import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["BeginSnapshot", "NodeMachine"]

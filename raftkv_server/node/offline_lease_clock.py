@@ -25,7 +25,7 @@ from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.txn_throttle import COST_MAX
 
 if TYPE_CHECKING:
-    from raftkv_server.node.assembly.environment import NodeEnvironment
+    from raftkv_server.node.assembly.dependencies import NodeEnvironment
 
 __all__ = ["OfflineLeaseClock"]
 

@@ -24,12 +24,12 @@ from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext
 from raftkv_core.registry import Registry
-from raftkv_core.registry.files import FILES
+from raftkv_core.registry.single_file_plugins import FILES
 from raftkv_core.values import Finding
 from raftkv_server.node.status_exchange import member_ids
 from raftkv_server.process import preflight
 from raftkv_server.process.datadir import Layout, identify
-from raftkv_server.process.launch import RESOLVED, without_current_folder
+from raftkv_server.process.launch_commands import RESOLVED, without_current_folder
 from raftkv_server.process.preflight import Origin, Verdict, fingerprint
 
 __all__ = ["RestartCheck"]

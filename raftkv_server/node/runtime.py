@@ -38,14 +38,14 @@ from raftkv_core.registry import Registry
 from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.consensus import EngineFactory
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.corruption.triage import Triage
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.plugin_errors import Blame
-from raftkv_server.node.storage.read_only import DiskFullEngine
+from raftkv_server.node.storage.disk_full_engine import DiskFullEngine
 from raftkv_server.process.datadir import DataDirectory
+from raftkv_server.process.error_forwarding import inherited_pipe
 from raftkv_server.process.heartbeat import hang_findings
-from raftkv_server.process.incidents import inherited_pipe
 from raftkv_server.process.structured_logging import get_logger
 
 __all__ = ["NodeFailed", "NodeRuntime"]

@@ -26,25 +26,25 @@ from raftkv_server.fsm.apply import MOVING, SEALED
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.size_limits import largest, reported
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.catch_up import CatchUpMonitor
+from raftkv_server.node.catch_up_monitor import CatchUpMonitor
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.history_window import HistoryReach
-from raftkv_server.node.leadership import Leadership, can_lead
+from raftkv_server.node.leadership_transfer import Leadership, can_lead
 from raftkv_server.node.reads.lag import LagMonitor
-from raftkv_server.node.removal import RemovalCheck
+from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status_exchange import member_ids
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
-from raftkv_server.node.storage.snapshot_receiver import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
-from raftkv_server.rates.ledger import Ledger
+from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.reads.status import ClusterStatus, NodeFacts, StoreStatus
 from raftkv_server.tls.monitor import TlsMonitor
 

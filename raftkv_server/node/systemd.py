@@ -18,7 +18,7 @@ from raftkv_core.errors import RequestError
 from raftkv_core.registry import Registry
 from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
-from raftkv_server.process.addresses import bind_error, bound
+from raftkv_server.process.address_wait import bind_error, bound
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.systemd import NOTIFY_SOCKET, notify
 

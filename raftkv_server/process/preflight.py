@@ -18,14 +18,14 @@ from typing import Any, Final
 import msgspec
 
 import raftkv_core
-from raftkv_core.commands.permissions import check_rules
+from raftkv_core.commands.key_permissions import check_rules
 from raftkv_core.config import Config, SecuritySettings, load_config
 from raftkv_core.config.checks import check_machine, load_selected
 from raftkv_core.errors import ConfigError, InvalidRequest, RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_core.registry.files import FILES
+from raftkv_core.registry.single_file_plugins import FILES
 from raftkv_core.values import Finding
-from raftkv_server.process.addresses import missing_addresses
+from raftkv_server.process.address_wait import missing_addresses
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.join_credentials import check_join_files
 

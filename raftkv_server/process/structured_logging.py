@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core._util.masking import MASK, is_secret
 from raftkv_core.errors import RequestError
-from raftkv_server.process.incidents import REMEDIES, report
+from raftkv_server.process.error_forwarding import REMEDIES, report
 from raftkv_server.process.log_format import quoted, timestamp
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 

@@ -34,7 +34,7 @@ from raftkv_server.process import upgrade_detection
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
 from raftkv_server.process.disk_stalls import StallDetector
 from raftkv_server.process.heartbeat_table import INTERVAL_S
-from raftkv_server.process.launch import SERVICE_FAILED, Launch, LogFunction
+from raftkv_server.process.launch_commands import SERVICE_FAILED, Launch, LogFunction
 from raftkv_server.process.signals import Signals
 from raftkv_server.process.systemd import feed_watchdog
 from raftkv_server.process.watchdog import Watchdog

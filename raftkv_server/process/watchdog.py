@@ -14,10 +14,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv_server.process.activity import Activity, read_activity
 from raftkv_server.process.children import is_stopped
+from raftkv_server.process.cpu_io_activity import Activity, read_activity
 from raftkv_server.process.heartbeat_table import INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind, Silence
-from raftkv_server.process.launch import LogFunction
+from raftkv_server.process.launch_commands import LogFunction
 
 __all__ = ["Watchdog"]
 

@@ -12,7 +12,7 @@ from raftkv_core.commands.typed.leases import LeaseOperation
 from raftkv_core.commands.typed.transactions import PlainPuts, Transaction, WideTxn
 from raftkv_core.interfaces.transport import Range, Record
 from raftkv_server.fsm.parsed_command import Command
-from raftkv_server.fsm.storage.columns import Columns
+from raftkv_server.fsm.storage.columnar_results import Columns
 
 __all__ = [
     "BYTES_PER_READ",

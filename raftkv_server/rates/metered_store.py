@@ -19,11 +19,11 @@ from raftkv_core.interfaces.transport import ChangesPage, History, Lease, Range,
 from raftkv_core.limits import WIDE_EXAMINED_ROWS_MAX
 from raftkv_core.values import Outcome, Status
 from raftkv_server.fsm.parsed_command import Command
-from raftkv_server.rates.allowance import Allowance, RateLimited
 from raftkv_server.rates.costs import Cost, cost_of, reads_of_page, reads_of_values, release_of, rows_examined
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.prefix_usage import Tally
 from raftkv_server.rates.watch_count import OpenWatch, WatchCount
+from raftkv_server.rates.worker_credit import Allowance, RateLimited
 
 __all__ = ["SKIPPED_PER_READ", "MeteredStore", "begin_request"]
 

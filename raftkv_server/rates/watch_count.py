@@ -9,9 +9,9 @@ from typing import Final
 
 from raftkv_core.errors import Overloaded, RequestError
 from raftkv_server._util.watch_guards import Guard
-from raftkv_server.rates.allowance import Allowance
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.prefix_usage import Tally
+from raftkv_server.rates.worker_credit import Allowance
 
 __all__ = ["OpenWatch", "WatchCount"]
 

@@ -1,6 +1,6 @@
 """The reading half of a `Store`: keys, ranges, transactions without writes, leases, history and watches.
 
-Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.store`),
+Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.in_process_store`),
 and that of a worker that reads storage itself (`raftkv_server.frontend.worker`).
 """
 
@@ -19,12 +19,12 @@ from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo
 from raftkv_core.values import History, Outcome, Quota, new
 from raftkv_server.fsm.keys.read_only_txn import Query
 from raftkv_server.fsm.quotas import read_quotas
-from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
+from raftkv_server.fsm.snapshots.incremental_backup_pages import decode_request, read_page
 from raftkv_server.fsm.storage import reads
-from raftkv_server.fsm.storage.counts import RangeCounter
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.fsm.storage.usage import read_usage
+from raftkv_server.fsm.storage.prefix_usage import read_usage
+from raftkv_server.fsm.storage.range_counts import RangeCounter
 from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.watch_feed import Feed
 

@@ -17,7 +17,7 @@ from raftkv_core.hookspecs import ServicePlugin
 from raftkv_server._util.resolved_config import node_registry
 from raftkv_server.frontend.worker import configure_logging, connect, follow_supervisor, keep_logging, resolved_config
 from raftkv_server.process.heartbeat import start_heartbeat
-from raftkv_server.process.launch import SERVICE_FAILED, SERVICE_STOP_S
+from raftkv_server.process.launch_commands import SERVICE_FAILED, SERVICE_STOP_S
 from raftkv_server.services.runner import ServiceRunner
 
 _limit_exit: Final = partial(signal.alarm, SERVICE_STOP_S)

@@ -23,9 +23,9 @@ from typing import Final
 
 from raftkv_core.errors import DataDirectoryError, LogDamaged
 from raftkv_core.values import Entry, Position
-from raftkv_server.wal.contents import Contents
 from raftkv_server.wal.disk import Disk, RealDisk, SyncExecutor, Timer
 from raftkv_server.wal.format import VOTE_BYTES_MAX, Ballot
+from raftkv_server.wal.memory_index import Contents
 from raftkv_server.wal.opening import open_directory
 from raftkv_server.wal.reserve import Reserve
 from raftkv_server.wal.writer import Failed, Report, Writer, Written

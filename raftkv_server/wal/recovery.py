@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv_core.errors import DataDirectoryError, LogDamaged
-from raftkv_server.wal.contents import FrameIndex, Terms
 from raftkv_server.wal.disk import Disk, DiskFile
 from raftkv_server.wal.format import (
     FORMAT,
@@ -28,6 +27,7 @@ from raftkv_server.wal.format import (
     decode_header,
     segment_seed,
 )
+from raftkv_server.wal.memory_index import FrameIndex, Terms
 from raftkv_server.wal.pointer import REPLACE, Pointer
 from raftkv_server.wal.segments import Segment, SegmentFiles, segment_name, segment_numbers
 from raftkv_server.wal.writer import WriterState

@@ -14,11 +14,11 @@ from raftkv_core.addresses import Address
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.errors import ConfigError, NotApplied, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Level, Member, Position
-from raftkv_server.node.environment import SystemClock
+from raftkv_server.node.engine_dependencies import SystemClock
 from raftkv_server.node.storage.log_consistency import check_log
 from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
 from raftkv_testing.ports import free_ports
-from raftkv_testing.real_context import RealLife, RealNode, RealNodes
+from raftkv_testing.real_consensus_context import RealLife, RealNode, RealNodes
 from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.context import EPOCH, Life, SimulatedNode, Simulation
 from raftkv_testing.simulation.executor import SimulatedCrash

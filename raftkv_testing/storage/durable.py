@@ -15,6 +15,7 @@ import msgspec
 
 from raftkv_testing.storage.kit import StorageKit, contents, needs, quick_folder
 from raftkv_testing.storage.processes import Child
+from raftkv_testing.storage_child.kill_points import DIED
 from raftkv_testing.storage_child.roles import (
     NEW,
     OLD,
@@ -25,7 +26,6 @@ from raftkv_testing.storage_child.roles import (
     numbered_rows,
     shown_rows,
 )
-from raftkv_testing.storage_child.steps import DIED
 
 __all__ = ["DurableContract"]
 

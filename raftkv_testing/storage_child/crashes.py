@@ -2,7 +2,7 @@
 
     python -m raftkv_testing.storage_child.crashes ROLE SPEC
 
-`__all__` lists the roles. For each step (see `steps.py`), one document goes to standard output: where the
+`__all__` lists the roles. For each step (see `kill_points.py`), one document goes to standard output: where the
 process died, and what later processes find. The first document is about a process that was not killed, so that other
 failures are not blamed on a crash.
 """
@@ -23,6 +23,15 @@ import msgspec
 
 from raftkv_core.errors import StorageError, StorageFull
 from raftkv_core.interfaces.storage import Storage
+from raftkv_testing.storage_child.kill_points import (
+    Death,
+    Parent,
+    Process,
+    alone,
+    keep_until_exit,
+    kill_at,
+    stop_before_each_line,
+)
 from raftkv_testing.storage_child.roles import (
     NEW,
     OLD,
@@ -36,15 +45,6 @@ from raftkv_testing.storage_child.roles import (
     shown,
 )
 from raftkv_testing.storage_child.seccomp import die_at_a_sync, no_room
-from raftkv_testing.storage_child.steps import (
-    Death,
-    Parent,
-    Process,
-    alone,
-    keep_until_exit,
-    kill_at,
-    stop_before_each_line,
-)
 
 __all__ = ["activation", "activation_beside_a_reader", "commits", "corruption", "creation", "full", "syncs"]
 

@@ -19,8 +19,8 @@ from typing import Any, Final
 import msgspec
 
 from raftkv_core.interfaces.storage import Storage
+from raftkv_testing.storage_child.kill_points import Parent, alone, keep_until_exit
 from raftkv_testing.storage_child.roles import NEW, OLD, Spec, fill, print_report, shown
-from raftkv_testing.storage_child.steps import Parent, alone, keep_until_exit
 from raftkv_testing.storage_child.synced_files import SyncedFiles, Unobservable
 
 __all__ = ["inherited", "synced", "unsynced"]

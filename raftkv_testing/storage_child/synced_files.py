@@ -16,8 +16,8 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv_testing.storage_child.kill_points import Parent, Process
 from raftkv_testing.storage_child.seccomp import notify_at_a_sync, scope_of_sync
-from raftkv_testing.storage_child.steps import Parent, Process
 
 __all__ = ["SyncedFiles", "Unobservable"]
 

@@ -25,7 +25,7 @@ from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_server.frontend import ServingSettings
 from raftkv_testing.deployment import wait_for
 from raftkv_testing.ports import free_ports
-from raftkv_testing.transport.host import Host, InProcessHost, ProcessHost
+from raftkv_testing.transport.runner import Host, InProcessHost, ProcessHost
 from raftkv_testing.transport.sockets import recorded
 from raftkv_testing.transport_client import (
     DEADLINE_S,

@@ -9,8 +9,8 @@ from typing import Final
 
 from raftkv_core.addresses import Address
 from raftkv_core.errors import OutcomeUnknown, RaftkvError, RequestError
-from raftkv_testing.transport.host import Host, InProcessHost, ProcessHost, Refused
 from raftkv_testing.transport.kit import Served, TransportKit, eventually, needs
+from raftkv_testing.transport.runner import Host, InProcessHost, ProcessHost, Refused
 from raftkv_testing.transport.sockets import numeric
 from raftkv_testing.transport_client import DEADLINE_S, accepts
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from raftkv_client.connections.wire import Response
+from raftkv_client.connections.http_codec import Response
 
 
 def answer(status: int, code: str = "", outcome: str = "not_applied", *, retryable: bool = False) -> Response:

@@ -11,9 +11,9 @@ import pytest
 
 from plugins.transport_http_falcon.tests.conftest import run_at
 from raftkv_client import Client, Unavailable
-from raftkv_client.connections import addresses, attempts
+from raftkv_client.connections import happy_eyeballs, retry_loop
+from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Nodes, Overtaken, Rivals
-from raftkv_client.connections.wire import Request
 from tests.client.answers import NO_LEADER
 from tests.client.asking import ask, ask_from_asyncio, ask_from_uvloop
 
@@ -41,7 +41,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
         monkeypatch.setattr(socket, "getaddrinfo", look_up)
 
-    monkeypatch.setattr(addresses, "NEXT_S", 0.01)
+    monkeypatch.setattr(happy_eyeballs, "NEXT_S", 0.01)
     return to
 
 
@@ -64,7 +64,7 @@ def test_dead_hosts_do_not_use_up_their_time(
     served: Any, db: Client, silent: int, monkeypatch: pytest.MonkeyPatch, ask: Callable[[str], None]
 ) -> None:
     """Each has days to answer, yet the living node gets the write, once."""
-    monkeypatch.setattr(attempts, "ATTEMPT_S", 1e6)
+    monkeypatch.setattr(retry_loop, "ATTEMPT_S", 1e6)
     ask(",".join(f"127.0.0.1:{port}" for port in (silent, silent, REFUSING, served.port)))
     assert [entry.version for entry in db.range()] == [1]
 
@@ -73,10 +73,10 @@ def test_a_distant_node_is_not_overtaken_for_ever() -> None:
     """It gets more time against a node that refuses the request, and all its time against one that hangs."""
     nodes = Nodes("far:1,near:1", None, None, None)
     far, near = nodes.all
-    steps: Any = attempts.attempts(nodes, attempts.Call(Request("GET", "/"), bool, timeout=60), 0.0)
+    steps: Any = retry_loop.attempts(nodes, retry_loop.Call(Request("GET", "/"), bool, timeout=60), 0.0)
     first = next(steps)[3]
     assert steps.throw(Overtaken(near))[0] is near
-    assert isinstance(steps.send(NO_LEADER), attempts.Pause)
+    assert isinstance(steps.send(NO_LEADER), retry_loop.Pause)
     assert next(steps)[::3] == (far, Rivals(nodes.all, 2 * first.after_s))
     steps.throw(Overtaken(near))
     steps.throw(TimeoutError())

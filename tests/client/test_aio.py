@@ -19,7 +19,7 @@ import uvloop
 from raftkv_client import AsyncClient, Change, Client, Entry, Held, Lost, Unavailable, streams
 from raftkv_client.aio import AsyncLease, AsyncStream
 from raftkv_client.client import Lock, Stream
-from raftkv_client.connections import async_pool, sockets
+from raftkv_client.connections import async_pool, blocking_pool
 from raftkv_client.connections.nodes import Node
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
@@ -77,7 +77,7 @@ def test_editors_can_show_every_method(client: type) -> None:
 def test_released_names_can_be_imported() -> None:
     """They lead to the classes that have other names now."""
     assert streams.Streams is async_pool.AsyncPool
-    assert sockets.Connection is sockets.BlockingConnection
+    assert blocking_pool.Connection is blocking_pool.BlockingConnection
 
 
 def test_a_mock_is_used_like_the_client() -> None:

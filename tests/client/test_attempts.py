@@ -14,11 +14,11 @@ import pytest
 
 from raftkv_client.connections import request_log
 from raftkv_client.connections.address_failover import NO_ROUTE
-from raftkv_client.connections.attempts import Call, Pause, attempts
 from raftkv_client.connections.hedging import Silent
+from raftkv_client.connections.http_codec import NotSent, Request, Response
 from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.connections.wire import NotSent, Request, Response
+from raftkv_client.connections.retry_loop import Call, Pause, attempts
 from raftkv_client.errors import Held, OutcomeUnknown, PreconditionFailed, RequestError, Unauthorized, Unavailable
 from tests.client.answers import NO_LEADER, answer
 
@@ -374,7 +374,7 @@ def start_write(nodes: Nodes) -> Any:
 
 def test_concurrent_writes_settle_each_abandoned_write_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cost is linear, and no write is sent before all abandoned ones are settled."""
-    monkeypatch.setattr("raftkv_client.connections.attempts.SETTLE_ALONE_S", 600)
+    monkeypatch.setattr("raftkv_client.connections.retry_loop.SETTLE_ALONE_S", 600)
     nodes = Nodes("a:1", None, None, None)
     nodes.sequence_numbers.abandoned.update(SequenceNumber() for _ in range(53))
     queue = [(write, next(write)) for write in (start_write(nodes) for _ in range(10))]
@@ -392,7 +392,7 @@ def test_concurrent_writes_settle_each_abandoned_write_once(monkeypatch: pytest.
 
 def test_write_takes_over_from_a_stuck_settler(monkeypatch: pytest.MonkeyPatch) -> None:
     """A task on a blocked event loop does not hold up the writes of other threads."""
-    monkeypatch.setattr("raftkv_client.connections.attempts.SETTLE_ALONE_S", 600)
+    monkeypatch.setattr("raftkv_client.connections.retry_loop.SETTLE_ALONE_S", 600)
     nodes = Nodes("a:1", None, None, None)
     nodes.sequence_numbers.abandoned.add(sequence := SequenceNumber())
     stuck, other = start_write(nodes), start_write(nodes)

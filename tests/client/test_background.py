@@ -14,8 +14,8 @@ import pytest
 from opentelemetry import trace
 
 from raftkv_client import AsyncClient, Client, RequestError, async_handles, handles
-from raftkv_client.connections import async_pool, attempts
-from raftkv_client.connections.wire import NotSent
+from raftkv_client.connections import async_pool, retry_loop
+from raftkv_client.connections.http_codec import NotSent
 from raftkv_client.steps import keepalive
 from raftkv_core import commands
 from tests.client.answers import NO_LEADER
@@ -41,7 +41,7 @@ def test_cancelled_lock_request_is_cleaned_up_only_if_it_may_have_been_applied(r
     steps = claim.acquire()
     step = next(steps)
     for result in results:
-        if isinstance(step, attempts.Pause):
+        if isinstance(step, retry_loop.Pause):
             next(steps)
         step = steps.throw(result) if isinstance(result, OSError) else steps.send(result)
     steps.close()
@@ -50,7 +50,7 @@ def test_cancelled_lock_request_is_cleaned_up_only_if_it_may_have_been_applied(r
 
 def test_unknown_lock_request_is_remembered_through_later_refusals(monkeypatch):
     """A retry that cannot connect says nothing about the claim of an earlier request."""
-    monkeypatch.setattr(attempts, "retry_window_s", lambda *_timeout, **_facts: 0.0)
+    monkeypatch.setattr(retry_loop, "retry_window_s", lambda *_timeout, **_facts: 0.0)
     claim = make_claim()
     for failure in (ConnectionResetError(), NotSent()):
         steps = claim._enqueue(0)
@@ -95,7 +95,7 @@ def test_ended_renewers_are_forgotten():
 
 def test_background_work_stays_out_of_its_creators_trace(db, served, store_url, monkeypatch):
     """Views, renewals and late releases make no spans, while callbacks keep the program's other context."""
-    start_thread, traced = threading.Thread.start, Mock(wraps=attempts.trace_attempt)
+    start_thread, traced = threading.Thread.start, Mock(wraps=retry_loop.trace_attempt)
     tenant, seen = ContextVar("tenant"), []
 
     def start_in_context(thread):  # as free-threaded Python does
@@ -125,7 +125,7 @@ def test_background_work_stays_out_of_its_creators_trace(db, served, store_url, 
             await until(lambda: released.is_set() and all(each in served.store.commands for each in renewals))
 
     monkeypatch.setattr(threading.Thread, "start", start_in_context)
-    monkeypatch.setattr(attempts, "trace_attempt", traced)
+    monkeypatch.setattr(retry_loop, "trace_attempt", traced)
     monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
     asyncio.run(main())
     traced.assert_not_called()

@@ -36,8 +36,8 @@ from raftkv_client import (
     Unavailable,
 )
 from raftkv_client import transactions as t
-from raftkv_client.connections import attempts, sockets
-from raftkv_client.connections.wire import Response
+from raftkv_client.connections import blocking_pool, retry_loop
+from raftkv_client.connections.http_codec import Response
 from raftkv_core import errors as core
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
@@ -80,7 +80,7 @@ def test_unreferenced_client_is_freed_at_once(db: Client, store_url: str) -> Non
 
 def test_a_connection_that_was_idle_for_long_is_not_used(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node would close it, perhaps just when a write is sent."""
-    monkeypatch.setattr(sockets, "IDLE_S", 0)
+    monkeypatch.setattr(blocking_pool, "IDLE_S", 0)
     db.put("a", "x")
     (first,) = [each for idle in db._pool._idle.values() for each in idle]
     db.put("a", "y")
@@ -236,7 +236,7 @@ def test_wrong_url_fails_even_without_a_timeout() -> None:
 
 def test_client_leaves_an_unresponsive_node(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node accepts connections but never answers, like one whose processes hang."""
-    monkeypatch.setattr(attempts, "ATTEMPT_S", 0.1)
+    monkeypatch.setattr(retry_loop, "ATTEMPT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as still:
         urls = [f"http://127.0.0.1:{port}" for port in (still.getsockname()[1], served.port)]
         with Client(urls, timeout=DEADLINE_S) as db:
@@ -268,7 +268,7 @@ def test_endless_response_times_out() -> None:
         timeout=0.0, send=bytes, limit=float, sock=SimpleNamespace(recv=lambda _size: next(arrived))
     )
     with pytest.raises(TimeoutError):
-        sockets.BlockingPool().round_trip(cast(Any, connection), b"", Response(), 0.0, time.monotonic())
+        blocking_pool.BlockingPool().round_trip(cast(Any, connection), b"", Response(), 0.0, time.monotonic())
 
 
 def test_tls_is_checked(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -310,7 +310,7 @@ def test_client_errors_match_the_stores_errors(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, error: core.RequestError, kind: type
 ) -> None:
     """Each error of the store has its class, code and outcome."""
-    monkeypatch.setattr(attempts, "decide_retry", lambda _failure: attempts.Verdict.GIVE_UP)
+    monkeypatch.setattr(retry_loop, "decide_retry", lambda _failure: retry_loop.Verdict.GIVE_UP)
     served.store.error = error
     with pytest.raises(kind, match=str(error)) as raised:
         db.add("a")

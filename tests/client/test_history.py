@@ -498,7 +498,7 @@ def test_delete_continues_after_its_revision_is_compacted(
     served: Any, db: Client, run: Any, monkeypatch: Any, prefix: bytes
 ) -> None:
     """Its own deletes compact the revision that it lists. Keys outside the range, and newer keys, stay."""
-    monkeypatch.setattr("raftkv_client.steps.batches.PAGE", 3)
+    monkeypatch.setattr("raftkv_client.steps.pagination.PAGE", 3)
     monkeypatch.setattr("raftkv_client.steps.bulk.PART", 2)
     apply(served, *(c.put(prefix + b"%02d" % n, b"") for n in range(20)), c.put(b"l", b""))
     apply(served, c.settings({"history_revisions": 0}))

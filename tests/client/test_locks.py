@@ -13,10 +13,10 @@ import pytest
 
 from raftkv_client import Client, Conflict, Held, Line, Lost, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.connections import sockets
-from raftkv_client.connections.attempts import Pause
+from raftkv_client.connections import blocking_pool
+from raftkv_client.connections.http_codec import Response
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.connections.wire import Response
+from raftkv_client.connections.retry_loop import Pause
 from raftkv_client.steps import keepalive, leases
 from raftkv_client.steps.operations import Operations
 from raftkv_core import commands
@@ -150,7 +150,7 @@ def test_acquire_and_release_without_a_with_block(db: Client) -> None:
 
 def test_releasing_a_lost_lock_does_not_block(db: Client, store_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The caller waits for no node. The store may still have the claim after an outage, so a thread removes it."""
-    exchange, caller = sockets.BlockingPool.exchange, threading.current_thread()
+    exchange, caller = blocking_pool.BlockingPool.exchange, threading.current_thread()
 
     def unanswered(*step: Any) -> Any:
         assert threading.current_thread() is not caller
@@ -159,7 +159,7 @@ def test_releasing_a_lost_lock_does_not_block(db: Client, store_url: str, monkey
     lock = db.lock("a", ttl=TTL_S).acquire()
     lock._hold.until = 0.0
     assert lock.lost
-    monkeypatch.setattr(sockets.BlockingPool, "exchange", unanswered)
+    monkeypatch.setattr(blocking_pool.BlockingPool, "exchange", unanswered)
     with pytest.raises(Lost):
         lock.release()
     monkeypatch.undo()
@@ -193,7 +193,7 @@ def test_invalid_lock_is_refused_at_once(db: Client) -> None:
 def test_interrupted_waiter_removes_its_claim(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """After Ctrl-C while waiting for a lock, the claim is gone, and the client still works."""
 
-    send = sockets.BlockingConnection.send
+    send = blocking_pool.BlockingConnection.send
 
     def interrupted(connection: Any, data: bytes) -> None:
         monkeypatch.undo()
@@ -203,7 +203,7 @@ def test_interrupted_waiter_removes_its_claim(db: Client, served: Any, monkeypat
 
     with ThreadPoolExecutor(1) as holder:
         first = holder.submit(db.lock("a", ttl=TTL_S).acquire).result()
-        monkeypatch.setattr(sockets.BlockingConnection, "send", interrupted)
+        monkeypatch.setattr(blocking_pool.BlockingConnection, "send", interrupted)
         with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
             pass
         wait_for(lambda: claims(served) == (1, 0), "it waits no longer")
@@ -231,12 +231,12 @@ def test_interrupt_before_the_response_releases_the_lock(
 ) -> None:
     """The caller was interrupted while the answer was on its way."""
 
-    def interrupted(self: sockets.BlockingPool, *step: Any) -> Any:
+    def interrupted(self: blocking_pool.BlockingPool, *step: Any) -> Any:
         monkeypatch.undo()
         assert self.exchange(*step).status == 200
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(sockets.BlockingPool, "exchange", interrupted)
+    monkeypatch.setattr(blocking_pool.BlockingPool, "exchange", interrupted)
     with pytest.raises(KeyboardInterrupt), db.lock("a", ttl=TTL_S):
         pass
     assert claims(served) == (0, 0)

@@ -18,8 +18,15 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_client.background import probes
-from raftkv_client.connections import address_failover, addresses, attempts, hedging, retry_rules, sockets
-from raftkv_client.steps import batches, keepalive, leases
+from raftkv_client.connections import (
+    address_failover,
+    blocking_pool,
+    happy_eyeballs,
+    hedging,
+    retry_loop,
+    retry_rules,
+)
+from raftkv_client.steps import keepalive, leases, pagination
 from raftkv_core import commands
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.client.answers import NO_LEADER
@@ -105,8 +112,8 @@ def balance(served):
 
 @pytest.fixture
 def short_attempts(monkeypatch):
-    monkeypatch.setattr(attempts, "ATTEMPT_S", 0.1)
-    monkeypatch.setattr(attempts, "REFUSAL_S", 0.0)
+    monkeypatch.setattr(retry_loop, "ATTEMPT_S", 0.1)
+    monkeypatch.setattr(retry_loop, "REFUSAL_S", 0.0)
 
 
 @pytest.fixture(params=[Client, AsyncClient])
@@ -151,7 +158,7 @@ def test_requests_move_to_another_dns_record(balance, use, monkeypatch, state):
         return [record for each in ports for record in look_up(host, each, *rest, **options)]
 
     monkeypatch.setattr(socket, "getaddrinfo", with_two_records)
-    monkeypatch.setattr(addresses, "NEXT_S", DEADLINE_S)
+    monkeypatch.setattr(happy_eyeballs, "NEXT_S", DEADLINE_S)
     use(bad.url, count_to_eight)
     assert bad.requests
     assert good.requests
@@ -168,7 +175,7 @@ def test_slow_request_finishes_on_its_first_connection(balance, use):
 def test_locks_watches_and_views_fail_over(balance, use, served, db, monkeypatch, state):
     """A claim, its renewals, a watch and a view all continue when their connections go bad."""
     monkeypatch.setattr(keepalive, "RENEWALS", 10_000)
-    monkeypatch.setattr(batches, "WAIT_S", 0.05)
+    monkeypatch.setattr(pagination, "WAIT_S", 0.05)
     balancer = balance(state, "healthy")
 
     async def work(client):
@@ -388,7 +395,7 @@ def test_claim_with_unknown_outcome_is_removed_after_the_outage(balance, use, db
 
     async def work(client):
         with monkeypatch.context() as patches:
-            patches.setattr(attempts, "retry_window_s", lambda *_timeout, **_facts: 0.0)
+            patches.setattr(retry_loop, "retry_window_s", lambda *_timeout, **_facts: 0.0)
             with pytest.raises(OutcomeUnknown):
                 await resolve(client.lock("a", ttl=TTL_S, wait=0).acquire())
         assert db.lock("a").locked()
@@ -409,7 +416,7 @@ async def take_lock(client):
 @pytest.mark.usefixtures("short_attempts")
 def test_unlimited_wait_for_a_lock_leaves_a_hung_node(balance, use, monkeypatch, urls):
     """The claim never reaches the queue, so the client repeats it elsewhere."""
-    monkeypatch.setattr(attempts, "PROBE_INTERVAL_S", 0.2)
+    monkeypatch.setattr(retry_loop, "PROBE_INTERVAL_S", 0.2)
     members = [balance("healthy"), balance("healthy")][:urls]
 
     async def work(client):
@@ -438,7 +445,7 @@ def test_probes_keep_a_waiters_place(use, db, served, store_url, monkeypatch, cl
         results.append((yield from probe(claim, holder)))
         return results[-1]
 
-    monkeypatch.setattr(attempts, "PROBE_INTERVAL_S", 0.02)
+    monkeypatch.setattr(retry_loop, "PROBE_INTERVAL_S", 0.02)
     monkeypatch.setattr(leases, "_PROBE_CLAIMS_MAX", claims_max)
     monkeypatch.setattr(leases.Claim, "_may_be_queued", record_probe)
     assert [use(store_url, take_lock)] == tokens
@@ -470,7 +477,7 @@ def test_first_request_is_retried_after_a_hung_tls_handshake(use, monkeypatch):
 
 def test_command_reconnects_after_a_hung_tls_handshake(monkeypatch):
     """A command reaches the second member behind its address, and so learns that the address needs `http://`."""
-    monkeypatch.setattr(sockets, "ATTEMPT_S", 0.1)
+    monkeypatch.setattr(blocking_pool, "ATTEMPT_S", 0.1)
     result = call_with_hung_first_handshake(lambda url: said_here("get", "k", "--url", url))
     assert "http://" in result.stderr
 

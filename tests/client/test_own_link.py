@@ -3,7 +3,7 @@
 import pytest
 
 from raftkv_client.health.cluster_checks import _absences, _own_link
-from raftkv_client.health.survey import Survey
+from raftkv_client.health.models import Survey
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv_client.connections import hedging
-from raftkv_client.connections.attempts import Call
-from raftkv_client.connections.wire import Request
+from raftkv_client.connections.http_codec import Request
+from raftkv_client.connections.retry_loop import Call
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from raftkv_client import AsyncClient, Lost
 from raftkv_client.background import abandoned_locks, async_renewal
 from raftkv_client.connections.async_pool import AsyncPool
-from raftkv_client.connections.sockets import BlockingPool
+from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.steps import keepalive, leases
 from raftkv_client.system import clock
 from raftkv_core import commands

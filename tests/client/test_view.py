@@ -17,10 +17,10 @@ import pytest
 
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, Unavailable
 from raftkv_client import transactions as t
-from raftkv_client.connections.attempts import clock
-from raftkv_client.connections.sockets import BlockingPool
-from raftkv_client.steps import batches, mirror
-from raftkv_client.steps.mirror import Follower
+from raftkv_client.connections.blocking_pool import BlockingPool
+from raftkv_client.connections.retry_loop import clock
+from raftkv_client.steps import pagination, view_sync
+from raftkv_client.steps.view_sync import Follower
 from raftkv_core import errors
 from raftkv_core.values import Standing
 from raftkv_testing.deployment import DEADLINE_S, wait_for
@@ -28,7 +28,7 @@ from raftkv_testing.deployment import DEADLINE_S, wait_for
 
 @pytest.fixture(autouse=True)
 def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mirror, "ANSWER_S", DEADLINE_S)
+    monkeypatch.setattr(view_sync, "ANSWER_S", DEADLINE_S)
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def test_a_list_that_keeps_being_compacted_is_reported(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The view stands still meanwhile, although the store answers."""
-    monkeypatch.setattr(batches, "PAGE", 1)
+    monkeypatch.setattr(pagination, "PAGE", 1)
     with stepped(db, lambda _value: served.store.compact(db.put("other", "1"))) as (follower, advance):
         db.put_many({"f/a": "1", "f/b": "1"})
         served.store.compact(db.put("other", "1"))
@@ -157,7 +157,7 @@ def test_pages_are_of_one_revision(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, *, is_compacted: bool
 ) -> None:
     """If that revision is compacted between two pages, the view reads all of them again."""
-    monkeypatch.setattr(batches, "PAGE", 1)
+    monkeypatch.setattr(pagination, "PAGE", 1)
     db.put_many({"f/a": "old", "f/b": "old"})
 
     def decode(value: bytes) -> str:
@@ -200,7 +200,7 @@ def test_the_changes_of_another_store_are_not_mixed_in(serve: Any, writes: int, 
 
 def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Another store may have a revision of the same number."""
-    monkeypatch.setattr(batches, "PAGE", 1)
+    monkeypatch.setattr(pagination, "PAGE", 1)
     db.put_many({"a": "1", "b": "1"})
     entries = db.range()
     next(entries)
@@ -212,7 +212,7 @@ def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: p
 @pytest.mark.usefixtures("served")
 def test_only_a_reached_revision_makes_a_view_younger(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """Answers alone do not, while the view is behind the revision that the store reported."""
-    monkeypatch.setattr(mirror, "PAGE", 1)
+    monkeypatch.setattr(view_sync, "PAGE", 1)
     with stepped(db) as (follower, advance):
         written_at = clock()
         for number in range(4):
@@ -232,7 +232,7 @@ def test_a_lost_store_is_logged_and_ages_the_view(
         served.store.error = errors.Unavailable("no quorum")
         lost_at = clock()
         with monkeypatch.context() as hasty:
-            hasty.setattr(mirror, "ANSWER_S", 0.01)
+            hasty.setattr(view_sync, "ANSWER_S", 0.01)
             assert advance() == advance() == {"a": "1"}
         assert clock() - lost_at <= follower.age
         assert not follower.is_connected
@@ -247,7 +247,7 @@ def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pyt
     with db.view("f/", interval=0.01) as flags:
         served.call(served.store.hold)
         wait_for(lambda: served.call(lambda: served.store.held), "a request that gets no answer")
-        monkeypatch.setattr(mirror, "ANSWER_S", 0.0)
+        monkeypatch.setattr(view_sync, "ANSWER_S", 0.0)
         wait_for(lambda: not flags.connected, "the view is too old")
         assert flags.last_error is None
         served.call(served.store.release)
@@ -257,7 +257,7 @@ def test_a_view_needs_only_its_prefix_and_outlasts_a_withdrawn_right(
     serve: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It reports the refusal, and continues when the right is back."""
-    monkeypatch.setattr(mirror, "REFUSED_RETRY_S", 0.01)
+    monkeypatch.setattr(view_sync, "REFUSED_RETRY_S", 0.01)
     (tmp_path / "tokens").write_text("boss")
     served = serve(token_file=str(tmp_path / "tokens"))
     token = served.add_name("app", read=["f/*", "other"])["Authorization"].split()[1]

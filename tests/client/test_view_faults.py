@@ -21,7 +21,7 @@ import pytest
 
 from raftkv_client import AsyncClient, Client
 from raftkv_client import transactions as t
-from raftkv_client.connections.attempts import clock
+from raftkv_client.connections.retry_loop import clock
 from raftkv_testing.deployment import Deployment, wait_for
 from tests.support.cluster import PATIENCE_S, Nodes
 from tests.support.commands import said_here

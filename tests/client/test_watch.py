@@ -10,8 +10,8 @@ import pytest
 
 from raftkv_client import Change, Client, Compacted
 from raftkv_client import transactions as t
-from raftkv_client.connections.attempts import Pause
-from raftkv_client.steps import batches
+from raftkv_client.connections.retry_loop import Pause
+from raftkv_client.steps import pagination
 from raftkv_core.errors import Unavailable
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 
@@ -84,8 +84,8 @@ def test_watch_survives_an_outage_longer_than_the_timeout(
         served.store.error = None
         return Pause(seconds)
 
-    monkeypatch.setattr(batches, "WAIT_S", 0.01)
-    monkeypatch.setattr(batches, "Pause", rest)
+    monkeypatch.setattr(pagination, "WAIT_S", 0.01)
+    monkeypatch.setattr(pagination, "Pause", rest)
     revision = db.put("a", "x")
     with Client(f"http://127.0.0.1:{served.port}", timeout=0.01) as hasty:
         hasty.get("a", timeout=DEADLINE_S)
@@ -97,14 +97,14 @@ def test_watch_survives_a_failure_while_it_catches_up(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The list that replaces compacted changes needs a quorum, which may be missing at that moment."""
-    watch, difference = db.watch(), batches.WatchBatches._difference
+    watch, difference = db.watch(), pagination.WatchBatches._difference
 
     def fail_once(*_arguments: Any) -> None:
-        monkeypatch.setattr(batches.WatchBatches, "_difference", difference)
-        raise batches.RequestError("no quorum", retryable=True)
+        monkeypatch.setattr(pagination.WatchBatches, "_difference", difference)
+        raise pagination.RequestError("no quorum", retryable=True)
 
-    monkeypatch.setattr(batches.WatchBatches, "_difference", fail_once)
-    monkeypatch.setattr(batches, "Pause", lambda _seconds: Pause(0.0))
+    monkeypatch.setattr(pagination.WatchBatches, "_difference", fail_once)
+    monkeypatch.setattr(pagination, "Pause", lambda _seconds: Pause(0.0))
     db.put("a", "x")
     served.store.compact(db.put("a", "y"))
     assert next(watch) == Change("put", "a", b"y", 2, True)

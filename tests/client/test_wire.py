@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv_client.connections.wire import BrokenAnswer, Request, Response
+from raftkv_client.connections.http_codec import BrokenAnswer, Request, Response
 
 CHUNKED = b"5\r\nhello\r\n6;x=y\r\n world\r\n0\r\n\r\n"
 ANSWERS = {

@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from raftkv_core import Compacted, commands, follow, resumable_watch
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.support.loops import on_a_loop
 from tests.support.waiting import until
 

@@ -18,7 +18,7 @@ from plugins.transport_etcd.tests.hosting import FACTS, METHODS, Hosted
 from raftkv_core import commands
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.frontend.connections import Acceptor
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.fuzz.peer import Peer
 from tests.released.release import ETCD_CONVERSATION, for_gateway
 

@@ -6,7 +6,7 @@ import asyncio
 import socket
 from typing import Any, Final
 
-from raftkv_server.frontend.tcp import ESTABLISHED
+from raftkv_server.frontend.tcp_state import ESTABLISHED
 
 READ_SIZES: Final = (1 << 20, 1, 13, 100)
 """The two lowest bits choose how many bytes arrive at once."""

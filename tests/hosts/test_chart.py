@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from raftkv_backup.api import make_key
+from raftkv_backup.cli_operations import make_key
 
 from raftkv_testing.deployment import wait_for
 from tests.hosts import argocd

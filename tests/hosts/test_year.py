@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from raftkv_core import __version__
 from raftkv_ops.deploy.rollout import on_all
-from raftkv_ops.init.options import edit, parse
+from raftkv_ops.init.toml_editing import edit, parse
 from raftkv_testing.deployment import wait_for
 from tests.hosts import company
 from tests.hosts.lab import HERE, MARKS, PATIENT, TARGET, THREE, Lab

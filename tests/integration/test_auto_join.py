@@ -8,7 +8,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from raftkv_backup.api import make_key
+from raftkv_backup.cli_operations import make_key
 
 from raftkv_testing.deployment import wait_for
 from tests.support.cluster import PATIENCE_S, ClusterNode, Nodes, start_all

@@ -14,7 +14,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from tests.released.release import record
 from tests.released.signatures import list_signatures, public_modules
 from tools.packaging.distributions import product

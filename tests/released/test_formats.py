@@ -10,7 +10,7 @@ from raftkv_core.machine.entries import ProposalId, encode_entry
 from raftkv_core.machine.operations import Op, Operator, Target, format_of
 from raftkv_core.machine.settings import SETTINGS
 
-from raftkv_core.commands.permissions import LIMITS
+from raftkv_core.commands.key_permissions import LIMITS
 from raftkv_core.commands.principal import encode_principal as author_of
 from raftkv_core.commands.principal import principal_head as head_of
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD

@@ -13,9 +13,9 @@ from functools import partial
 from unittest import mock
 
 from raftkv_client import Client
-from raftkv_client.connections import sockets
+from raftkv_client.connections import blocking_pool
+from raftkv_client.connections.http_codec import NotSent
 from raftkv_client.connections.nodes import Node
-from raftkv_client.connections.wire import NotSent
 from raftkv_testing.deployment import Deployment
 from tests.robustness.client import ADMIN_TOKEN
 
@@ -36,14 +36,16 @@ def add_new_members(db: Client, nodes: Mapping[str, Deployment]) -> None:
 
 def reaching(nodes: Mapping[str, Deployment]) -> AbstractContextManager[object]:
     """Within the block, all clients of this process connect to these nodes only."""
-    return mock.patch.object(sockets, "connect", partial(_connect, nodes))
+    return mock.patch.object(blocking_pool, "connect", partial(_connect, nodes))
 
 
 def _url(node: Deployment) -> str:
     return f"http://127.0.0.1:{node.port}"
 
 
-def _connect(nodes: Mapping[str, Deployment], node: Node, timeout: float, _rivals: object) -> sockets.Connection:
+def _connect(
+    nodes: Mapping[str, Deployment], node: Node, timeout: float, _rivals: object
+) -> blocking_pool.Connection:
     """Connect to a node, in its network namespace if it has one. Raises NotSent."""
     reached = [each for each in nodes.values() if each.port == node.port]
     if not reached:
@@ -58,4 +60,4 @@ def _connect(nodes: Mapping[str, Deployment], node: Node, timeout: float, _rival
             raise
     except OSError as error:
         raise NotSent(str(error)) from error
-    return sockets.Connection(sock)
+    return blocking_pool.Connection(sock)

@@ -26,7 +26,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftkv_backup.api import make_key
+from raftkv_backup.cli_operations import make_key
 
 from benchmarks.rig.large_data import Data
 from benchmarks.rig.processes import own_memory_mib

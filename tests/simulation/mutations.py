@@ -26,8 +26,8 @@ from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_consensus_pysyncobj.votes import Votes
 
-from raftkv_client.connections import attempts
-from raftkv_core.commands.operations import Op
+from raftkv_client.connections import retry_loop
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.row_encoding import change_key, decode_record, table_key
 from raftkv_core.config import LogSettings
 from raftkv_core.errors import NotApplied
@@ -44,7 +44,7 @@ from raftkv_server.fsm.storage.meta import STATE_KEY
 from raftkv_server.locks import claims
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.fsm_adapter import NodeMachine
-from raftkv_server.node.quotas import QuotaMonitor
+from raftkv_server.node.quota_upkeep import QuotaMonitor
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
@@ -535,7 +535,7 @@ def _() -> Patches:
 
 @bug("unsettled", "a client goes on without settling what it gave up", seeds=5, **{**WRITERS, "writers": 16})
 def _() -> Patches:
-    return [(attempts, "settle", lambda *_: ())]
+    return [(retry_loop, "settle", lambda *_: ())]
 
 
 @bug("trusting", "a node that stood still carries out what it reads then", seeds=10, **WRITERS)

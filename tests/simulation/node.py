@@ -17,7 +17,7 @@ from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.node.assembly import Assembly
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import FORMAT, DataDirectory, DirectoryIdentity
 from raftkv_testing.processes import Process

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv_consensus_pysyncobj import replication
 
-from raftkv_client.connections import attempts, idempotency
+from raftkv_client.connections import idempotency, retry_loop
 from raftkv_core.commands import lease_ids
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.fsm import context as apply_context
@@ -345,7 +345,7 @@ def small(world: World) -> Iterator[None]:
         (claims, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (lease_ids, "secrets", SimpleNamespace(randbits=plan.choice.getrandbits)),
         (claims, "time", SimpleNamespace(time=asyncio.get_running_loop().time)),
-        (attempts, "os", SimpleNamespace(urandom=plan.choice.randbytes)),
+        (retry_loop, "os", SimpleNamespace(urandom=plan.choice.randbytes)),
         (idempotency, "os", SimpleNamespace(urandom=plan.choice.randbytes, getpid=lambda: 1)),
     ]
     if plan.watch_streams:

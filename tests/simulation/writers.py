@@ -15,9 +15,9 @@ from urllib.parse import parse_qsl
 
 from raftkv_transport_http_falcon.problems import Problem, from_error
 
-from raftkv_client.connections.attempts import Call, Pause, Steps, attempts
+from raftkv_client.connections.http_codec import NotSent, Request, Response
 from raftkv_client.connections.nodes import Nodes
-from raftkv_client.connections.wire import NotSent, Request, Response
+from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts
 from raftkv_client.errors import ClientError
 from raftkv_core import commands
 from raftkv_core.errors import RequestError

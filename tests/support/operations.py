@@ -8,7 +8,7 @@ import msgpack
 from msgspec.structs import astuple, fields
 
 from raftkv_core.commands.cluster_settings import DEFAULTS
-from raftkv_core.commands.operations import NO_BASE
+from raftkv_core.commands.opcodes import NO_BASE
 from raftkv_core.commands.typed.base import Sender, TypedCompare, TypedOperation
 from raftkv_core.commands.typed.keys import Put
 from raftkv_core.commands.typed.transactions import Transaction, WideTxn

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raftkv_ops.init.options import dump, parse
+from raftkv_ops.init.toml_editing import dump, parse
 from raftkv_testing.deployment import Deployment
 
 __all__ = ["Options", "both_transports", "section", "set_options"]

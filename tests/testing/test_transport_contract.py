@@ -18,8 +18,8 @@ from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_testing import transport_client
 from raftkv_testing.transport import Operation, TransportContract
-from raftkv_testing.transport import host as transport_host
 from raftkv_testing.transport import kit as transport_kit
+from raftkv_testing.transport import runner as transport_host
 from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract

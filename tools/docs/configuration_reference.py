@@ -14,7 +14,7 @@ from raftkv_core._util.schema import hint, leaves
 from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.config import PLUGIN_SECTIONS, SECTIONS
 from raftkv_core.registry import Registry
-from raftkv_server.cli.config_text import default_of, render, toml_value
+from raftkv_server.cli.config_rendering import default_of, render, toml_value
 
 __all__ = ["COMBINATIONS", "COMMON", "DOCS", "PLUGIN_TABLES", "Combination", "files", "reference", "table"]
 

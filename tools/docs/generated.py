@@ -40,7 +40,7 @@ MODULES = (
     "raftkv_core.interfaces.store",
     "raftkv_core.interfaces.transport",
     "raftkv_core.interfaces.extensions",
-    "raftkv_server.frontend.streams",
+    "raftkv_server.frontend.stream_transport",
     "raftkv_core.values",
     "raftkv_core.errors",
 )

@@ -51,7 +51,7 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
         "tests/server/fsm/test_moves.py",
     ],
     "users, rights and limits": ["tests/server/auth", "tests/server/rates", "tests/server/fsm/test_quotas.py"],
-    "schemas": ["plugins/check_schema/tests/test_validator.py"],
+    "schemas": ["plugins/check_schema/tests/test_subprocess_client.py"],
     "backups": ["plugins/backup/tests/test_service.py"],
     "observers": ["tests/integration/test_observers.py"],
     "the console and the doctor": ["plugins/console/tests/test_plugin.py", "tests/client/test_diagnosis.py"],

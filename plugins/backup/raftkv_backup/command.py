@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from raftkv_backup import api, cluster_checks
+from raftkv_backup import cli_operations, live_cluster
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
 from raftkv_client import ClientError
@@ -71,8 +71,8 @@ def list_backups(
     target: Address = None, credentials_file: Credentials = None, epoch: EpochId = None, as_json: Json = False
 ) -> None:
     """List the full backups, and the time that each one's increments cover. Needs no key."""
-    api.require_libraries()
-    from raftkv_backup.epochs import describe_fulls, read_epochs
+    cli_operations.require_libraries()
+    from raftkv_backup.series_listing import describe_fulls, read_epochs
     from raftkv_backup.target import Target
 
     opened = Target(_required(target, "--target"), credentials_file)
@@ -130,7 +130,7 @@ def verify(
         raise ConfigError("--max-age cannot be combined with --at")
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
-    choose = partial(cluster_checks.choose_own, own_epoch, at) if own_epoch else api.ask_epoch
+    choose = partial(live_cluster.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
     with scratch_folder() as folder:
         (restored := Path(folder, "restored")).mkdir()
         if file:
@@ -146,7 +146,7 @@ def verify(
             facts, about = _facts(fetched), str(fetched)
     if own_epoch and not at:
         with connect() as db:
-            cluster_checks.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
+            live_cluster.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
     elif max_age and found.complete_s < due_s:
         raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
     elif max_age and found.complete_s > time.time() + parse_duration(max_age):
@@ -162,8 +162,10 @@ def verify(
     if facts.get("faults"):
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
     if target and key_file and not file:
-        for summary in api.find_unreadable(target, fetched.epoch.cluster, key_file, credentials_file).values():
-            typer.echo(printable(f"warning: {summary}. {cluster_checks.FIND_KEY}"), err=True)
+        for summary in cli_operations.find_unreadable(
+            target, fetched.epoch.cluster, key_file, credentials_file
+        ).values():
+            typer.echo(printable(f"warning: {summary}. {live_cluster.FIND_KEY}"), err=True)
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:
@@ -196,13 +198,13 @@ def fetch(
     """Download the newest backup as a file for `raftkv restore`. The file is not encrypted."""
     if file.exists() and not force:
         raise ConfigError(f"{file} exists; choose another file, or pass --force")
-    fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch, choose=api.ask_epoch)
+    fetched = _fetch(file, target, key_file, credentials_file, at=at, epoch=epoch, choose=cli_operations.ask_epoch)
     print_result(_facts(fetched), f"{printable(str(file))}: {fetched}", as_json=as_json)
 
 
 def _fetch(file: Path, target: str | None, key_file: Path | None, credentials: Path | None, **moment: Any) -> Any:
     address, key = _required(target, "--target"), Path(_required(key_file, "--key-file"))
-    return api.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
+    return cli_operations.fetch(address, file, key_file=key, credentials_file=credentials, **moment)
 
 
 def _facts(fetched: Any) -> dict[str, Any]:

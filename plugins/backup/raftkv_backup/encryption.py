@@ -9,8 +9,8 @@ from typing import Any, Final
 import pyrage
 import zstandard
 
-from raftkv_backup.address import read_secret
 from raftkv_backup.errors import Damaged
+from raftkv_backup.target_address import read_secret
 from raftkv_core.errors import ConfigError
 
 __all__ = ["PART_BYTES", "decrypt", "encrypt", "make_key", "parse_recipients", "read_identities"]

@@ -11,8 +11,8 @@ from math import inf
 from operator import methodcaller
 from typing import Final
 
+from raftkv_backup.async_target import Backoff, Connection
 from raftkv_backup.catalog import Catalog, newest_cuts
-from raftkv_backup.connection import Backoff, Connection
 from raftkv_backup.encryption import parse_recipients
 from raftkv_backup.errors import Damaged, TargetError
 from raftkv_backup.manifest import Cut, Manifest, chain_id, fingerprint, new_upload, newest_chain, part_name

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_backup.address import check_address, read_credentials
 from raftkv_backup.settings import BackupSettings
+from raftkv_backup.target_address import check_address, read_credentials
 from raftkv_core.hookspecs import CommandPlugin, Register, ServicePlugin, hookimpl
 
 __all__ = ["BACKUP", "REQUEST_KEY", "raftkv_register_commands", "raftkv_register_service"]

@@ -12,9 +12,9 @@ from typing import Any, BinaryIO, Final
 
 from raftkv_backup.catalog import path_to
 from raftkv_backup.encryption import decrypt
-from raftkv_backup.epochs import READERS, Epoch, find_manifest, time_of
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.manifest import Cut, Manifest, Part
+from raftkv_backup.series_listing import READERS, Epoch, find_manifest, time_of
 from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time, printable
 from raftkv_core.errors import StreamInvalid

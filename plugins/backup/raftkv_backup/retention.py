@@ -9,8 +9,8 @@ from itertools import pairwise
 from operator import methodcaller
 from typing import Final
 
+from raftkv_backup.async_target import Connection
 from raftkv_backup.catalog import Catalog
-from raftkv_backup.connection import Connection
 from raftkv_backup.manifest import Cut, upload_prefix
 from raftkv_backup.settings import Rule, parse_rules
 from raftkv_core.interfaces.transport import Finding

@@ -14,8 +14,8 @@ from typing import Any, Final
 from obstore.exceptions import BaseError, UnknownConfigurationKeyError
 from obstore.store import ObjectStore, from_url
 
-from raftkv_backup.address import variable_prefix
 from raftkv_backup.errors import TargetError
+from raftkv_backup.target_address import variable_prefix
 
 __all__ = ["open_bucket"]
 

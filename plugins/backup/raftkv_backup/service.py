@@ -13,8 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from raftkv_backup.address import is_folder
-from raftkv_backup.connection import Connection
+from raftkv_backup.async_target import Connection
 from raftkv_backup.leader import Leader
 from raftkv_backup.manifest import fingerprint
 from raftkv_backup.outage_marker import Outage
@@ -22,6 +21,7 @@ from raftkv_backup.plugin import BACKUP
 from raftkv_backup.retention import marker_of
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
+from raftkv_backup.target_address import is_folder
 from raftkv_backup.task_group import race
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.transport import Finding, Store

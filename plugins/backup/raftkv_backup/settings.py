@@ -8,7 +8,7 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta, Struct
 
-from raftkv_backup.address import check_address
+from raftkv_backup.target_address import check_address
 from raftkv_core.errors import ConfigError
 
 __all__ = ["KEEP", "BackupSettings", "Rule", "parse_rules"]

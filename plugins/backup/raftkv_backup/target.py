@@ -19,9 +19,9 @@ from typing import Final
 from obstore.exceptions import GenericError
 from obstore.store import LocalStore, ObjectStore
 
-from raftkv_backup.address import check_address, is_folder, read_credentials, variable_prefix
 from raftkv_backup.errors import TargetError
 from raftkv_backup.s3_options import open_bucket
+from raftkv_backup.target_address import check_address, is_folder, read_credentials, variable_prefix
 from raftkv_client.health import size
 
 __all__ = ["Target"]

@@ -11,9 +11,9 @@ from typing import Any
 
 from raftkv_backup.catalog import full_cuts
 from raftkv_backup.encryption import decrypt, read_identities
-from raftkv_backup.epochs import READERS, epoch_ids, find_manifest, time_of
 from raftkv_backup.errors import Damaged
 from raftkv_backup.manifest import Cut, fingerprint
+from raftkv_backup.series_listing import READERS, epoch_ids, find_manifest, time_of
 from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time
 from raftkv_core.errors import ConfigError

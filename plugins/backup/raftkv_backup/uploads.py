@@ -9,7 +9,7 @@ from operator import methodcaller
 from typing import Any, Final
 
 from raftkv_backup import encryption
-from raftkv_backup.connection import Connection
+from raftkv_backup.async_target import Connection
 from raftkv_backup.manifest import Part
 
 __all__ = ["UploadQueue", "write_parts"]

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from raftkv_backup import api
+from raftkv_backup import cli_operations
 from raftkv_backup.catalog import Catalog
 from raftkv_backup.plugin import REQUEST_KEY
 from raftkv_backup.service import run
@@ -17,7 +17,7 @@ from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
 
 from raftkv_core import commands
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.support.commands import run_here
 from tests.support.waiting import until
 
@@ -39,7 +39,7 @@ class Site:
     def __init__(self, folder: Path) -> None:
         self.folder, self.target, self.key_file = folder, folder / "target", folder / "backup.key"
         self.target.mkdir()
-        key, self.recipient = api.make_key()
+        key, self.recipient = cli_operations.make_key()
         self.key_file.write_text(key)
         self.environ = {"RAFTKV_BACKUP_TARGET": str(self.target), "RAFTKV_BACKUP_KEY_FILE": str(self.key_file)}
 

@@ -14,13 +14,13 @@ from typing import Any
 
 import msgspec
 import pytest
-from raftkv_backup import api, encryption
-from raftkv_backup.epochs import time_of
+from raftkv_backup import cli_operations, encryption
 from raftkv_backup.manifest import Cut, Manifest, Part
+from raftkv_backup.series_listing import time_of
 from raftkv_backup.target import Target
 
 from plugins.backup.tests.rig import EPOCH, Rig
-from raftkv_testing import machine_store
+from raftkv_testing import in_memory_store
 from tests.support.commands import run_here
 from tests.support.waiting import until
 
@@ -192,10 +192,10 @@ def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
 def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
     """A second cluster at the address changes nothing of the first."""
     before = rig.objects()
-    monkeypatch.setattr(machine_store, "_EPOCH", b"i" * 16)
+    monkeypatch.setattr(in_memory_store, "_EPOCH", b"i" * 16)
 
     async def other() -> None:
-        rig.store = machine_store.MachineStore()
+        rig.store = in_memory_store.MachineStore()
         async with rig.service():
             await rig.put("z")
 
@@ -207,12 +207,12 @@ def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any,
     answers = iter(["3", "2"])
     monkeypatch.setattr("typer.prompt", lambda *_given, **_options: next(answers))
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    assert api.ask_epoch(api.list_epochs(str(rig.target))).id == EPOCH
+    assert cli_operations.ask_epoch(cli_operations.list_epochs(str(rig.target))).id == EPOCH
 
 
 def test_mistakes_name_their_remedy(rig: Rig) -> None:
     """None quotes a secret."""
-    (other := rig.folder / "other.key").write_text(api.make_key()[0])
+    (other := rig.folder / "other.key").write_text(cli_operations.make_key()[0])
     (junk := rig.folder / "junk.key").write_text("hunter2")
     for words, code, remedy in (
         (("--key-file", other), 2, "encrypted for another key"),

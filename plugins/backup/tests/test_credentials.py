@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 import pytest
-from raftkv_backup.address import read_credentials
+from raftkv_backup.target_address import read_credentials
 
 from raftkv_core.errors import ConfigError
 

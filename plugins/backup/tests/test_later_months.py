@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from raftkv_backup import api, outage_marker, retention
+from raftkv_backup import cli_operations, outage_marker, retention
 from raftkv_backup.catalog import Catalog
 from raftkv_backup.manifest import Cut, chain_id, newest_chain, part_name
 from raftkv_backup.target import Target
@@ -18,7 +18,7 @@ from raftkv_backup.target import Target
 from plugins.backup.tests.rig import EPOCH, Rig
 from raftkv_core import commands
 from raftkv_server.backups import Follower
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.support.waiting import until
 
 DAY_S = 86_400
@@ -158,7 +158,7 @@ def test_a_new_key_gets_a_full_backup_without_history(play: Any) -> None:
             for seed in range(50):
                 rig.store.put(b"busy", random.Random(seed).randbytes(4_000))
             await rig.saved()
-        key, rig.recipient = api.make_key()
+        key, rig.recipient = cli_operations.make_key()
         rig.key_file.write_text(key)
         async with rig.service():
             await until(lambda: rig.figure("full_revision") == 50)

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from raftkv_backup import retention
 from raftkv_backup.catalog import Catalog
-from raftkv_backup.epochs import Epoch
 from raftkv_backup.manifest import Cut, part_name, upload_prefix
 from raftkv_backup.retention import expired
+from raftkv_backup.series_listing import Epoch
 from raftkv_backup.settings import parse_rules
 
 HOUR, DAY = 3_600, 86_400

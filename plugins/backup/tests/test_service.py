@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from raftkv_backup import encryption, leader, retention, uploads
-from raftkv_backup.connection import Backoff
+from raftkv_backup.async_target import Backoff
 from raftkv_backup.errors import TargetError
 from raftkv_backup.manifest import Manifest, new_upload, part_name
 from raftkv_backup.plugin import BACKUP

@@ -15,9 +15,9 @@ from typing import Any, ClassVar
 
 import obstore
 import pytest
-from raftkv_backup import api, s3_options, target
-from raftkv_backup.address import read_credentials, variable_prefix
+from raftkv_backup import cli_operations, s3_options, target
 from raftkv_backup.errors import TargetError
+from raftkv_backup.target_address import read_credentials, variable_prefix
 
 from plugins.backup.tests.rig import SECRET, write_credentials
 from raftkv_core.errors import ConfigError
@@ -161,13 +161,13 @@ def test_each_option_of_the_library_is_taken_or_refused(
 
 def test_addresses_and_credentials_are_checked_without_a_request(tmp_path: Path) -> None:
     """The first text of a credentials file sets nothing."""
-    assert api.check_address("s3://bucket/a/b.c/") == "s3://bucket/a/b.c"
-    assert api.check_address("here/") == str(Path.cwd() / "here")
+    assert cli_operations.check_address("s3://bucket/a/b.c/") == "s3://bucket/a/b.c"
+    assert cli_operations.check_address("here/") == str(Path.cwd() / "here")
     for address in ("", "s3://", "s3:/b", "s3://b/../c", "s3://a:b@c", "az://c?sig=x", "https://host/b", "/a\nb"):
         with pytest.raises(ConfigError, match="must be a folder"):
-            api.check_address(address)
+            cli_operations.check_address(address)
     for address in ("s3://b", "gs://b", "az://b"):
-        (file := tmp_path / "credentials").write_text(api.credentials_template(address))
+        (file := tmp_path / "credentials").write_text(cli_operations.credentials_template(address))
         assert read_credentials(address, file) == {}
 
 
@@ -186,7 +186,7 @@ def test_addresses_and_credentials_are_checked_without_a_request(tmp_path: Path)
 )
 def test_wrong_settings_are_refused(line: str, remedy: str, tmp_path: Path) -> None:
     """The check makes no request, so a target that is away does not stop a node."""
-    lines = {"target": 'target = "s3://bucket"', "recipients": f'recipients = ["{api.make_key()[1]}"]'}
+    lines = {"target": 'target = "s3://bucket"', "recipients": f'recipients = ["{cli_operations.make_key()[1]}"]'}
     lines[line.partition(" ")[0]] = line
     (tmp_path / "wrong").write_text(SECRET)
     (file := tmp_path / "raftkv.toml").write_text(

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from raftkv_check_schema.plugin import SCHEMAS
-from raftkv_check_schema.validator import Validator
+from raftkv_check_schema.subprocess_client import Validator
 from raftkv_core import Store, WriteCheck
 
 __all__ = ["SchemaCheck"]

@@ -14,9 +14,9 @@ from typing import Final
 import msgspec
 
 from raftkv_consensus_pysyncobj.handshake import lost_disk_message
-from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
 from raftkv_consensus_pysyncobj.peer_transport import BACKOFF_S, HANDSHAKE_TIMEOUT_S
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import IdentityMismatch
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.ipc.frames import UNDECODABLE

@@ -9,9 +9,9 @@ from typing import Final
 
 from raftkv_consensus_pysyncobj.membership import encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Takeover
-from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, PeerError
 from raftkv_consensus_pysyncobj.peer_transport import Link
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind
 

@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from raftkv_consensus_pysyncobj.messages import Answer, MembersAsked
-from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus, Role
 from raftkv_server.ipc.frames import UNDECODABLE

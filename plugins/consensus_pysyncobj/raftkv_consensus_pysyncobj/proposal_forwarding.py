@@ -8,7 +8,7 @@ whether the entry was applied.
 from __future__ import annotations
 
 from raftkv_consensus_pysyncobj.messages import Answer, Forward
-from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, Unavailable
 from raftkv_core.interfaces.consensus import EntryKind, Position

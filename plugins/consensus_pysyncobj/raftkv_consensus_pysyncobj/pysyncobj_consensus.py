@@ -18,7 +18,6 @@ from raftkv_consensus_pysyncobj.election import PySyncObjElection
 from raftkv_consensus_pysyncobj.heartbeat_rounds import Rounds
 from raftkv_consensus_pysyncobj.membership import decode_members, encode_members
 from raftkv_consensus_pysyncobj.messages import Answer, Change, Forward, MembersAsked, Message, Question, ReadIndex
-from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import PeerError
 from raftkv_consensus_pysyncobj.peer_status import PeerStatus
 from raftkv_consensus_pysyncobj.plugin import PySyncObjSettings
@@ -27,6 +26,7 @@ from raftkv_consensus_pysyncobj.raft_state import Raft
 from raftkv_consensus_pysyncobj.reads import handle_read, read_index
 from raftkv_consensus_pysyncobj.replication import Replicator
 from raftkv_consensus_pysyncobj.rollback_detection import RollbackDetector
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_consensus_pysyncobj.snapshot_transfer import SnapshotTransfer
 from raftkv_core.commands import check_entry
 from raftkv_core.errors import MachineFault, NotApplied, RequestError, Unavailable

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv_consensus_pysyncobj.messages import Answer, ReadIndex
-from raftkv_consensus_pysyncobj.node import RaftNode
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import RequestError, Unavailable
 from raftkv_core.interfaces.consensus import Level
 

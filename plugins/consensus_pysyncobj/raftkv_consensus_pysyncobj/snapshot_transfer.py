@@ -9,8 +9,8 @@ from typing import Final
 
 import msgspec
 
-from raftkv_consensus_pysyncobj.node import RaftNode
 from raftkv_consensus_pysyncobj.peer_connection import CONNECTION_ERRORS, FRAME_BYTES_MAX, PeerConnection, PeerError
+from raftkv_consensus_pysyncobj.shared_state import RaftNode
 from raftkv_core.errors import DataDirectoryError, RaftkvError
 from raftkv_core.interfaces.consensus import LogBudget, Position
 

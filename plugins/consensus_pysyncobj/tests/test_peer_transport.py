@@ -18,7 +18,7 @@ from raftkv_consensus_pysyncobj.messages import Append, Beat, Newer
 from raftkv_consensus_pysyncobj.peer_connection import PeerConnection, PeerError
 
 from plugins.consensus_pysyncobj.tests.wire_rig import QUEUE_BYTES_MAX, SECRET, SILENCE_S, Rig
-from raftkv_server.node.environment import SystemNetwork
+from raftkv_server.node.engine_dependencies import SystemNetwork
 from raftkv_testing.consensus.cluster import until
 from raftkv_testing.simulation.virtual import run_virtual
 

@@ -114,7 +114,7 @@ class FsmService(StateMachineServicer):
     async def handle_frame(self, kind: int, message: bytes) -> pb.NodeState:
         """Apply the committed entries in a request from the sidecar, and return the store's new position.
 
-        `kind` and `message` are the type and payload of a frame (see frames.py). Raises CallFailed.
+        `kind` and `message` are the type and payload of a frame (see frame_socket.py). Raises CallFailed.
         """
         if kind != pb.FRAME_APPLY_ENTRIES:
             raise CallFailed(f"unexpected sidecar message type {kind}", grpc.StatusCode.INVALID_ARGUMENT)

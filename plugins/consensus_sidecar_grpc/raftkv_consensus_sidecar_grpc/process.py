@@ -1,7 +1,7 @@
 """Runs one sidecar process, and forwards its log.
 
 Start it from the node's main thread, because the kernel kills it when the thread that started it ends. Its standard
-input is a socket, which carries a line of configuration and then frames (frames.py). When the node is gone, the
+input is a socket, which carries a line of configuration and then frames (frame_socket.py). When the node is gone, the
 sidecar reads the end of that socket and exits.
 """
 
@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raftkv_consensus_sidecar_grpc.frames import FrameSocket
+from raftkv_consensus_sidecar_grpc.frame_socket import FrameSocket
 from raftkv_core import system
 
 __all__ = ["BAD_ADDRESS", "BAD_CONFIGURATION", "BAD_DISK", "STATE_MISMATCH", "Child", "ExitStatus"]

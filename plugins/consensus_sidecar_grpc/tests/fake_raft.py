@@ -17,7 +17,7 @@ from typing import Any
 import grpc
 from fake_sidecar import say
 from google.protobuf.message import Message
-from raftkv_consensus_sidecar_grpc.frames import CallFailed, FrameSocket
+from raftkv_consensus_sidecar_grpc.frame_socket import CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2_grpc as services
 

@@ -19,7 +19,7 @@ from raftkv_core.interfaces.consensus import Position
 from raftkv_testing.consensus.cluster import until
 from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
 from raftkv_testing.deployment import DEADLINE_S
-from raftkv_testing.real_context import RealNodes
+from raftkv_testing.real_consensus_context import RealNodes
 from raftkv_testing.simulation.context import EPOCH
 
 __all__ = ["OneNode", "fake_program"]

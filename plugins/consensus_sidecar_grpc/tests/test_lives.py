@@ -24,7 +24,7 @@ from raftkv_core.config import Config, NodeSettings, Selected
 from raftkv_core.errors import ConfigError, DirectoryFull, IdentityMismatch, NotApplied, Unavailable
 from raftkv_core.interfaces.consensus import Position
 from raftkv_core.registry import Registry
-from raftkv_server.node.environment import SystemClock
+from raftkv_server.node.engine_dependencies import SystemClock
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.consensus.cluster import until

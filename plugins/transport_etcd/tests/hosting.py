@@ -12,7 +12,7 @@ from raftkv_transport_etcd.serving.transport import EtcdTransport
 from plugins.transport_etcd.tests.clients import Grpc, Json
 from raftkv_core.addresses import Address
 from raftkv_testing.ports import free_ports
-from raftkv_testing.transport.host import InProcessHost
+from raftkv_testing.transport.runner import InProcessHost
 from raftkv_testing.waiting import wait_for
 
 METHODS = {each.path.rpartition(".")[2]: each for each in methods_of(None, None, EtcdSettings(), None)}

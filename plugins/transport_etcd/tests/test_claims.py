@@ -1,7 +1,7 @@
 """The Lock and Election services, and how they meet RaftKV's own locks."""
 
 import pytest
-from raftkv_transport_etcd.services import locks
+from raftkv_transport_etcd.services import locks_and_elections
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -47,7 +47,7 @@ def test_the_claims_of_a_name_are_read_up_to_a_size(server, etcd, monkeypatch):
     for lease in (3, 2, 1):
         server.apply(commands.txn([], [commands.op_put(b"x/%d" % lease, bytes(600_000), lease=lease)]))
     assert etcd("Election/Leader", name=b"x").kv.key == b"x/3"
-    monkeypatch.setattr(locks, "WIDE_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(locks_and_elections, "WIDE_BYTES_MAX", 1 << 20)
     with pytest.raises(Failed, match="too many requests"):
         etcd("Election/Leader", name=b"x")
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from raftkv_transport_etcd.migration import unsupported_features
 from raftkv_transport_etcd.migration.credentials import Credentials
-from raftkv_transport_etcd.migration.probes import Page
+from raftkv_transport_etcd.migration.http_tls_probes import Page
 
 from raftkv_core.commands import MovedKey
 

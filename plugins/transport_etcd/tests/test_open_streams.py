@@ -6,7 +6,7 @@ import pytest
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.migration import connected_clients
 from raftkv_transport_etcd.migration.credentials import Credentials
-from raftkv_transport_etcd.migration.probes import Page
+from raftkv_transport_etcd.migration.http_tls_probes import Page
 
 MEMBERS = [pb.Member(ID=int(name, 16), name=name, clientURLs=[f"http://{name}:2379"]) for name in "ab"]
 LABELS = 'grpc_method="LeaseKeepAlive",grpc_service="etcdserverpb.Lease",grpc_type="bidi_stream"'

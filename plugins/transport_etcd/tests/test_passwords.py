@@ -15,7 +15,7 @@ from raftkv_core import commands
 from raftkv_core.commands import MovedName
 from raftkv_core.errors import Unavailable
 from raftkv_server.auth import Administration, passwords, session_tokens
-from raftkv_server.auth.tokens import digest_of, make_token
+from raftkv_server.auth.token_format import digest_of, make_token
 from raftkv_server.fsm import users
 from raftkv_testing.waiting import wait_for
 from tests.support.waiting import until

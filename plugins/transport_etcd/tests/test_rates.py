@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from raftkv_transport_etcd.calls import rate_limit_delay, routes
+from raftkv_transport_etcd.calls import rate_limit_delay, rpc_dispatch
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_server.auth import Administration, RateLimited
@@ -79,7 +79,7 @@ def test_a_call_over_the_rate_is_delayed(server, monkeypatch):
     red("KV/Put", key=b"red/a", value=bytes(500_000))
     with patch.object(rate_limit_delay, "DELAYED_MAX", 0), pytest.raises(Failed, match=TOO_MANY):
         red("KV/Put", key=b"red/a")
-    monkeypatch.setattr(routes, "delay", delayed := AsyncMock(wraps=rate_limit_delay.delay))
+    monkeypatch.setattr(rpc_dispatch, "delay", delayed := AsyncMock(wraps=rate_limit_delay.delay))
     with ThreadPoolExecutor() as pool:
         put = pool.submit(red, "KV/Put", key=b"red/a", value=b"late")
         wait_for(lambda: delayed.await_count > 1, "the delay")

@@ -6,7 +6,7 @@ from raftkv_transport_etcd.services.keepalive_batching import Renewals
 
 from raftkv_core import commands
 from raftkv_server.auth import Access, Administration, Forbidden
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 
 def test_each_stream_keeps_its_own_outcome():

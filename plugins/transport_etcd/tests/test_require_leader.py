@@ -1,7 +1,7 @@
 """Calls with `hasleader` fail with "no leader" if the node has none, and never otherwise: clients give up on it."""
 
 import pytest
-from raftkv_transport_etcd.calls import routes
+from raftkv_transport_etcd.calls import rpc_dispatch
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -28,7 +28,7 @@ def set_state(server, state):
 @pytest.mark.parametrize("state", [LeaderState.ELECTION, LeaderState.CUT_OFF])
 def test_calls_are_refused_when_they_begin(server, etcd, state, monkeypatch):
     """The store is not asked, and calls without the metadata are served."""
-    monkeypatch.setattr(routes, "ELECTION_WAIT_S", 0.0)
+    monkeypatch.setattr(rpc_dispatch, "ELECTION_WAIT_S", 0.0)
     set_state(server, state)
     for method, request in CALLS.items():
         with pytest.raises(Failed, match=NO_LEADER):
@@ -45,7 +45,7 @@ def test_a_new_stream_waits_for_the_end_of_an_election(server, etcd, monkeypatch
         async def sleep(_seconds):
             server.store.set_leader_state(LeaderState.PRESENT)
 
-    monkeypatch.setattr(routes, "asyncio", Election)
+    monkeypatch.setattr(rpc_dispatch, "asyncio", Election)
     set_state(server, LeaderState.ELECTION)
     assert next(etcd.stream("Watch/Watch", HAS_LEADER).send(**CALLS["Watch/Watch"])).created
 

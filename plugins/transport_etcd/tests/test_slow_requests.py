@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from raftkv_transport_etcd.calls import routes
+from raftkv_transport_etcd.calls import rpc_dispatch
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -14,7 +14,7 @@ from raftkv_testing.waiting import wait_for
 def test_slow_calls_are_logged_except_waits(server, etcd, monkeypatch):
     """With a threshold that every call exceeds, puts are logged with their outcome and no value; a lock is not."""
     lines = []
-    monkeypatch.setattr(routes, "slow_requests", SlowLog(lambda **line: lines.append(line), time.monotonic, 0))
+    monkeypatch.setattr(rpc_dispatch, "slow_requests", SlowLog(lambda **line: lines.append(line), time.monotonic, 0))
     server.apply(commands.lease_grant(1, 60_000))
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     etcd("KV/Put", key=b"a", value=b"hidden")

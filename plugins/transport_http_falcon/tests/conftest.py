@@ -31,7 +31,7 @@ from raftkv_transport_http_falcon.serving.routes import route_labels
 from raftkv_core.config import Config, LoggingSettings, Selected
 from raftkv_server.auth import Administration
 from raftkv_testing.deployment import DEADLINE_S, wait_for
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.ports import free_ports
 from raftkv_testing.transport.sockets import end_sending
 from tests.support.commands import run_here

@@ -6,7 +6,7 @@ import sys
 
 from raftkv_transport_http_falcon.__main__ import main
 
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 
 async def connect() -> MachineStore:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from raftkv_transport_http_falcon.api.messages import events, large_responses
+from raftkv_transport_http_falcon.api.messages import large_responses, server_sent_events
 from raftkv_transport_http_falcon.api.messages.request_bodies import decode_json, decode_msgpack
 from raftkv_transport_http_falcon.api.messages.responses import change_row
 
@@ -57,7 +57,7 @@ def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.Monke
         return change_row(change, **options)
 
     async def work() -> list[Any]:
-        shared = events.Events()
+        shared = server_sent_events.Events()
         leaving, *watchers = (asyncio.ensure_future(shared.of(page, with_previous=False)) for _ in range(4))
         while not all(each.done() for each in watchers):
             await asyncio.sleep(0)
@@ -65,8 +65,8 @@ def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.Monke
             turns[0] += 1
         return [b"".join(each.result()) for each in watchers]
 
-    monkeypatch.setattr(events, "change_row", counted)
-    monkeypatch.setattr(events, "CACHE_BYTES_MAX", 1_000)
+    monkeypatch.setattr(server_sent_events, "change_row", counted)
+    monkeypatch.setattr(server_sent_events, "CACHE_BYTES_MAX", 1_000)
     for body in asyncio.run(work()):
         assert (body.count(b"event: delete\n"), body.count(b"id: 7\n")) == (10_000, 1)
     assert encoded.total() == 10_000
@@ -79,7 +79,7 @@ def test_largest_event_is_cached_for_the_next_watcher() -> None:
     page = ChangesPage([Change(2, 0, b"\1" * LONG_KEY_BYTES_MAX, record, record)], 2)
 
     async def work() -> None:
-        shared = events.Events()
+        shared = server_sent_events.Events()
         first = await shared.of(page, with_previous=True)
         assert sum(map(len, first)) > 12 * LARGE_VALUE_BYTES_MAX
         is_kept = await shared.of(page, with_previous=True) is first
@@ -93,16 +93,16 @@ def test_a_large_event_reaches_all_its_watchers(
     serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """Each gets it in its own turn of the event loop. Together they may get more than `answers_bytes_max`."""
-    served, pause, turns = serve(), events.Events.pause, []
+    served, pause, turns = serve(), server_sent_events.Events.pause, []
 
-    async def noted(self: events.Events) -> None:
+    async def noted(self: server_sent_events.Events) -> None:
         await pause(self)
         turns.append(None)
         turn = len(turns)
         await asyncio.sleep(0)
         assert len(turns) == turn
 
-    monkeypatch.setattr(events.Events, "pause", noted)
+    monkeypatch.setattr(server_sent_events.Events, "pause", noted)
     with ExitStack() as stack:
         streams = [stack.enter_context(watching(served, "/v1/watch")) for _ in range(count)]
         served.request("PUT", "/v1/kv/a", b"v" * 1_000_000)

@@ -17,7 +17,7 @@ from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import CommandPlugin, TransportPlugin
 from raftkv_core.registry import Registry
-from raftkv_server.process.launch import prepare
+from raftkv_server.process.launch_commands import prepare
 
 LIBRARIES = ("falcon", "gunicorn", "httptools", "uvloop", "msgpack", "prometheus_client")
 

@@ -12,7 +12,7 @@ from socket import SO_RCVBUF, SO_SNDBUF, SOL_SOCKET
 from typing import Any
 
 import pytest
-from raftkv_transport_http_falcon.api.messages import events
+from raftkv_transport_http_falcon.api.messages import server_sent_events
 from raftkv_transport_http_falcon.api.messages.responses import change_row
 
 from plugins.transport_http_falcon.tests.bad_requests import BAD_EVENT_IDS
@@ -99,7 +99,7 @@ def test_a_change_that_many_watch_is_encoded_once(served: Any, monkeypatch: pyte
         encoded.append(change.key)
         return change_row(change, **options)
 
-    monkeypatch.setattr(events, "change_row", counted)
+    monkeypatch.setattr(server_sent_events, "change_row", counted)
     with ExitStack() as stack:
         streams = [stack.enter_context(watching(served, "/v1/watch?prefix=a")) for _ in range(5)]
         served.request("PUT", "/v1/kv/a", b"1")

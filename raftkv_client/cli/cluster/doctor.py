@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from raftkv_client.cli.backups import find_backups
+from raftkv_client.cli.backup_reader_loading import find_backups
 from raftkv_client.cli.cluster.doctor_remedies import use_folder
 from raftkv_client.cli.cluster.member_statuses import ask_every_url, ask_locally
 from raftkv_client.cli.connection_options import Config, Connect, Json, client_command

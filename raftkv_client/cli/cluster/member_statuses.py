@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 import typer
 
 from raftkv_client.cli.connection_options import CliClient, Connect, document
-from raftkv_client.connections.wire import NotSent, Response
+from raftkv_client.connections.http_codec import NotSent, Response
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, RequestError, Unauthorized, Unavailable
 from raftkv_client.health import Finding, Survey
 

@@ -16,7 +16,7 @@ from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, print_table, printable
 from raftkv_client.cli.sizes import parse_size
 from raftkv_client.errors import ClientError, Conflict, InvalidRequest, RequestError
-from raftkv_client.health.survey import size
+from raftkv_client.health.models import size
 from raftkv_client.steps.quotas import Limit, Quota, Usage
 from raftkv_client.values import octets, put_octets
 

@@ -17,9 +17,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import Final
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.cli.formats.detection import decode, detect, warn_of_base64
 from raftkv_client.cli.formats.nesting import nest
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name
 from raftkv_client.errors import ClientError
 
 __all__ = ["read", "warn_of_readers", "write"]

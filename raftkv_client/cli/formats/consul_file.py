@@ -6,8 +6,8 @@ import json
 from base64 import b64encode
 from collections.abc import Sequence
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final, NamedTuple
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name
 
 __all__ = ["read", "write"]
 

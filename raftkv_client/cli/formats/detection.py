@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile, Format
 from raftkv_client.cli.formats.ndjson_file import FIELDS
+from raftkv_client.cli.formats.shared_types import BadFile, Format
 
 __all__ = ["decode", "detect", "format_of_lines", "may_be_settings", "refuse_other_files", "warn_of_base64"]
 

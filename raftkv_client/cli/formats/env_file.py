@@ -9,7 +9,7 @@ from typing import Final
 
 from dotenv.parser import Reader, parse_binding  # `dotenv_values` would skip a bad line with a warning
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, key_name, unix_lines
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, key_name, unix_lines
 
 __all__ = ["read", "warn_of_readers", "write"]
 

@@ -8,8 +8,8 @@ from base64 import b64encode
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, key_name
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, key_name
 
 __all__ = ["START", "leased_note", "read", "read_parts", "write"]
 

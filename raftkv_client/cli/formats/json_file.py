@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.json_values import json_values
 from raftkv_client.cli.formats.nesting import Bare, flatten, indented, nest
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 

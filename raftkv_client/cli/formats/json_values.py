@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile
+from raftkv_client.cli.formats.shared_types import BadFile
 
 __all__ = ["base64_field", "json_values", "row_object"]
 

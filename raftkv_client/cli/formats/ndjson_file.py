@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.json_values import base64_field, json_values, row_object
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["FIELDS", "read"]
 

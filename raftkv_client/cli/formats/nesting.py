@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
-from raftkv_client.cli.formats.contents import BadFile, Row, Unfit
 from raftkv_client.cli.formats.json_values import json_values
+from raftkv_client.cli.formats.shared_types import BadFile, Row, Unfit
 
 __all__ = ["Bare", "Number", "flatten", "indented", "nest"]
 

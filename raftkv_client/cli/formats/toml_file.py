@@ -11,8 +11,8 @@ import tomlkit
 from tomlkit.exceptions import ParseError, TOMLKitError
 from tomlkit.parser import Parser
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, Unfit, unix_lines
 from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, Unfit, unix_lines
 
 __all__ = ["read", "write"]
 

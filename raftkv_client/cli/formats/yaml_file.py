@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import yaml
 
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row
 from raftkv_client.cli.formats.nesting import Bare, Number, flatten, nest
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row
 
 __all__ = ["read", "write"]
 

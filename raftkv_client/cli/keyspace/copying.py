@@ -9,7 +9,7 @@ import typer
 
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
 from raftkv_client.cli.diff import Difference, difference_row, print_differences
-from raftkv_client.cli.formats.contents import key_name
+from raftkv_client.cli.formats.shared_types import key_name
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, progress

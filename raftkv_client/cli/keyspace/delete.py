@@ -17,7 +17,7 @@ from raftkv_client.cli.keyspace.keys import IdempotencyKey, IfRevision, write_he
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_result, printable, shell_line
 from raftkv_client.cli.progress_bar import progress_bar
-from raftkv_client.connections.wire import Response
+from raftkv_client.connections.http_codec import Response
 from raftkv_client.errors import Compacted, InvalidRequest, PreconditionFailed, RequestError, Unavailable
 from raftkv_client.handles import Stream
 from raftkv_client.steps.operations import query, quoted

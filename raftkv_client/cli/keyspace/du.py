@@ -12,7 +12,7 @@ from raftkv_client.cli.cluster.quotas import as_row, print_quotas
 from raftkv_client.cli.connection_options import Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, progress
-from raftkv_client.health.survey import size
+from raftkv_client.health.models import size
 from raftkv_client.values import octets
 
 __all__ = ["du"]

@@ -12,7 +12,7 @@ import typer
 from raftkv_client.cli.connection_options import CliClient, document
 from raftkv_client.cli.diff import count_differences
 from raftkv_client.cli.formats import etcd_file
-from raftkv_client.cli.formats.contents import Contents, Format, Row
+from raftkv_client.cli.formats.shared_types import Contents, Format, Row
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.spool import LongPlan, Spool, batches
 from raftkv_client.cli.printing import print_result, printable, progress

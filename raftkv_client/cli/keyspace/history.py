@@ -14,11 +14,11 @@ from raftkv_client.cli.keyspace.keys import Key
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.point_in_time import format_time
 from raftkv_client.cli.printing import one_line, print_table, printable
-from raftkv_client.connections.wire import document
+from raftkv_client.connections.http_codec import document
 from raftkv_client.errors import ClientError, Compacted
-from raftkv_client.steps.batches import PAGE, change_of
 from raftkv_client.steps.history import Version
 from raftkv_client.steps.operations import query, quoted
+from raftkv_client.steps.pagination import PAGE, change_of
 from raftkv_client.values import Change, octets, put_octets
 
 __all__ = ["history"]

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftkv_client import transactions
 from raftkv_client.cli.connection_options import CliClient
 from raftkv_client.cli.diff import Difference
-from raftkv_client.cli.formats.contents import BadFile, Contents, Format, Row, check_prefix, key_name
+from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, QuotaExceeded, RequestError
 from raftkv_client.steps.bulk import PART, TOO_LARGE

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.typed import (  # noqa: F401 - fill `TYPES`
     cluster,
     keys,

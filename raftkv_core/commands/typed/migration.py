@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_core.commands.arguments import check_flag, check_key, check_lease, check_number, check_ttl, check_value
-from raftkv_core.commands.operations import Op
-from raftkv_core.commands.permissions import Permission
+from raftkv_core.commands.key_permissions import Permission
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed.base import Growth, KeyOperation, describes
 from raftkv_core.commands.typed.cluster import AdminOperation

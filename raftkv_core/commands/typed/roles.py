@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftkv_core.commands.arguments import check_bound, check_flag
-from raftkv_core.commands.operations import Op
-from raftkv_core.commands.permissions import RULES_MAX, Permission
+from raftkv_core.commands.key_permissions import RULES_MAX, Permission
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed.base import describes
 from raftkv_core.commands.typed.users import UserChange, check_reference

@@ -34,7 +34,7 @@ from raftkv_server.fsm.snapshots.epochs import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.assembly.consensus import configured_members
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read_identity, read_migration
 
 __all__ = ["SealedNode", "migrate"]

@@ -27,7 +27,7 @@ from raftkv_server.cli.terminal import progress
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.assembly import Assembly
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.storage.restore_revision import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 

@@ -20,7 +20,7 @@ from raftkv_server.fsm.snapshots.snapshot import read_rows
 from raftkv_server.fsm.storage.checksums import CheckedRead, has_checksum, verify_row
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, STATE_KEY, State, read_state
 from raftkv_server.fsm.storage.scrub import UNREADABLE
-from raftkv_server.node.storage.snapshot_file import chunks_of
+from raftkv_server.node.storage.non_durable_storage import chunks_of
 
 __all__ = ["Salvage"]
 

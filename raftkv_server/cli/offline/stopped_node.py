@@ -14,9 +14,9 @@ from raftkv_core.interfaces.storage import Restore, WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.corruption.triage import Triage
-from raftkv_server.node.storage.snapshot_file import make_storage
+from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["OfflineParts", "begin_engine", "change_store", "rewrite_store"]

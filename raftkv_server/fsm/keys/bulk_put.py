@@ -30,7 +30,7 @@ from raftkv_core.commands.row_encoding import (
     row_hash,
 )
 from raftkv_core.limits import COMMAND_KEYS_MAX, COMMAND_REPLACED_BYTES_MAX, FORMAT
-from raftkv_server.fsm.keys.puts import POINTER_BYTES, remove_tombstone
+from raftkv_server.fsm.keys.put_fast_path import POINTER_BYTES, remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.storage.buffer import ROW_COST_BYTES, WriteBuffer

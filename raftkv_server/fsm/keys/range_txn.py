@@ -14,7 +14,7 @@ from itertools import islice
 from operator import eq, gt, lt, ne
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from raftkv_core.commands.operations import Operator, Target
+from raftkv_core.commands.opcodes import Operator, Target
 from raftkv_core.commands.row_encoding import (
     KEYS_END,
     RECORD_HEAD,

@@ -15,7 +15,7 @@ import msgpack
 
 from raftkv_core import limits
 from raftkv_core.commands.decode import decode_command
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD
 from raftkv_core.commands.typed import TYPES
 from raftkv_core.commands.typed.base import Bounds

@@ -1,6 +1,6 @@
 """Sets and deletes keys and keeps history, leases, quotas, the state hash and counters in step.
 
-Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes (`puts.py` and
+Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes (`put_fast_path.py` and
 `bulk_put.py`), and the initial copy of a migration writes records without a history.
 """
 
@@ -29,7 +29,7 @@ from raftkv_core.limits import (
     WIDE_KEYS_MAX,
 )
 from raftkv_core.values import WRITER, Status
-from raftkv_server.fsm.keys.puts import remove_tombstone
+from raftkv_server.fsm.keys.put_fast_path import remove_tombstone
 from raftkv_server.fsm.leases import Leases
 from raftkv_server.fsm.quotas import Quotas
 from raftkv_server.fsm.revision_times import TIMES_FORMAT

@@ -6,7 +6,7 @@ configuration. CONTRIBUTING.md says how to add an operation.
 
 from __future__ import annotations
 
-from raftkv_core.commands.operations import Op
+from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.typed import TYPES
 from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
     cluster,

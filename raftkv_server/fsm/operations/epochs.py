@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv_core.commands.entries import NEWEST_FORMAT
-from raftkv_core.commands.operations import NO_BASE, Base
+from raftkv_core.commands.opcodes import NO_BASE, Base
 from raftkv_core.commands.typed import cluster
 from raftkv_core.errors import MachineFault, StreamNeeded
 from raftkv_core.values import Status

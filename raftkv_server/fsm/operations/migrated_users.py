@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftkv_core.commands.permissions import ROOT_ROLE, RULES_MAX
+from raftkv_core.commands.key_permissions import ROOT_ROLE, RULES_MAX
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed import migration
 from raftkv_core.values import Status

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftkv_core.commands.permissions import ROOT_ROLE, RULES_MAX, Permission
+from raftkv_core.commands.key_permissions import ROOT_ROLE, RULES_MAX, Permission
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed import roles
 from raftkv_core.values import Status

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from raftkv_core.interfaces.storage import ReadTransaction
-from raftkv_server.fsm.snapshots.increments import BackupPosition, TableRow
+from raftkv_server.fsm.snapshots.incremental_backup_format import BackupPosition, TableRow
 from raftkv_server.fsm.storage.meta import (
     DIGEST_MASK,
     ENGINE_KEY,

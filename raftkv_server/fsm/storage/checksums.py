@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from xxhash import xxh3_64_digest
 
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.row_encoding import CHECKSUM_BYTES, CHECKSUM_MARK, table_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import ReadTransaction, Restore, Space, Storage, StorageReader, WriteTransaction

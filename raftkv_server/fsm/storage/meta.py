@@ -17,7 +17,7 @@ import msgpack
 import xxhash
 
 from raftkv_core.commands.cluster_settings import DEFAULTS, SETTINGS_ADDED
-from raftkv_core.commands.operations import Base, Op, format_of
+from raftkv_core.commands.opcodes import Base, Op, format_of
 from raftkv_core.commands.row_encoding import ROW_OVERHEAD, check_head
 from raftkv_core.errors import StorageError
 from raftkv_core.interfaces.storage import ReadTransaction

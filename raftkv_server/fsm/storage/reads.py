@@ -38,10 +38,10 @@ from raftkv_core.values import Change, ChangesPage, Lease, Record, new
 from raftkv_server.fsm.leases import ANYONE, ID_BYTES, decode_lease, lease_key
 from raftkv_server.fsm.size_limits import is_key_too_long
 from raftkv_server.fsm.storage.change_scan import history_gap, scan_changes
-from raftkv_server.fsm.storage.columns import Columns
+from raftkv_server.fsm.storage.columnar_results import Columns
 from raftkv_server.fsm.storage.compaction import Get
-from raftkv_server.fsm.storage.counts import RangeCounter, keys_added
 from raftkv_server.fsm.storage.meta import State, read_meta, read_state
+from raftkv_server.fsm.storage.range_counts import RangeCounter, keys_added
 
 __all__ = [
     "change_of",

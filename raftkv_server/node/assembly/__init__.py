@@ -25,7 +25,7 @@ from raftkv_server.node.assembly.consensus import (
     Spawn,
     configured_members,
 )
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.repair import RepairParts
 from raftkv_server.node.assembly.state import StateParts
@@ -33,13 +33,13 @@ from raftkv_server.node.assembly.status import make_status
 from raftkv_server.node.assembly.writes import WriteParts
 from raftkv_server.node.corruption.triage import Triage
 from raftkv_server.node.fsm_adapter import NodeMachine
+from raftkv_server.node.in_process_store import LocalStore
 from raftkv_server.node.ipc_server import NodeServer, Services
 from raftkv_server.node.offline_lease_clock import OfflineLeaseClock
 from raftkv_server.node.plugin_errors import Fatal
 from raftkv_server.node.status_exchange import describe, report_health
 from raftkv_server.node.storage.space import queue_bytes_max
 from raftkv_server.node.storage.sync_times import sync_totals
-from raftkv_server.node.store import LocalStore
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.slow_writes import SlowWrites, WaitTotals
 from raftkv_server.rates.exemptions import Waivers

@@ -20,7 +20,7 @@ from raftkv_server.node.reads.buffered_reads import BufferedReads
 from raftkv_server.node.reads.lag import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
-from raftkv_server.node.users import UserPublisher
+from raftkv_server.node.user_distribution import UserPublisher
 from raftkv_server.node.writes.proposer import Proposer
 
 __all__ = ["ReadParts"]

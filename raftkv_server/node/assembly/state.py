@@ -14,18 +14,18 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
-from raftkv_server.node.assembly.environment import NodeEnvironment
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.audit import AuditLog
 from raftkv_server.node.corruption.triage import Triage
 from raftkv_server.node.fsm_adapter import BeginSnapshot
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
+from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
 from raftkv_server.node.storage.log_consistency import (
     check_limits,
 )
-from raftkv_server.node.storage.snapshot_file import SnapshotFile, make_storage
-from raftkv_server.node.storage.snapshot_receiver import SnapshotReceiver
+from raftkv_server.node.storage.non_durable_storage import SnapshotFile, make_storage
 from raftkv_server.node.storage.snapshot_sender import SenderLimits
 from raftkv_server.node.storage.space import Reserves, commit_bytes_max, low_bytes_of
 from raftkv_server.node.storage.sync_times import log_slow_sync

@@ -11,17 +11,17 @@ from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.catch_up import CatchUpMonitor
+from raftkv_server.node.catch_up_monitor import CatchUpMonitor
 from raftkv_server.node.config_checksums import shared_options, unenforced_rules, write_checks
 from raftkv_server.node.corruption.repair import Repair
-from raftkv_server.node.environment import SystemNetwork
+from raftkv_server.node.engine_dependencies import SystemNetwork
 from raftkv_server.node.history_window import HistoryReach
-from raftkv_server.node.leadership import Leadership
-from raftkv_server.node.removal import RemovalCheck
+from raftkv_server.node.leadership_transfer import Leadership
+from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.rates.ledger import Ledger
+from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["make_status"]

@@ -11,7 +11,7 @@ from raftkv_server.fsm.leases import LEASE_RULES_FORMAT
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
-from raftkv_server.node.quotas import QuotaMonitor
+from raftkv_server.node.quota_upkeep import QuotaMonitor
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import Batch, FutureSink
@@ -23,7 +23,7 @@ from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revision_times import Timekeeper
 from raftkv_server.node.writes.revoke_format_gate import RevokeGate
 from raftkv_server.node.writes.sealing import Sealing
-from raftkv_server.node.writes.size_gate import SizeGate
+from raftkv_server.node.writes.size_limit_upgrade import SizeGate
 from raftkv_server.node.writes.token_expiry import TokenExpirer
 
 __all__ = ["WriteParts"]

@@ -12,11 +12,11 @@ from raftkv_core.generations import OtherEngine
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.registry import Registry
 from raftkv_server.fsm.storage.scrub import UNREADABLE, find_damage
-from raftkv_server.node.corruption.crashes import read_crashes
+from raftkv_server.node.corruption.crash_detection import read_crashes
 from raftkv_server.node.corruption.repair_files import LOST, RepairFiles
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage.log_consistency import StoreLost
-from raftkv_server.node.storage.snapshot_file import make_storage
+from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["CRASHED", "REPLACE", "Triage", "last_resort"]
@@ -27,7 +27,7 @@ REPLACE: Final = (
 )
 _RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
-_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
+_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "corrupt_row_check.py"))
 """Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve."""
 FAILURES_MAX: Final = 2
 """The number of failures after which the store counts as unusable.

@@ -25,8 +25,8 @@ from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, keys_o
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
+from raftkv_server.node.storage.non_durable_storage import chunks_of, make_storage
 from raftkv_server.node.storage.restore_revision import check_revisions
-from raftkv_server.node.storage.snapshot_file import chunks_of, make_storage
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads.backups import open_stream
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv_core._util.files import write_file
-from raftkv_server.node.environment import one_thread
+from raftkv_server.node.engine_dependencies import one_thread
 
 __all__ = ["NotesFile"]
 

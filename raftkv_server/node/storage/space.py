@@ -31,7 +31,7 @@ from raftkv_server.fsm.size_limits import encode_for_report, held_by
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.storage.committer import Committer
 from raftkv_server.node.storage.delete_space import budget_of, encode_budget, reported_budget, without_budget
-from raftkv_server.node.storage.snapshot_file import SnapshotFile
+from raftkv_server.node.storage.non_durable_storage import SnapshotFile
 from raftkv_server.node.writes.internal_commands import OwnCommands, Propose
 from raftkv_server.wal import DurableLog
 

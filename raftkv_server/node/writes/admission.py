@@ -16,7 +16,7 @@ from typing import Any, Final
 from raftkv_core import limits
 from raftkv_core.commands.decode import BadCommand, decode_command
 from raftkv_core.commands.entries import operation_of
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.principal import (
     LABELS_FORMAT,
     PERSONS_FORMAT,
@@ -43,7 +43,7 @@ from raftkv_server.node.writes.delete_gate import RemovalGate
 from raftkv_server.node.writes.idempotency_lookup import recall
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revoke_format_gate import RevokeGate
-from raftkv_server.node.writes.size_gate import SizeGate, has_short_key
+from raftkv_server.node.writes.size_limit_upgrade import SizeGate, has_short_key
 from raftkv_server.node.writes.txn_throttle import CostEstimator, cost_of_bytes
 
 __all__ = ["Admission"]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from raftkv_core import commands
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.errors import RequestError
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.internal_commands import OwnCommands, Propose

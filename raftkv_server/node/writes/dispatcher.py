@@ -24,7 +24,7 @@ from raftkv_server.node.writes.batches import Batch, Proposal, take_entry
 from raftkv_server.node.writes.byte_window import BYTES_MIN, ByteWindow
 from raftkv_server.node.writes.deadline_timer import DeadlineTimer
 from raftkv_server.node.writes.in_flight import InFlight
-from raftkv_server.process.incidents import report
+from raftkv_server.process.error_forwarding import report
 
 __all__ = ["WINDOW_ENTRIES", "Dispatcher"]
 

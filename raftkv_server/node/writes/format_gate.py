@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raftkv_core.commands.operations import Op, format_of
+from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.errors import Refused, RequestError, Unavailable
 from raftkv_server.fsm.state import StateMachine
 

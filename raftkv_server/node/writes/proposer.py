@@ -46,7 +46,7 @@ from raftkv_server.node.writes.dispatcher import WINDOW_ENTRIES, Dispatcher
 from raftkv_server.node.writes.in_flight import InFlight
 from raftkv_server.node.writes.proposer_stats import ProposerStats
 from raftkv_server.node.writes.slow_writes import SlowWrites
-from raftkv_server.process.incidents import report
+from raftkv_server.process.error_forwarding import report
 
 __all__ = ["Proposer"]
 

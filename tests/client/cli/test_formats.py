@@ -18,7 +18,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv_client.cli import formats
-from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit
+from raftkv_client.cli.formats.shared_types import BadFile, Format, Row, Unfit
 from raftkv_client.errors import ClientError
 from tests.client.cli.samples import ETCD_ROW, SAMPLES
 

@@ -313,7 +313,7 @@ def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, co
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
     served.store.error = error
     # No retry, and no race with a timeout.
-    with mock.patch("raftkv_client.connections.attempts._backoff_s", return_value=math.inf):
+    with mock.patch("raftkv_client.connections.retry_loop._backoff_s", return_value=math.inf):
         result = run("put", "a", "1", "--timeout", "60")
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 

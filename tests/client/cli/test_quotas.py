@@ -72,7 +72,7 @@ def test_sizes_have_binary_and_decimal_units() -> None:
 @pytest.mark.parametrize("page", ["PAGE_KEYS", "PAGE_FOLDERS", "PAGE_S"])
 def test_du_adds_up_its_pages(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, page: str) -> None:
     """Each limit ends a page. Sums equal those of a quota, and names stay text."""
-    monkeypatch.setattr(f"raftkv_server.fsm.storage.usage.{page}", -1 if page == "PAGE_S" else 2)
+    monkeypatch.setattr(f"raftkv_server.fsm.storage.prefix_usage.{page}", -1 if page == "PAGE_S" else 2)
     keys = {b"r/a": b"1", b"r/b/1": b"22", b"r/b/c/2": b"", b"r/c": b"333", b"r/\x1b\xff/1": b"x" * 50, b"s": b"4"}
     cluster.served.call(lambda: [cluster.served.store.put(*each) for each in keys.items()])
     for prefix in ("r/", "s"):

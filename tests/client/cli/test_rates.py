@@ -19,7 +19,7 @@ cluster = admin_cluster.cluster
 @pytest.fixture(autouse=True)
 def _top_forgets_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine, a test's calls do not all fall within the five seconds of `top`."""
-    monkeypatch.setattr("raftkv_server.rates.ledger.WINDOW_S", 3_600)
+    monkeypatch.setattr("raftkv_server.rates.token_buckets.WINDOW_S", 3_600)
 
 
 def limit(cluster: Cluster, *options: str) -> dict[str, Any]:

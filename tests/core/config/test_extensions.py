@@ -14,7 +14,7 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.config.checks import check_machine
 from raftkv_core.hookspecs import ExtensionPlugin
 from raftkv_core.registry import Registry
-from raftkv_server.cli.config_text import as_tables, render
+from raftkv_server.cli.config_rendering import as_tables, render
 from raftkv_testing.registry import registry_of
 
 each_kind = pytest.mark.parametrize("descriptor", [ServicePlugin, SignInPlugin, WriteCheckPlugin])

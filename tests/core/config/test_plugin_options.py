@@ -14,8 +14,8 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.config.json_schema import config_schema
 from raftkv_core.errors import ConfigError
 from raftkv_core.hookspecs import ServicePlugin
-from raftkv_ops.init import options
-from raftkv_server.cli.config_text import render, show
+from raftkv_ops.init import toml_editing
+from raftkv_server.cli.config_rendering import render, show
 from raftkv_server.node.config_checksums import shared_options
 from raftkv_testing.registry import registry_of
 from tests.support.commands import run_here
@@ -78,8 +78,8 @@ def test_config_show_masks_secrets(tmp_path: Path, table: str) -> None:
     text = show(resolve(tmp_path, f"extra = {{{table}}}")).partition("extra = ")[2]
     assert "hunter2" not in text
     assert "shown" in text
-    for key, value in options.parse(f"{HEAD}extra = {{{table}}}".encode(), "").items():
-        assert "hunter2" not in options.describe(key, value), "as `raftkv deploy` lists a change"
+    for key, value in toml_editing.parse(f"{HEAD}extra = {{{table}}}".encode(), "").items():
+        assert "hunter2" not in toml_editing.describe(key, value), "as `raftkv deploy` lists a change"
 
 
 def test_members_may_have_different_paths(tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from plugins.transport_http_falcon.tests.bad_requests import BAD_INSERTS, MALFOR
 from plugins.transport_http_falcon.tests.conftest import Patchable
 from plugins.transport_http_falcon.tests.rights_table import ROWS
 from raftkv_core.config import Config, Selected
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 from tests.fuzz.peer import OWN_BITS_SHIFT, Peer
 from tests.released.release import CONVERSATION, MANAGEMENT

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from raftkv_client.cli import formats
-from raftkv_client.cli.formats.contents import BadFile, Format, Row, Unfit
+from raftkv_client.cli.formats.shared_types import BadFile, Format, Row, Unfit
 from tests.client.cli.samples import SAMPLES
 
 EXPECTED = {"read", "refused"}

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from raftkv_consensus_sidecar_grpc.frames import CallFailed, FrameSocket
+from raftkv_consensus_sidecar_grpc.frame_socket import CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 
@@ -23,9 +23,9 @@ from raftkv_core.values import ChangesPage, Outcome, Standing
 from raftkv_server.ipc import calls, messages
 from raftkv_server.ipc.client import NodeClient, _NodeProtocol
 from raftkv_server.ipc.messages import NodeFrame, pack
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
-from raftkv_testing.transport.node import StandInNode
+from raftkv_testing.transport.fake_node import StandInNode
 from tests.fuzz.peer import OWN_BITS_SHIFT, Peer
 
 EXPECTED = {"node answered", "node refused", "worker got answers", "worker got errors", "sidecar answered"}

@@ -15,8 +15,8 @@ from raftkv_ops.deploy.machines import deploy_machines
 from raftkv_ops.deploy.rollout import CommandFailed, Rollout
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.cluster_directory import Cluster, Files
-from raftkv_ops.init.options import parse
 from raftkv_ops.init.staged_files import Draft
+from raftkv_ops.init.toml_editing import parse
 from tests.ops.init.folders import contents, init
 
 pytestmark = pytest.mark.sidecar

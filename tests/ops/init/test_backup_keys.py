@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftkv_backup import api, service
+from raftkv_backup import cli_operations, service
 from raftkv_backup.leader import Leader
 
 from plugins.backup.tests.rig import Rig
@@ -32,12 +32,12 @@ def recipients(node: Path) -> list[str]:
 def test_present_added_and_restored_nodes_get_the_new_key(tmp_path: Path, has_second: bool) -> None:
     """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [old], others = recipients(folder / "node1"), [api.make_key()[1]] * has_second
+    [old], others = recipients(folder / "node1"), [cli_operations.make_key()[1]] * has_second
     listed = f"recipients = {[old, *others]}\n" * has_second
     (folder / "raftkv.toml").write_text(f'[service.backup]\nkeep = "daily for 100 days"\n{listed}')
     [until] = re.findall(r"needed until ([\d-]+)", init(folder, "--rotate-backup-key").stdout)
     assert 99 <= (date.fromisoformat(until) - date.today()).days <= 102
-    first, new = api.public_keys(folder / "backup.key")
+    first, new = cli_operations.public_keys(folder / "backup.key")
     init(folder, "--add", "kv2")
     init(folder, "--restore", BACKUP, "--hosts", "kv3")
     assert (first, [recipients(folder / f"node{number}") for number in "123"]) == (old, [[new, *others]] * 3)
@@ -48,7 +48,7 @@ def test_pods_get_the_new_key(tmp_path: Path) -> None:
     """Only the key file and the list of former keys still name the old one."""
     init(folder := tmp_path / "kv", "--kubernetes", "--backup", "s3://bucket")
     init(folder, "--rotate-backup-key")
-    old, _new = api.public_keys(folder / "backup.key")
+    old, _new = cli_operations.public_keys(folder / "backup.key")
     naming = {name for name, content in contents(folder).items() if old.encode() in content}
     assert naming == {"backup.key", "hosts/retired-backup-keys"}
 
@@ -61,11 +61,11 @@ def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
 ) -> None:
     """It would go on with another key. Nothing is changed."""
     init(folder := tmp_path / "c", *place, "--backup", "/mnt/backups")
-    [key] = api.public_keys(folder / "backup.key")
+    [key] = cli_operations.public_keys(folder / "backup.key")
     file = folder / ("node2/raftkv.toml" if "--hosts" in place else "kubernetes/nodes.yaml")
-    file.write_text(file.read_text().replace(key, api.make_key()[1], 1))
+    file.write_text(file.read_text().replace(key, cli_operations.make_key()[1], 1))
     if is_lost:
-        (folder / "backup.key").write_text(api.make_key()[0])
+        (folder / "backup.key").write_text(cli_operations.make_key()[0])
     before = contents(folder)
     done = said_here("init", folder, *(["--backup", "/mnt/backups"] if is_lost else ["--rotate-backup-key"]))
     assert (done.returncode, "overrides the setting `recipients`" in done.stderr, contents(folder)) == (
@@ -81,11 +81,11 @@ def test_nobody_is_told_to_keep_a_key_file_that_lacks_the_key(tmp_path: Path, la
     """That copy could replace the only good one, so `init` warns instead."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     if lack == "the current key":
-        (folder / "backup.key").write_text(api.make_key()[0])
+        (folder / "backup.key").write_text(cli_operations.make_key()[0])
     elif lack == "the file":
         (folder / "backup.key").unlink()
     else:
-        (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[api.make_key()[1]]}\n")
+        (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[cli_operations.make_key()[1]]}\n")
     done = init(folder, "--backup", "/mnt/backups")
     assert ("keep a copy" in done.stdout, "replace no" in done.stderr) == (False, True)
 
@@ -95,16 +95,23 @@ def test_a_restore_keeps_the_key_that_only_the_given_file_has(tmp_path: Path) ->
     """The folder's stale key file retires no key, and is not named as the one to keep."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "backup.key").rename(vault := tmp_path / "vault.key")
-    (folder / "backup.key").write_text(api.make_key()[0])
+    (folder / "backup.key").write_text(cli_operations.make_key()[0])
     done = init(folder, "--restore", BACKUP, "--hosts", "kv2", "--backup", "/mnt/backups", "--key-file", vault)
-    assert (recipients(folder / "node2"), f"Only {vault} can" in done.stdout) == (api.public_keys(vault), True)
+    assert (recipients(folder / "node2"), f"Only {vault} can" in done.stdout) == (
+        cli_operations.public_keys(vault),
+        True,
+    )
 
 
 @pytest.mark.long
 def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: Path) -> None:
     """Its owner cannot bring it back in place of the new key."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [first], (private_key, other), file = recipients(folder / "node1"), api.make_key(), folder / "backup.key"
+    [first], (private_key, other), file = (
+        recipients(folder / "node1"),
+        cli_operations.make_key(),
+        folder / "backup.key",
+    )
     (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[first, other]}\n")
     file.write_text(file.read_text() + private_key)
     assert f"{other} is no longer a recipient" in init(folder, "--rotate-backup-key").stderr
@@ -118,14 +125,17 @@ def test_a_rotation_reaches_a_linked_key_file(tmp_path: Path) -> None:
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "backup.key").symlink_to((folder / "backup.key").rename(vault := tmp_path / "vault.key"))
     init(folder, "--rotate-backup-key")
-    assert (api.public_keys(vault)[1:], (folder / "backup.key").is_symlink()) == (recipients(folder / "node1"), True)
+    assert (cli_operations.public_keys(vault)[1:], (folder / "backup.key").is_symlink()) == (
+        recipients(folder / "node1"),
+        True,
+    )
 
 
 def test_a_key_can_be_appended_to_a_file_without_a_last_newline(tmp_path: Path) -> None:
     """Both keys are read, as after a copy from a password manager and `age-keygen >>`."""
-    (old, first), (new, second) = api.make_key(), api.make_key()
+    (old, first), (new, second) = cli_operations.make_key(), cli_operations.make_key()
     (tmp_path / "key").write_text(old.rstrip() + new)
-    assert api.public_keys(tmp_path / "key") == [first, second]
+    assert cli_operations.public_keys(tmp_path / "key") == [first, second]
 
 
 def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> None:
@@ -169,7 +179,7 @@ def test_the_key_may_come_through_a_pipe(tmp_path: Path, command: str) -> None:
 @pytest.mark.long
 def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order: str) -> None:
     """The new nodes get the file's last key that the backups have not given up."""
-    keys = {name: api.make_key() for name in ("old", "new", "expired", "unused")}
+    keys = {name: cli_operations.make_key() for name in ("old", "new", "expired", "unused")}
 
     async def back_up() -> Rig:
         rig = Rig(tmp_path)
@@ -190,7 +200,11 @@ def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order:
 def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path, stale: str) -> None:
     """A copy from before a rotation does not bring its key back in silence, and the advised rotation replaces it."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", tmp_path / "target")
-    old_key, [old], (new_key, new) = (folder / "backup.key").read_text(), recipients(folder / "node1"), api.make_key()
+    old_key, [old], (new_key, new) = (
+        (folder / "backup.key").read_text(),
+        recipients(folder / "node1"),
+        cli_operations.make_key(),
+    )
 
     async def back_up() -> tuple[Rig, str]:
         rig, times = Rig(tmp_path), []
@@ -213,7 +227,7 @@ def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path,
     assert f"{old}, which was replaced" in said.stderr
     assert "keep a copy" not in said.stdout
     init(folder, "--rotate-backup-key")
-    assert recipients(max(folder.glob("node*"))) == api.public_keys(folder / "backup.key")[-1:] != [old]
+    assert recipients(max(folder.glob("node*"))) == cli_operations.public_keys(folder / "backup.key")[-1:] != [old]
 
 
 @pytest.mark.parametrize(
@@ -225,7 +239,7 @@ def test_a_key_is_given_up_also_under_another_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, history: str, is_retired: bool
 ) -> None:
     """A restore into a new folder renames the cluster. A key that is still in use can be deployed."""
-    keys = {name: api.make_key() for name in ("old", "new")}
+    keys = {name: cli_operations.make_key() for name in ("old", "new")}
 
     def named_leader(name: str, *args: Any, **options: Any) -> Leader:
         return Leader(*args, **options | {"cluster": name})
@@ -241,7 +255,7 @@ def test_a_key_is_given_up_also_under_another_name(
         return rig
 
     rig = asyncio.run(back_up())
-    assert api.find_replaced_keys(str(rig.target), [keys["old"][1]], None) == [keys["old"][1]] * is_retired
+    assert cli_operations.find_replaced_keys(str(rig.target), [keys["old"][1]], None) == [keys["old"][1]] * is_retired
     rig.key_file.write_text(keys["new"][0] + keys["old"][0])
     for host in ("kv1", "kv2"):  # a new folder, and then the same
         init(folder := tmp_path / "e", "--restore", rig.target, "--key-file", rig.key_file, "--hosts", host)
@@ -262,7 +276,7 @@ def test_a_restore_beside_a_foreign_key_file_asks_to_keep_both(tmp_path: Path) -
 
     rig = asyncio.run(back_up())
     (folder := tmp_path / "c").mkdir()
-    (folder / "backup.key").write_text(api.make_key()[0])
+    (folder / "backup.key").write_text(cli_operations.make_key()[0])
     said = init(folder, "--restore", rig.target, "--key-file", rig.key_file, "--hosts", "kv1")
     assert "keep a copy of both" in said.stderr
     assert "Only" not in said.stdout
@@ -279,7 +293,11 @@ def test_a_link_into_a_closed_vault_is_not_replaced(tmp_path: Path) -> None:
 def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
     """After the manual's steps for a lost key, the nodes encrypt for the new key and the colleague's."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [lost], other, (private_key, new) = recipients(folder / "node1"), api.make_key()[1], api.make_key()
+    [lost], other, (private_key, new) = (
+        recipients(folder / "node1"),
+        cli_operations.make_key()[1],
+        cli_operations.make_key(),
+    )
     (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[lost, other]}\n")
     (folder / "backup.key").write_text(private_key)
     init(folder, "--backup", "/mnt/backups")
@@ -290,7 +308,11 @@ def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
 def test_a_lost_key_is_replaced_in_recipients_that_all_nodes_list(tmp_path: Path) -> None:
     """That edit has not reached the shared file yet."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [lost], other, (private_key, new) = recipients(folder / "node1"), api.make_key()[1], api.make_key()
+    [lost], other, (private_key, new) = (
+        recipients(folder / "node1"),
+        cli_operations.make_key()[1],
+        cli_operations.make_key(),
+    )
     own = folder / "node1/raftkv.toml"
     own.write_text(own.read_text().replace(f'"{lost}"', f'"{lost}", "{other}"'))
     (folder / "backup.key").write_text(private_key)
@@ -305,7 +327,7 @@ def test_a_plugin_that_is_removed_while_a_lost_key_is_replaced_leaves_the_nodes(
     (folder / "plugins/old.py").write_text("# a plugin")
     init(folder, "--update")
     (folder / "plugins/old.py").unlink()
-    (folder / "backup.key").write_text(api.make_key()[0])
+    (folder / "backup.key").write_text(cli_operations.make_key()[0])
     init(folder, "--backup", "/mnt/backups")
     assert "node1/plugins/old.py" not in contents(folder)
 
@@ -314,7 +336,7 @@ def test_a_plugin_that_is_removed_while_a_lost_key_is_replaced_leaves_the_nodes(
 def test_a_colleagues_key_file_retires_no_key(tmp_path: Path) -> None:
     """The first admin can still read later backups."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [first], (private_key, other) = recipients(folder / "node1"), api.make_key()
+    [first], (private_key, other) = recipients(folder / "node1"), cli_operations.make_key()
     (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[first, other]}\n")
     (folder / "backup.key").write_text(private_key)
     init(folder, "--backup", "/mnt/backups")
@@ -326,7 +348,7 @@ def test_a_colleagues_key_file_retires_no_key(tmp_path: Path) -> None:
 def test_a_restore_with_a_new_key_keeps_its_other_options(tmp_path: Path) -> None:
     """Both the key and `--storage` change the shared file."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
-    [lost], (private_key, new) = recipients(folder / "node1"), api.make_key()
+    [lost], (private_key, new) = recipients(folder / "node1"), cli_operations.make_key()
     (folder / "raftkv.toml").write_text(f"[service.backup]\nrecipients = {[lost]}\n")
     (folder / "backup.key").write_text(private_key)
     init(folder, "--restore", BACKUP, "--hosts", "kv2", "--backup", "/mnt/backups", "--storage", "memory")

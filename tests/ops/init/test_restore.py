@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from raftkv_core import commands
-from raftkv_ops.init.options import parse
+from raftkv_ops.init.toml_editing import parse
 from raftkv_server.backups import read_records
 from raftkv_testing.ports import free_http_port
 from tests.ops.init.folders import BACKUP, configuration, contents, init, objects

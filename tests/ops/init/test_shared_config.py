@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv_ops.init.options import Options, dump, edit, parse
+from raftkv_ops.init.toml_editing import Options, dump, edit, parse
 from tests.ops.init.folders import BACKUP, contents, init, mounted, objects
 from tests.released.archives import unpack
 from tests.support.commands import said_here

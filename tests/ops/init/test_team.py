@@ -6,7 +6,7 @@ import re
 
 import msgspec
 import pytest
-from raftkv_backup import api
+from raftkv_backup import cli_operations
 
 from raftkv_client.cli.cluster.doctor_remedies import use_folder
 from raftkv_ops.deploy.config_diff import describe_changes
@@ -43,7 +43,7 @@ def test_a_stale_or_missing_backup_key_changes_nothing(folder):
     assert "lacks the current key" in said_here("init", folder, "--rotate-backup-key").stderr
     assert "before a backup key rotation" in said_here("init", folder, "--backup", "/mnt/backups").stderr
     assert contents(folder) == before
-    private, public = api.make_key()
+    private, public = cli_operations.make_key()
     key.write_bytes(stale + private.encode())
     init(folder, "--backup", "/mnt/backups")
     assert public in (folder / "node1/raftkv.toml").read_text()

@@ -9,10 +9,10 @@ from unittest import mock
 import pytest
 
 from raftkv_client import Client, NoSpace
-from raftkv_client.connections import attempts, local
+from raftkv_client.connections import local, retry_loop
 from raftkv_core import system
 from raftkv_server.node import offline_lease_clock
-from raftkv_server.node.environment import SystemClock
+from raftkv_server.node.engine_dependencies import SystemClock
 
 HOUR_S, DAY_S = 3_600, 86_400
 
@@ -122,7 +122,9 @@ def test_a_small_disk_takes_writes_until_it_is_nearly_full(tmp_path, monkeypatch
     try:
         with Client(address.format(tmp_path)) as db:
             db.put("a", "1")
-            no_retries = mock.patch.object(attempts, "_backoff_s", return_value=3_600)  # the last one could time out
+            no_retries = mock.patch.object(
+                retry_loop, "_backoff_s", return_value=3_600
+            )  # the last one could time out
             with no_retries, pytest.raises(NoSpace):
                 db.put_many((str(number), bytes(1_000)) for number in range(20_000))
             assert db.delete("a")

@@ -26,9 +26,9 @@ import pytest
 from raftkv_client import AsyncClient, Client, Unavailable
 from raftkv_core import system
 from raftkv_ops.local import launch, stores
-from raftkv_ops.local.folder import StoreFolder
-from raftkv_ops.local.handshake import Listener, Purpose, dial
 from raftkv_ops.local.launch import launch_server
+from raftkv_ops.local.server_connection import Listener, Purpose, dial
+from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_testing.waiting import DEADLINE_S, wait_for
 from tests.ops.local.programs import RAFTKV, SESSION, python, server_pid, started

@@ -23,7 +23,7 @@ from raftkv_ops.up import ports
 from raftkv_ops.up.layout import ClusterOptions, Node, lay_out, wipe
 from raftkv_ops.up.member import LocalMember
 from raftkv_ops.up.view import Row
-from raftkv_server.process.addresses import Bound, bound
+from raftkv_server.process.address_wait import Bound, bound
 from raftkv_server.process.datadir import DirectoryLock, Layout
 from raftkv_server.process.python_build import PythonBuild
 from raftkv_testing.ports import free_http_port, free_ports

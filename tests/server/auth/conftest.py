@@ -6,7 +6,7 @@ import inspect
 import pytest
 
 from raftkv_server.auth import Access, Administration
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 
 
 class Teams:

@@ -14,10 +14,10 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access, RateLimited, authorized_store
 from raftkv_server.fsm.keys import range_txn
 from raftkv_server.locks import HolderInfo
-from raftkv_server.rates import allowance, meter, metered_store
+from raftkv_server.rates import metered_store, usage_reporter, worker_credit
 from raftkv_server.rates.exemptions import BURST, Waivers
-from raftkv_server.rates.ledger import SILENT_S, Ledger
 from raftkv_server.rates.prefix_usage import Tally
+from raftkv_server.rates.token_buckets import SILENT_S, Ledger
 from tests.server.auth.sign_ins import Table, later
 
 
@@ -41,9 +41,9 @@ async def limit(teams, **limits):
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch):
-    monkeypatch.setattr(allowance, "HOLD_S", 0)
-    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 0.005)
-    monkeypatch.setattr(meter, "SURVEY_KEEP_S", 0)
+    monkeypatch.setattr(worker_credit, "HOLD_S", 0)
+    monkeypatch.setattr(usage_reporter, "REPORT_INTERVAL_S", 0.005)
+    monkeypatch.setattr(usage_reporter, "SURVEY_KEEP_S", 0)
 
 
 async def passed(*calls):
@@ -142,14 +142,14 @@ async def test_a_read_is_charged_by_its_work(teams, monkeypatch, read, reads):
     teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
     teams.store.put(b"red/large", bytes(1 << 20))
     await limit(teams, reads=1)
-    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 3_600)
+    monkeypatch.setattr(usage_reporter, "REPORT_INTERVAL_S", 3_600)
     await read(teams.red)
     assert (teams.red._metered.tally.take().totals, await passed(read(teams.red))) == ([0, 0, reads], 0)
 
 
 async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
     """Also for a name without limits."""
-    monkeypatch.setattr(meter, "REPORT_INTERVAL_S", 3_600)
+    monkeypatch.setattr(usage_reporter, "REPORT_INTERVAL_S", 3_600)
     teams.store.apply(c.quota_set(b"red/", 0))
     await asyncio.gather(put(teams.red), teams.red.get(b"blue/a"), return_exceptions=True)
     assert teams.red._metered.tally.take().refusals == 2
@@ -159,7 +159,7 @@ async def test_transport_delays_the_refusal_of_a_large_put(teams, monkeypatch):
     """Held here, it would keep its body."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
-    monkeypatch.setattr(allowance.Allowance, "choose_hold_s", lambda _self: 3_600)
+    monkeypatch.setattr(worker_credit.Allowance, "choose_hold_s", lambda _self: 3_600)
     with pytest.raises(RateLimited) as refused:
         await put(teams.red, bytes(1 << 20))
     assert refused.value.hold_s == 3_600
@@ -175,8 +175,8 @@ async def test_rate_limited_user_gets_one_list_for_each_credit(teams, monkeypatc
         return await read(*span, **options)
 
     monkeypatch.setattr(teams.store, "range", slowly)
-    monkeypatch.setattr(allowance, "OVER_S", 3_600)
-    monkeypatch.setattr(allowance, "ALONE_S", 3_600)
+    monkeypatch.setattr(worker_credit, "OVER_S", 3_600)
+    monkeypatch.setattr(worker_credit, "ALONE_S", 3_600)
     assert 1 < await passed(*(teams.red.range(b"red/", b"red0") for _ in range(8))) < 8
     clock.now += 3_600
     teams.red._metered.allowance._closed_until["scans"] = 0.0
@@ -186,7 +186,7 @@ async def test_rate_limited_user_gets_one_list_for_each_credit(teams, monkeypatc
 async def test_waiting_read_does_not_block_a_rate_limited_users_other_reads(teams, monkeypatch):
     """Among them may be that of a lock's waiter, whose turn has come."""
     await limit(teams, reads=100)
-    monkeypatch.setattr(allowance, "ALONE_S", 0.001)
+    monkeypatch.setattr(worker_credit, "ALONE_S", 0.001)
     read, is_waiting, is_reached = teams.store.range, asyncio.Event(), asyncio.Event()
 
     async def behind(*span, min_revision=None):
@@ -367,7 +367,7 @@ async def flooding(store, monkeypatch):
     """Keep refusals of this store held, and make its turns endless. It needs a limit on writes."""
     await go_into_debt(store)
     for name, value in (("HOLD_S", 3_600), ("FLOODING_TURN_S", 3_600), ("TURN_WAIT_S_MAX", 3_600)):
-        monkeypatch.setattr(allowance, name, value)
+        monkeypatch.setattr(worker_credit, name, value)
     refused = asyncio.gather(*(put(store) for _ in range(200)), return_exceptions=True)
     while not store._metered.allowance.is_flooding:  # noqa: ASYNC110 - nothing announces it
         await asyncio.sleep(0)
@@ -385,7 +385,7 @@ async def test_watches_of_a_flooding_user_start_after_a_bounded_delay(teams, mon
         await teams.blue.propose(c.put(b"blue/a", b""))
         assert waiting.cancel()
         await asyncio.wait([waiting])
-        monkeypatch.setattr(allowance, "TURN_WAIT_S_MAX", 0)
+        monkeypatch.setattr(worker_credit, "TURN_WAIT_S_MAX", 0)
         await teams.red.open_watch()
 
 
@@ -396,8 +396,8 @@ async def test_flooding_user_can_reach_its_watch_limit(teams, monkeypatch):
     await limit(teams, watches=4, writes=1)
     await other.door(names=True).enter(teams.tokens["red"]).open_watch()
     async with flooding(teams.red, monkeypatch):
-        monkeypatch.setattr(allowance, "FLOODING_TURN_S", 0)
-        monkeypatch.setattr(allowance, "HOLD_S", 0)
+        monkeypatch.setattr(worker_credit, "FLOODING_TURN_S", 0)
+        monkeypatch.setattr(worker_credit, "HOLD_S", 0)
         opened = await asyncio.gather(*(teams.red.open_watch() for _ in range(4)), return_exceptions=True)
     assert [getattr(each, "code", "") for each in opened] == [""] * 3 + ["too_many_watches"]
     await other.close()

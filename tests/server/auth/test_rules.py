@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv_core import commands
-from raftkv_core.commands.permissions import Rules, check_rules, rule_for
+from raftkv_core.commands.key_permissions import Rules, check_rules, rule_for
 from raftkv_core.errors import InvalidRequest
 from raftkv_server.auth.required_permissions import key_of_put
 

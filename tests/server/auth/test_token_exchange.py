@@ -9,8 +9,8 @@ from raftkv_core import SignedIn, commands
 from raftkv_core.commands.principal import person_of
 from raftkv_core.errors import Refused, Unavailable
 from raftkv_core.interfaces.consensus import MemberStatus
-from raftkv_server.auth import SignInPending, Unauthorized, sign_ins, token_exchange, user_cache
-from raftkv_server.auth.tokens import derive_token, digest_of
+from raftkv_server.auth import SignInPending, Unauthorized, plugin_runner, token_exchange, user_cache
+from raftkv_server.auth.token_format import derive_token, digest_of
 from tests.server.auth.sign_ins import Table, access_with, later
 from tests.support.waiting import until
 
@@ -45,7 +45,7 @@ async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, m
             "red",
         )
         now = END_S + 1
-        for module in (token_exchange, sign_ins, user_cache):
+        for module in (token_exchange, plugin_runner, user_cache):
             monkeypatch.setattr(module, "time", lambda: now)
         assert await door.exchange(b"job") == made
         with pytest.raises(Unauthorized, match="has expired, at 2"):
@@ -151,7 +151,7 @@ async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch
     async with access_with(teams, mine=(issuer := jobs())) as access:
         made = await access.door(names=True).exchange(b"job")
         issuer.table[b"job"].exchange_s = exchange_s
-        for module in (token_exchange, sign_ins):
+        for module in (token_exchange, plugin_runner):
             monkeypatch.setattr(module, "time", lambda: END_S + 60)
         assert await access.door(names=True).exchange(b"job") == made
 

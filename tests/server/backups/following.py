@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from raftkv_core.commands.principal import user_of
 from raftkv_server.backups import Follower
 from raftkv_server.fsm.leases import decode_lease
-from raftkv_server.fsm.snapshots.increment_pages import decode_request, read_page
+from raftkv_server.fsm.snapshots.incremental_backup_pages import decode_request, read_page
 from raftkv_server.fsm.snapshots.snapshot import read_rows
 from raftkv_server.fsm.storage.meta import LABEL_KEY, STATE_KEY, TIMES_END, TIMES_START, read_state
 from tests.server.fsm.harness import Node

@@ -10,7 +10,7 @@ from raftkv_core import commands as c
 from raftkv_core.errors import StreamInvalid, Unavailable
 from raftkv_server.backups import BackupGap, Follower, incremental, merge_backup, verify_backup
 from raftkv_server.fsm.revision_times import time_of
-from raftkv_server.fsm.snapshots import increment_pages
+from raftkv_server.fsm.snapshots import incremental_backup_pages
 from raftkv_server.fsm.snapshots.backup_timestamps import read_label
 from raftkv_server.fsm.storage import reads
 from raftkv_server.node.storage.backup import read_members
@@ -115,7 +115,7 @@ async def test_many_leases_and_names_do_not_make_increments_large(node, store, t
 
 async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, monkeypatch):
     """Neither the follower nor the merge holds an increment."""
-    monkeypatch.setattr(increment_pages, "PAGE_BYTES", 1 << 16)
+    monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1 << 16)
     follower, full = await begin(store)
     for number in range(40):
         do(node, *(c.put(b"%d/%d" % (number, each), bytes(20_000)) for each in range(10)))
@@ -136,8 +136,8 @@ async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, mon
 
 async def test_a_full_page_passes_over_no_key(node, store, tmp_path, monkeypatch):
     """The next page begins at the first change of the key that did not fit, not at its last."""
-    monkeypatch.setattr(increment_pages, "PAGE_BYTES", 1)
-    monkeypatch.setattr(increment_pages, "ROWS_AT_ONCE", 1)
+    monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1)
+    monkeypatch.setattr(incremental_backup_pages, "ROWS_AT_ONCE", 1)
     follower, full = await begin(store)
     do(node, *(c.put(key, b"") for key in (b"a", b"b", b"c", b"b")))
     assert promised(merged(tmp_path, full, await take_increment(follower))) == promised(node.stream())

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from raftkv_core.commands import Op
 from raftkv_server.backups import BackupGap, BackupPosition, Follower, merge_backup
-from raftkv_server.fsm.snapshots import increment_pages
-from raftkv_server.fsm.snapshots.increments import Rows, read_frames
+from raftkv_server.fsm.snapshots import incremental_backup_pages
+from raftkv_server.fsm.snapshots.incremental_backup_format import Rows, read_frames
 from raftkv_testing.verify import contradictions
 from tests.server.backups.following import DrivenStore, promised, take_full
 from tests.server.fsm.harness import Node, Storages, genesis, small_bounds
@@ -127,7 +127,11 @@ async def _run(backups, plan):
 
 def _check_plan(folder, plan, page):
     sizes = {"PAGE_BYTES": page[0], "PAGE_CHANGES": page[1], "ROWS_AT_ONCE": 2}
-    with small_bounds(), mock.patch.multiple(increment_pages, **sizes), Node(Storages("memory", folder)) as node:
+    with (
+        small_bounds(),
+        mock.patch.multiple(incremental_backup_pages, **sizes),
+        Node(Storages("memory", folder)) as node,
+    ):
         asyncio.run(_run(Backups(node, folder), plan))
 
 

@@ -27,7 +27,7 @@ from raftkv_server.frontend import write_check_rules
 from raftkv_server.frontend.write_checks import WriteChecks
 from raftkv_server.fsm.user_records import decode_users
 from raftkv_server.locks import Claims, HolderInfo
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.registry import registry_of
 from raftkv_testing.write_check import WriteCheckContract
 from tests.support.loops import on_a_loop

@@ -12,7 +12,7 @@ from raftkv_core.commands.principal import as_principal, encode_principal
 from raftkv_core.errors import Compacted
 from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.verify import contradictions
 from tests.server.fsm.harness import Node
 

@@ -16,7 +16,7 @@ from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Refused, StorageE
 from raftkv_core.values import Record
 from raftkv_server.locks import Claim, Claims, Held, HolderInfo
 from raftkv_server.locks.layout import LISTED_MAX, claim_of
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.simulation.virtual import run_virtual
 
 Work = Callable[[MachineStore, Claims], Coroutine[Any, Any, None]]

@@ -11,12 +11,12 @@ from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core.interfaces.consensus import Entry, Position
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.environment import one_thread
+from raftkv_server.node.engine_dependencies import one_thread
 from raftkv_server.node.fsm_adapter import NodeMachine
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.reads.watch_registry import WatchRegistry
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.snapshot_receiver import SnapshotReceiver
+from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceiver
 from raftkv_server.node.storage.snapshot_sender import SenderLimits, SnapshotSender
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.process.structured_logging import get_logger

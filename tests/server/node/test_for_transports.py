@@ -81,7 +81,7 @@ def test_older_members_get_no_prefixes(run: Run, start_node: Any, monkeypatch: p
 
     async def work() -> None:
         async with start_node() as node:
-            monkeypatch.setattr("raftkv_server.rates.ledger.WINDOW_S", 3_600)
+            monkeypatch.setattr("raftkv_server.rates.token_buckets.WINDOW_S", 3_600)
             await node.store.tell_use(1, [Use("red", "", {"red/secret/": [1, 2, 3]})])
             assert node.parts.status.for_cluster_query()["usage"][0][2] == {"red/secret/": [1, 2, 3]}
             monkeypatch.setattr("raftkv_server.node.storage.space.FORMATS_REPORTED", (1, 3, 4, 5))

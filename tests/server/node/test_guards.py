@@ -34,7 +34,7 @@ from raftkv_server.fsm.size_limits import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import WriteBuffer
 from raftkv_server.fsm.user_records import User
 from raftkv_server.rates.costs import cost_of
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.server.fsm.checks import Pending, check_invariants
 from tests.support.operations import KEY, LEASE, SECOND_KEY, encode, example_of
 from tests.support.waiting import until

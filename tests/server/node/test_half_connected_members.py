@@ -13,8 +13,8 @@ from raftkv_core.interfaces.consensus import Member
 from raftkv_server.node.corruption.peer_rpc import query_health
 from raftkv_server.node.health.report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
-from raftkv_server.node.leadership import Leadership
-from raftkv_server.node.removal import RemovalCheck
+from raftkv_server.node.leadership_transfer import Leadership
+from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.status_exchange import ask_members
 from raftkv_server.reads.leader_loss import LeaderTimer
 from raftkv_testing.simulation.clock import SimulatedClock

@@ -28,7 +28,7 @@ from raftkv_server.node.status import exposed_listeners
 from raftkv_server.node.status_exchange import describe
 from raftkv_server.node.storage.sync_times import POLLS_KEPT, RecentSyncs
 from raftkv_server.process.datadir import DataDirectory
-from raftkv_server.process.incidents import WINDOW_S
+from raftkv_server.process.error_forwarding import WINDOW_S
 from raftkv_server.tls.monitor import TlsMonitor
 from tests.support.certificates import Authority
 from tests.support.waiting import until

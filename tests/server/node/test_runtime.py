@@ -503,7 +503,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
     """A storage that is not durable is written to a file after a certain amount of log, which is then trimmed."""
 
     async def work() -> None:
-        monkeypatch.setattr("raftkv_server.node.storage.snapshot_file.EVERY_LOG_BYTES", 1 << 20)
+        monkeypatch.setattr("raftkv_server.node.storage.non_durable_storage.EVERY_LOG_BYTES", 1 << 20)
         trimmed: list[int] = []
         async with start_node() as node:
             assert tail(node.parts.env.config.log)[0] == 10_000, "which is for followers, and solo has none"

@@ -33,8 +33,8 @@ from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.ipc.calls import Calls, StatusCall
 from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
+from raftkv_server.node import in_process_store as store_module
 from raftkv_server.node import ipc_server
-from raftkv_server.node import store as store_module
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import Layout
 from tests.support.waiting import until

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_server.process.launch import Launch
+from raftkv_server.process.launch_commands import Launch
 from raftkv_server.process.supervisor import NodeSupervisor, Phase, Timeouts
 from raftkv_testing.waiting import wait_for
 
@@ -531,7 +531,7 @@ def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
 MAIN = """
 import os, sys
 from raftkv_core.config import LoggingSettings
-from raftkv_server.process.launch import Launch
+from raftkv_server.process.launch_commands import Launch
 from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.supervisor import NodeSupervisor, run
 

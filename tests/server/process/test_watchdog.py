@@ -10,8 +10,8 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from raftkv_server.process.activity import Activity, read_activity
 from raftkv_server.process.children import is_stopped
+from raftkv_server.process.cpu_io_activity import Activity, read_activity
 from raftkv_server.process.heartbeat_table import HeartbeatTable, Kind
 from raftkv_server.process.watchdog import PROGRESS_BYTES, Watchdog
 from raftkv_testing.waiting import wait_for

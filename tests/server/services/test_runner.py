@@ -8,7 +8,7 @@ from raftkv_core import ConfigError, ServicePlugin
 from raftkv_core.errors import Unavailable
 from raftkv_core.values import Finding
 from raftkv_server.services import runner
-from raftkv_testing.machine_store import MachineStore
+from raftkv_testing.in_memory_store import MachineStore
 from tests.support.waiting import until
 
 

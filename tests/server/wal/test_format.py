@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv_core.interfaces.consensus import Entry, Position
-from raftkv_server.wal.contents import RecentEntries, Terms
 from raftkv_server.wal.format import (
     FRAME_ALIGN,
     HEADER_BYTES,
@@ -22,6 +21,7 @@ from raftkv_server.wal.format import (
     encode_frame,
     segment_seed,
 )
+from raftkv_server.wal.memory_index import RecentEntries, Terms
 from raftkv_testing.simulation.disk import SimDisk
 from raftkv_testing.simulation.log import entries
 from tests.support.texts import text

@@ -14,12 +14,12 @@ from raftkv_server.frontend.prometheus import encode_metrics, node_metrics, quot
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.calls.gateway import Gateway, answer_document
 from raftkv_transport_etcd.calls.memory_metric import resident_bytes
-from raftkv_transport_etcd.calls.routes import BaseRoute
+from raftkv_transport_etcd.calls.rpc_dispatch import BaseRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.headers import Fields
 from raftkv_transport_etcd.error_mapping import GrpcStatus
 from raftkv_transport_etcd.grpc_metrics import CALL_COUNTERS, GRPC_COUNTS, RECEIVED_BYTES, SENT_BYTES
-from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION, VERSION, quota_of
+from raftkv_transport_etcd.services.cluster_and_maintenance import CLUSTER_VERSION, VERSION, quota_of
 from raftkv_transport_etcd.services.health import LIVE_CHECKS, READY_CHECKS, Health
 from raftkv_transport_etcd.services.response_header import Node
 

@@ -10,7 +10,7 @@ from raftkv_server.auth import Authenticator
 from raftkv_transport_etcd.calls.gateway import Gateway
 from raftkv_transport_etcd.calls.grpc import Grpc
 from raftkv_transport_etcd.calls.monitoring import monitoring_routes
-from raftkv_transport_etcd.calls.routes import BaseRoute, Codec, ServerStreamRoute, StreamRoute, UnaryRoute
+from raftkv_transport_etcd.calls.rpc_dispatch import BaseRoute, Codec, ServerStreamRoute, StreamRoute, UnaryRoute
 from raftkv_transport_etcd.connections.exchange import Exchange, Route
 from raftkv_transport_etcd.connections.headers import Head
 from raftkv_transport_etcd.grpc_metrics import CALL_COUNTERS, CallCounters

@@ -10,7 +10,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.migration.credentials import Credentials
-from raftkv_transport_etcd.migration.probes import read_page
+from raftkv_transport_etcd.migration.http_tls_probes import read_page
 
 __all__ = ["Streams"]
 

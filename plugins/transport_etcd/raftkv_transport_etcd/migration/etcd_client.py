@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from raftkv_core.errors import ConfigError, RaftkvError
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.migration.credentials import Credentials
-from raftkv_transport_etcd.migration.probes import read_page, refuses_certificate
+from raftkv_transport_etcd.migration.http_tls_probes import read_page, refuses_certificate
 
 __all__ = ["ALL_KEYS", "CallFailed", "Server"]
 

@@ -12,7 +12,7 @@ from urllib.parse import SplitResult, urlsplit
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.migration.credentials import Credentials
 from raftkv_transport_etcd.migration.etcd_client import CallFailed, Server
-from raftkv_transport_etcd.migration.probes import read_certified_names, refuses_certificate
+from raftkv_transport_etcd.migration.http_tls_probes import read_certified_names, refuses_certificate
 
 __all__ = ["Port", "check_subjects", "compare_ports", "own_hosts", "read_port", "takes_subjects"]
 

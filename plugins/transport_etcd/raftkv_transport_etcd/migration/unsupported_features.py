@@ -10,7 +10,7 @@ from urllib.parse import SplitResult
 
 from raftkv_core.limits import COMMAND_BYTES_MAX, TXN_OPERATIONS_MAX
 from raftkv_transport_etcd.migration.credentials import Credentials
-from raftkv_transport_etcd.migration.probes import Page, read_page
+from raftkv_transport_etcd.migration.http_tls_probes import Page, read_page
 from raftkv_transport_etcd.migration.snapshot import Snapshot
 from raftkv_transport_etcd.migration.users import quoted
 

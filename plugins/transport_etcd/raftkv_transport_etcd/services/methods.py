@@ -10,12 +10,12 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth
-from raftkv_transport_etcd.services.cluster import Cluster
+from raftkv_transport_etcd.services.cluster_and_maintenance import Cluster
 from raftkv_transport_etcd.services.health import Health
 from raftkv_transport_etcd.services.keys import Keys
 from raftkv_transport_etcd.services.leases import Leases
-from raftkv_transport_etcd.services.locks import Locks
-from raftkv_transport_etcd.services.migration import MOVE, move
+from raftkv_transport_etcd.services.locks_and_elections import Locks
+from raftkv_transport_etcd.services.migration_rpc import MOVE, move
 from raftkv_transport_etcd.services.ranges import Ranges
 from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Method, ServerStreaming, Streaming, Unary

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv_server.auth import LimitedStore
 from raftkv_server.frontend.requests import open_backup
 from raftkv_transport_etcd.generated.etcd_pb2 import SnapshotRequest, SnapshotResponse
-from raftkv_transport_etcd.services.cluster import CLUSTER_VERSION
+from raftkv_transport_etcd.services.cluster_and_maintenance import CLUSTER_VERSION
 
 __all__ = ["snapshot"]
 

@@ -24,7 +24,7 @@ from raftkv_transport_http_falcon.connections.exchange import REFUSAL, Exchange
 from raftkv_transport_http_falcon.problems import Problem
 from raftkv_transport_http_falcon.serving.asgi import Lifespan, serve_exchange
 from raftkv_transport_http_falcon.serving.errors import answer_errors, set_problem, to_problem
-from raftkv_transport_http_falcon.serving.falcon_loop import FalconLoop
+from raftkv_transport_http_falcon.serving.falcon_request_loop import FalconLoop
 from raftkv_transport_http_falcon.serving.routes import Router
 
 __all__ = ["Connect", "Site"]

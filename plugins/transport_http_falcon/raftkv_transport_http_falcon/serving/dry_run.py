@@ -19,7 +19,7 @@ from raftkv_transport_http_falcon.hookspecs import HttpRoute
 from raftkv_transport_http_falcon.metrics import Counters
 from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.gunicorn_config import find_ignored_settings, read_gunicorn_config
-from raftkv_transport_http_falcon.serving.middleware import make_middleware
+from raftkv_transport_http_falcon.serving.middleware_loading import make_middleware
 from raftkv_transport_http_falcon.serving.plugin_routes import (
     add_route,
     describe_failure,

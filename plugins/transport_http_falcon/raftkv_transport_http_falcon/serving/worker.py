@@ -16,7 +16,7 @@ from gunicorn.workers.base import Worker  # type: ignore[import-untyped]
 from raftkv_server.frontend.worker import node_registry, tune_gc
 from raftkv_transport_http_falcon.connections.manager import ConnectionManager
 from raftkv_transport_http_falcon.serving.app import Site
-from raftkv_transport_http_falcon.serving.middleware import make_middleware
+from raftkv_transport_http_falcon.serving.middleware_loading import make_middleware
 from raftkv_transport_http_falcon.serving.old_cluster_fencing import announce
 from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
 

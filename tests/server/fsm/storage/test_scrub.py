@@ -12,15 +12,15 @@ from raftkv_core.commands.decode import decode_command
 from raftkv_core.commands.row_encoding import change_key
 from raftkv_core.errors import StorageDamaged
 from raftkv_core.interfaces.storage import TABLES
-from raftkv_server.fsm.snapshots.increment_pages import PageRequest, read_page
+from raftkv_server.fsm.snapshots.incremental_backup_pages import PageRequest, read_page
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource
 from raftkv_server.fsm.storage import reads, scrub
 from raftkv_server.fsm.storage.checksums import CheckedStorage, has_checksum
 from raftkv_server.fsm.storage.corruption_report import Census
-from raftkv_server.fsm.storage.counts import keys_added
 from raftkv_server.fsm.storage.history import read_history
+from raftkv_server.fsm.storage.range_counts import keys_added
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
-from raftkv_server.node.corruption.bad_rows import can_read, rows_of
+from raftkv_server.node.corruption.corrupt_row_check import can_read, rows_of
 from tests.server.fsm.harness import Node
 
 

@@ -66,7 +66,7 @@ def test_a_backup_that_is_terminated_leaves_no_file(tmp_path: Path, monkeypatch:
             assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
             signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr("raftkv_server.cli.download.download", download)
+    monkeypatch.setattr("raftkv_server.cli.backup_download.download", download)
     with pytest.raises(SystemExit, match="143"):
         said_here("backup", tmp_path / "night", "--url", "http://127.0.0.1:1")
     assert list(tmp_path.iterdir()) == []

@@ -18,7 +18,7 @@ from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads
 from raftkv_server.fsm.storage.meta import read_state
-from raftkv_server.node.environment import one_thread
+from raftkv_server.node.engine_dependencies import one_thread
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage import committer
 from raftkv_server.node.storage.committer import Committer

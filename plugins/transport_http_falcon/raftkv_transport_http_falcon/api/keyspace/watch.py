@@ -24,12 +24,12 @@ from raftkv_core.errors import InvalidRequest, NotApplied, RequestError
 from raftkv_core.interfaces.transport import ChangesPage, LeaderMonitor, Store
 from raftkv_transport_http_falcon.api.handler_context import Resource, Service
 from raftkv_transport_http_falcon.api.messages import schemas
-from raftkv_transport_http_falcon.api.messages.events import Events, event, resume_point
 from raftkv_transport_http_falcon.api.messages.large_responses import STEP_BYTES, respond_with
 from raftkv_transport_http_falcon.api.messages.parameters import RANGE
 from raftkv_transport_http_falcon.api.messages.ranges import read_range
 from raftkv_transport_http_falcon.api.messages.requests import REVISION_MAX, Request
 from raftkv_transport_http_falcon.api.messages.responses import EVENTS, change_row, wants_msgpack
+from raftkv_transport_http_falcon.api.messages.server_sent_events import Events, event, resume_point
 from raftkv_transport_http_falcon.api.route_decorators import Answer, document, reads
 from raftkv_transport_http_falcon.connections.exchange import CONNECTION, WATCHING
 from raftkv_transport_http_falcon.problems import Problem, from_error

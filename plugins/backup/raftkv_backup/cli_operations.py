@@ -1,0 +1,162 @@
+"""Backup operations for the commands `backups`, `init` and `up`. Importable without the optional dependencies.
+
+Failures raise a RaftkvError that suggests a fix and never contains credentials.
+"""
+
+# ruff: noqa: PLC0415
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO
+
+import typer
+
+from raftkv_backup.plugin import BACKUP
+from raftkv_backup.target_address import check_address, credentials_template, read_secret
+from raftkv_client import InvalidRequest
+from raftkv_client.cli.plugins import parse_time, printable, progress_bar
+from raftkv_core.errors import ConfigError
+
+if TYPE_CHECKING:
+    from raftkv_backup.restore import Fetched
+    from raftkv_backup.series_listing import Epoch
+
+__all__ = [
+    "ask_epoch",
+    "check_address",
+    "credentials_template",
+    "fetch",
+    "find_replaced_keys",
+    "find_unreadable",
+    "list_epoch_ids",
+    "list_epochs",
+    "make_key",
+    "public_keys",
+    "read_secret",
+    "require_libraries",
+]
+
+
+def require_libraries() -> None:
+    if why := BACKUP.why_incomplete():
+        raise ConfigError(why)
+
+
+def make_key() -> tuple[str, str]:
+    """Generate an age key pair. Return the contents of the private key file, and the public key."""
+    require_libraries()
+    from raftkv_backup import encryption
+
+    return encryption.make_key()
+
+
+def public_keys(key_file: Path) -> list[str]:
+    """Return the public key of each private key in a file; at least one."""
+    require_libraries()
+    from raftkv_backup.encryption import read_identities
+
+    return [str(each.to_public()) for each in read_identities(key_file)]
+
+
+def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoch]:
+    """Return the backup series (epochs) in a target, newest first. Raises BackupError if there is none."""
+    require_libraries()
+    from raftkv_backup.series_listing import read_epochs
+    from raftkv_backup.target import Target
+
+    return read_epochs(Target(address, credentials_file))
+
+
+def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[str]:
+    """Return the ids of all backup series (epochs) in a target, including those without a complete backup."""
+    require_libraries()
+    from raftkv_backup.series_listing import epoch_ids
+    from raftkv_backup.target import Target
+
+    return epoch_ids(Target(address, credentials_file))
+
+
+def find_unreadable(
+    address: str, cluster: str, key_file: Path, credentials_file: Path | None, *, silence_s: float = 0
+) -> dict[str, str]:
+    """Describe the backups of `cluster` that `key_file` cannot decrypt.
+
+    Returns a message for each affected backup series (epoch), by its id. `silence_s` is a read timeout.
+    """
+    require_libraries()
+    from raftkv_backup.target import Target
+    from raftkv_backup.undecryptable import describe_unreadable
+
+    return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
+
+
+def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path | None) -> list[str]:
+    """Return those of the given public keys that have been rotated out of the backups."""
+    from raftkv_backup.target import Target
+    from raftkv_backup.undecryptable import replaced_keys
+
+    return replaced_keys(Target(address, credentials_file), keys)
+
+
+def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:
+    """Print the backup series (epochs), and return the one that the user chooses.
+
+    Without a terminal, several series cause a ConfigError that lists them.
+    """
+    from raftkv_backup.series_listing import choose_epoch
+
+    if not sys.stdin.isatty():
+        return choose_epoch(epochs)
+    numbered = {str(number): epoch for number, epoch in enumerate(epochs, 1)}
+    for number, epoch in numbered.items():
+        typer.echo(f"{number}) {epoch}", err=True)
+    while (answer := typer.prompt(f"Which one (1 to {len(epochs)})", err=True).strip()) not in numbered:
+        pass
+    return numbered[answer]
+
+
+def fetch(
+    address: str,
+    file: Path | BinaryIO,
+    *,
+    key_file: Path,
+    credentials_file: Path | None = None,
+    at: str | None = None,
+    epoch: str | None = None,
+    choose: Callable[[Sequence[Epoch]], Epoch] | None = None,
+) -> Fetched:
+    """Download the newest restore point up to `at` as an ordinary backup file. A path is written atomically.
+
+    `epoch` selects a backup series by a prefix of its id. If several series match, `choose` is called, or an error
+    lists them. Corruption that does not prevent the restore, and a gap in the backups at the time `at`, are reported
+    on standard error.
+    """
+    require_libraries()
+    from raftkv_backup import restore
+    from raftkv_backup.encryption import read_identities
+    from raftkv_backup.series_listing import choose_epoch, read_epochs
+    from raftkv_backup.target import Target
+    from raftkv_server.backups import scratch_folder
+
+    try:
+        time = None if at is None else parse_time(at, datetime.now(timezone.utc))
+    except InvalidRequest as error:
+        raise ConfigError(str(error)) from None
+    if isinstance(file, Path) and not file.parent.is_dir():
+        raise ConfigError(f"the folder {file.parent} does not exist")
+    identities, target = read_identities(key_file), Target(address, credentials_file)
+    chosen = choose_epoch(read_epochs(target, epoch or ""), choose)
+    with progress_bar("fetch") as progress:
+        if isinstance(file, Path):
+            with scratch_folder(file.parent) as folder:
+                fetched = restore.fetch(target, chosen, identities, Path(folder, "backup"), progress, at=time)
+                Path(folder, "backup").replace(file)
+        else:
+            fetched = restore.fetch(target, chosen, identities, file, progress, at=time)
+    for warning in filter(None, (*fetched.faults, fetched.gap)):
+        typer.echo(printable(f"warning: {warning}"), err=True)
+    return fetched

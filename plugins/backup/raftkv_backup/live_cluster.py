@@ -1,0 +1,146 @@
+"""Backup checks and reads against a running cluster, for `backups verify`, `doctor` and `revert --from-backups`.
+
+The client's commands load this module through an entry point. It is importable without the optional dependencies.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime, timezone
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import TYPE_CHECKING, Final
+
+import typer
+
+from raftkv_backup import cli_operations
+from raftkv_backup.errors import BackupError
+from raftkv_backup.manifest import fingerprint, newest_chain
+from raftkv_client import Compacted, Entry
+from raftkv_client.cli.plugins import CliClient, ask_node, parse_time
+from raftkv_client.health import Finding, Survey
+from raftkv_core.errors import ConfigError, RaftkvError
+from raftkv_server.backups import read_records
+
+if TYPE_CHECKING:
+    from raftkv_backup.restore import Fetched
+    from raftkv_backup.series_listing import Epoch
+
+__all__ = ["FIND_KEY", "check_current", "choose_own", "findings", "read_entries"]
+
+FIND_KEY: Final = "Append their key from another copy of that file. Otherwise they stay unreadable until they expire"
+SILENCE_S: Final = 3.0
+"""The read timeout for each of `raftkv doctor`'s four attempts, so that a hanging bucket cannot stall it."""
+
+
+def choose_own(epoch: str, at: str | None, epochs: Sequence[Epoch]) -> Epoch:
+    """Return the running cluster's backup series. Prompt the user if there is none, or it starts after `at`."""
+    chain = newest_chain(epoch, (each.id for each in epochs))
+    for each in epochs:
+        if each.id == chain and (at is None or each.oldest <= parse_time(at, datetime.now(timezone.utc))):
+            return each
+    return cli_operations.ask_epoch(epochs)
+
+
+def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
+    """Raise BackupError unless `fetched` is a backup of this cluster with all changes made before the time `due`."""
+    revision, status = db.txn().revision, ask_node(db).own
+    if fetched.position.epoch != status["history_id"] or fetched.revision > revision:
+        raise BackupError(
+            f"{fetched} is from another cluster or restore, or ahead of this cluster (epoch "
+            f"{status['history_id'][:8]}, revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify "
+            "it anyway"
+        )
+    is_recent = due <= fetched.time <= datetime.now(timezone.utc)  # a date in the future proves nothing
+    if not is_recent and fetched.revision < revision:
+        with suppress(Compacted):  # then no change is known to be recent
+            revision = db.revision_at(due)
+        if fetched.revision < revision:
+            raise BackupError(f"{fetched} lacks the changes up to revision {revision}; `raftkv doctor` may say why")
+
+
+def findings(survey: Survey, key_file: Path) -> Iterator[Finding]:
+    """Yield `raftkv doctor` findings if the key file cannot decrypt new or retained backups."""
+    recipients = {
+        node_id: {value for name, value in figures.items() if name.startswith("recipient_")}
+        for node_id, status in survey.answers.items()
+        if "recipient_1" in (figures := status.get("figures", {}).get("services", {}).get("backup", {}))
+    }
+    try:
+        held = {*map(fingerprint, cli_operations.public_keys(key_file))} if recipients else set()
+    except ConfigError as error:  # the decryption key may be kept offline on purpose
+        yield Finding(
+            "backup_key",
+            "note",
+            None,
+            f"the backup key was not checked: {error}",
+            "Run `raftkv doctor` on a machine that has the key",
+        )
+        return
+    if others := ", ".join(node_id for node_id, each in recipients.items() if not each & held):
+        summary = f"{key_file} cannot read the backups of {others}: they are encrypted for other keys"
+        remedy = (
+            "Get the newest copy of that file. If their key is lost, append a new one from `age-keygen`, and give "
+            "that to the members"
+        )
+        yield Finding("backup_key", "critical", None, summary, remedy, "raftkv init FOLDER --backup ADDRESS")
+    elif recipients and (address := os.environ.get("RAFTKV_BACKUP_TARGET")):
+        yield from _kept_findings(survey, address, key_file)
+
+
+def _kept_findings(survey: Survey, address: str, key_file: Path) -> Iterator[Finding]:
+    """Yield findings for retained backups that the key cannot decrypt.
+
+    Backup series (epochs) other than the cluster's current one get only the severity `note`, because they may belong
+    to another cluster with the same name.
+    """
+    try:
+        unreadable = cli_operations.find_unreadable(
+            address, survey.own["cluster_name"], key_file, _credentials_file(), silence_s=SILENCE_S
+        )
+    except RaftkvError as error:
+        remedy = "Run `raftkv backups verify` where the target can be reached"
+        yield Finding("backup_key", "note", None, f"the keys of the kept backups are not checked: {error}", remedy)
+        return
+    own = newest_chain(survey.own["history_id"], unreadable)
+    for epoch, summary in unreadable.items():
+        yield Finding("backup_key", "warning" if epoch == own else "note", None, summary, FIND_KEY)
+
+
+def _credentials_file() -> Path | None:
+    return Path(name) if (name := os.environ.get("RAFTKV_BACKUP_CREDENTIALS_FILE")) else None
+
+
+def read_entries(db: CliClient, prefix: bytes, at: str, epoch: str | None) -> Iterator[Entry]:
+    """Yield the keys under `prefix` in order, from the backup for time `at`. Raises RaftkvError."""
+    address, key_file = (os.environ.get(f"RAFTKV_BACKUP_{name}") for name in ("TARGET", "KEY_FILE"))
+    if not (address and key_file):
+        raise ConfigError("RAFTKV_BACKUP_TARGET or RAFTKV_BACKUP_KEY_FILE is not set; set both, or source admin.env")
+    status = ask_node(db).own
+    with TemporaryFile() as file:  # it has no name, so even SIGKILL leaves nothing decrypted
+        try:
+            fetched = cli_operations.fetch(
+                address,
+                file,
+                key_file=Path(key_file),
+                credentials_file=_credentials_file(),
+                at=at,
+                epoch=epoch,
+                choose=partial(choose_own, status["history_id"], at),
+            )
+        except RaftkvError as error:
+            error.args = (str(error).replace(" --at", " --to"),)  # as `revert` calls that option
+            raise
+        if not epoch and fetched.epoch.cluster != status["cluster_name"]:
+            raise ConfigError(f"{fetched} is from another cluster; pass --epoch {fetched.epoch.id[:8]} to use it")
+        file.seek(0)
+        typer.echo(f"Fetched {fetched}", err=True)
+        for key, record in read_records(iter(partial(file.read, 1 << 20), b""), prefix):
+            name, content_type = (
+                key.decode(errors="surrogateescape"),
+                (record.attributes or {}).get("content_type", ""),
+            )
+            yield Entry(name, record.value, record.mod_revision, content_type, lease=str(record.lease or "") or None)

@@ -1,0 +1,140 @@
+"""The commands that use both the backups and their running cluster."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+from collections.abc import Iterator
+from contextlib import nullcontext
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from raftkv_backup import cli_operations, restore
+from raftkv_backup.errors import BackupError
+from raftkv_backup.live_cluster import check_current
+
+from plugins.backup.tests.real_nodes import backup_options, wait_saved
+from plugins.backup.tests.rig import EPOCH, Site
+from raftkv_client import Client
+from raftkv_client.cli.keyspace import revert
+from raftkv_testing.deployment import Deployment, wait_for
+from tests.support.cluster import ClusterNode
+from tests.support.options import set_options
+
+Live = tuple[Site, Deployment, Client]
+
+
+@pytest.fixture
+def live(tmp_path: Path) -> Iterator[Live]:
+    site = Site(tmp_path)
+    node = ClusterNode(tmp_path / "node", options=backup_options(site, site.target))
+    site.environ["RAFTKV_URL"] = url = f"http://127.0.0.1:{node.port}"
+    with node.started(), Client(url) as db:
+        yield site, node, db
+
+
+def saved_moment(node: Deployment) -> str:
+    wait_saved(node)
+    return datetime.now(timezone.utc).isoformat()
+
+
+@pytest.mark.long
+def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
+    """Its neighbours and leased keys stay as they are, and no decrypted file has a name that a kill would leave."""
+    site, node, db = live
+    (temporary := site.folder / "tmp").mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(temporary))
+    named: list[Path] = []
+    check_position = restore.check_position
+    monkeypatch.setattr(
+        restore, "check_position", lambda *given: (named.extend(temporary.iterdir()), check_position(*given))
+    )
+    db.put_many(dict.fromkeys([b"shop/\xff", "shop/10", "shop/held", "shopping"], "old"))
+    db.put("shop/1", "old", content_type="text/plain")
+    moment = saved_moment(node)
+    db.put_many(dict.fromkeys([b"shop/\xff", "shop/10", "shop/new", "shopping"], "new"))
+    db.put("shop/held", "new", ttl=600)
+    db.delete("shop/1")
+
+    assert "--to '1 h ago' --from-backups`" in site.command("revert", "shop/", "--to", "1 h ago")[1]
+    said = site.command("revert", "shop/1", "--exact", "--to", moment, "--from-backups", "--yes")[1]
+    assert ("1 added, 0 changed, 0 removed" in said, db.get("shop/1").content_type) == (True, "text/plain"), said
+    [line] = re.findall(r"\$ raftkv (revert .*)", (Path(__file__).parents[3] / "docs/run/backups.md").read_text())
+    words = shlex.split(line.replace("yesterday 18:00", moment))
+    assert "~ shop/10: new -> old" in site.command(*words, "--dry-run")[1]
+    with monkeypatch.context() as patch:
+        patch.setattr(revert, "confirm", lambda *_given, **_options: db.put("shop/10", "newer"))
+        assert "nothing was changed" in site.command(*words)[1]
+    assert "0 added, 2 changed, 1 removed" in site.command(*words, "--yes")[1]
+    old = dict.fromkeys(["shop/1", "shop/10", "shop/\udcff"], "old")
+    assert {each.key: each.text for each in db.range()} == {**old, "shop/held": "new", "shopping": "new"}
+    assert [*named, *temporary.iterdir()] == []
+    assert "0 added, 0 changed, 1 removed" in site.command("revert", "shop/1", "--exact", "--to", "0", "--yes")[1]
+
+
+@pytest.mark.long
+def test_a_large_folder_comes_back_in_parts(live: Live) -> None:
+    """The preview says so."""
+    site, node, db = live
+    db.put_many(values := {f"a/{number}": b"%d" % number * 1_000 for number in range(2_500)})
+    moment = saved_moment(node)
+    assert site.command("delete", "--prefix", "a/")[0] == 0
+    assert "several transactions" in site.command("revert", "a/", "--to", moment, "--from-backups", "--yes")[1]
+    assert {each.key: each.value for each in db.range()} == values
+
+
+@pytest.mark.long
+def test_verify_and_the_doctor_compare_with_the_cluster(live: Live) -> None:
+    """An idle cluster's old backup is good. One that lacks a change is not, nor is a key that no member knows."""
+    site, node, db = live
+    db.put("a", "1")
+    wait_saved(node)
+    shutil.copytree(site.target, stale := site.folder / "stale")
+    shutil.copytree(site.target / (epoch := node.status()["history_id"]), site.target / EPOCH)
+    assert site.answer("verify", "--max-age", "0s")["epoch"] == epoch
+    db.put("b", "1")
+    words = ("backups", "verify", "--target", str(stale))
+    assert site.command(*words, "--max-age", "1h")[0] == 0
+    wait_for(lambda: "lacks the changes up to revision 2" in site.command(*words, "--max-age", "0s")[1], "its age")
+
+    assert "backup_key" not in site.command("doctor", "--json")[1]
+    site.key_file.write_text(cli_operations.make_key()[0])
+    code, said = site.command("doctor")
+    assert (code, "cannot read the backups of node1" in said) == (1, True), said
+
+
+@pytest.mark.long
+def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
+    """After a rotation that lost the old key, `verify` warns and the doctor fails, until that key is back."""
+    site, node, db = live
+    db.put("a", "1")
+    before, old = saved_moment(node), site.key_file.read_text()
+    private, public = cli_operations.make_key()
+    node.stop()
+    set_options(node, {"service.backup.recipients": [public]})
+    site.key_file.write_text(private)
+    node.start()
+    wait_for(lambda: site.command("backups", "now")[0] == 0, "a full backup")
+    for words, expected in (["backups", "verify"], 0), (["doctor"], 1):
+        code, said = site.command(*words)
+        assert (code, "cannot read 1 of the" in said) == (expected, True), said
+    assert "append that key to the key file" in site.command("revert", "a", "--to", before, "--from-backups")[1]
+    assert "later time with --to" in site.command("revert", "a", "--to", "1 h ago", "--from-backups")[1]
+    site.key_file.write_text(old + private)
+    assert "cannot read" not in site.command("backups", "verify")[1]
+    assert "backup_key" not in site.command("doctor", "--json")[1]
+
+
+@pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (-120, False), (120, False)])
+def test_backup_dated_in_the_future_is_checked_by_revision(monkeypatch, minutes_ahead, is_current):
+    """Its date must not hide that backups have stopped."""
+    now = datetime.now(timezone.utc)
+    db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})
+    fetched = Mock(position=Mock(epoch=EPOCH), revision=7, time=now + timedelta(minutes=minutes_ahead))
+    monkeypatch.setattr("raftkv_backup.live_cluster.ask_node", lambda _db: Mock(own={"history_id": EPOCH}))
+    with nullcontext() if is_current else pytest.raises(BackupError, match="up to revision 8"):
+        check_current(db, fetched, now - timedelta(hours=1))

@@ -1,0 +1,265 @@
+"""`raftkv export` and `raftkv import`: many keys, to and from files."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from codecs import BOM_UTF8
+from collections.abc import Iterator
+from contextlib import ExitStack
+from io import BufferedReader
+from itertools import chain
+from pathlib import Path
+from typing import Annotated, Any, Final, cast
+
+import typer
+
+from raftkv_client.cli import formats
+from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
+from raftkv_client.cli.diff import Yes, confirm, count_differences, difference_row, print_differences
+from raftkv_client.cli.formats import etcd_file
+from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
+from raftkv_client.cli.formats.shared_types import BadFile, Format, Row, Unfit, check_prefix, key_name
+from raftkv_client.cli.keyspace import syncing
+from raftkv_client.cli.keyspace.from_etcd import import_etcd, skip_revisions
+from raftkv_client.cli.keyspace.ndjson_streams import stream_export, stream_import
+from raftkv_client.cli.missing_store import IfMissing
+from raftkv_client.cli.point_in_time import At, Revision, resolve_revision
+from raftkv_client.cli.printing import print_result, printable, progress, write
+from raftkv_client.errors import ClientError, InvalidRequest
+from raftkv_client.values import octets
+
+__all__ = ["export_keys", "import_keys"]
+
+_PART_BYTES: Final = 64 << 10
+
+
+@client_command
+def export_keys(
+    connect: Connect,
+    prefix: Annotated[str, typer.Argument(help="Only keys that begin with this.")] = "",
+    *,
+    given: Annotated[
+        Format | None,
+        typer.Option(
+            "--format", help="The format to write; default: ndjson, or json with --typed.", show_default=False
+        ),
+    ] = None,
+    typed: Annotated[
+        bool, typer.Option("--typed", help="Read each value as JSON, as `import --typed` stores it.")
+    ] = False,
+    revision: Revision = None,
+    at: At = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print NDJSON; this is the default.")] = False,
+) -> None:
+    """Print keys and values as NDJSON, or in another format.
+
+    All are as of one revision. Exit code 0 means that the export is complete. NDJSON
+    has one JSON object per line, and the last contains the number of keys.
+
+    The formats env, json, yaml and toml leave the prefix out of the keys; give it
+    to `raftkv import --prefix`. Only NDJSON includes keys with a lease.
+    """
+    chosen = given or (Format.json if typed else Format.ndjson)
+    if typed and not chosen.has_types:
+        raise InvalidRequest(f"{chosen.value} has no types; --typed needs --format json, yaml or toml")
+    if as_json and chosen not in (Format.ndjson, Format.json):
+        raise InvalidRequest(f"--json contradicts --format {chosen.value}; leave one out")
+    with connect(if_missing=IfMissing.REFUSE) as db:
+        revision = resolve_revision(db, revision, at)
+        if chosen is Format.ndjson:
+            count = stream_export(db, os.fsencode(prefix), revision)
+        else:
+            count = _export_file(db, os.fsencode(prefix), revision, chosen, typed=typed)
+    if prefix and not count:
+        _note(f"no key begins with {prefix!r}; to export all keys to a file, use `raftkv export > FILE`")
+
+
+def _export_file(db: CliClient, prefix: bytes, revision: int | None, chosen: Format, *, typed: bool) -> int:
+    """Print the complete export, or nothing if a key cannot be represented.
+
+    Returns the number of keys with the prefix.
+    """
+    left_out = prefix if chosen.is_relative else b""
+    check_prefix(left_out)
+    with progress("exporting"):
+        entries = list(db.range(prefix, revision=revision))
+        rows = [Row(octets(entry.key)[len(left_out) :], entry.value) for entry in entries if not entry.lease]
+        try:
+            data = formats.write(rows, chosen, typed=typed)
+        except Unfit as error:
+            raise InvalidRequest(
+                f"the key {key_name(left_out + error.key)} cannot be written as {chosen.value}: {error}. Export "
+                "another prefix, or use --format ndjson, which holds everything"
+            ) from error
+    if sys.stdout.isatty():
+        data = "".join(each if each in "\n\t" else printable(each) for each in data.decode()).encode()
+    write(data)
+    for warning in formats.warn_of_readers(rows, chosen):
+        _note(warning)
+    if leased := len(entries) - len(rows):
+        _note(f"keys with a time to live or a lease were left out: {leased:,}. --format ndjson includes them")
+    return len(entries)
+
+
+@client_command
+def import_keys(
+    connect: Connect,
+    file: Annotated[str, typer.Argument(help="The file; - reads standard input.")] = "-",
+    *,
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="Put this before each key, such as app/.", show_default=False)
+    ] = None,
+    given: Annotated[
+        Format | None,
+        typer.Option(
+            "--format", help="The file's format, if its name and content do not show it.", show_default=False
+        ),
+    ] = None,
+    typed: Annotated[
+        bool, typer.Option("--typed", help="Store each value as JSON, so that text and numbers stay apart.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
+    prune: Annotated[bool, typer.Option("--prune", help="Remove the prefix's keys that the file lacks.")] = False,
+    allow_empty: Annotated[bool, typer.Option("--allow-empty", help="Accept a file without keys.")] = False,
+    continue_revisions: Annotated[
+        bool,
+        typer.Option(
+            "--continue-revisions", help="Continue above etcd's revisions. Needs an admin and an empty store."
+        ),
+    ] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Set many keys from a file.
+
+    It may be .env, JSON, YAML, TOML, CSV, TSV, or an export of RaftKV, etcd or Consul.
+
+    Only keys that differ are written, in one transaction if they fit. Keys that
+    have a time to live or a lease in the file are skipped.
+
+    The whole file is checked first, except NDJSON without --prefix or --dry-run.
+    That may have any length, and is written as it arrives. If it fails, the error
+    names the line to continue from; starting over is safe, too.
+    """
+    if prune and not prefix:
+        raise InvalidRequest("--prune needs --prefix, which says where keys may be removed")
+    with ExitStack() as stack:
+        source, size = cast("BufferedReader", sys.stdin.buffer), 0
+        if file != "-":
+            try:
+                source = stack.enter_context(Path(file).open("rb"))
+                size = os.fstat(source.fileno()).st_size
+            except OSError as error:
+                raise InvalidRequest(f"{file} cannot be read: {error.strerror}") from error
+        db = stack.enter_context(connect(if_missing=IfMissing.READ_EMPTY if dry_run else IfMissing.CREATE))
+        parts = _read_chunks(source)
+        head = _first_line(parts)
+        start = head.decode("utf-8-sig", "replace")
+        may_stream = prefix is None and not (dry_run or typed)
+        if (
+            may_stream
+            and given in (None, Format.ndjson)
+            and not continue_revisions
+            and _is_streamable(start, "" if given else file)
+        ):
+            if not given and (warning := warn_of_base64(start)):
+                _note(warning)
+            stream_import(db, chain([head], parts), size, as_json=as_json)
+            return
+        under = os.fsencode(prefix or "")
+        try:
+            if may_stream and given in (None, Format.etcd) and etcd_file.START.match(head):
+                import_etcd(db, chain([head], parts), continue_revisions=continue_revisions, as_json=as_json)
+                return
+            refuse_other_files(head)  # they may be larger than the memory
+            contents = formats.read(b"".join([head, *parts]), file, given, typed=typed)
+            rows = syncing.place(contents, under, prune=prune, allow_empty=allow_empty)
+        except BadFile as error:
+            raise InvalidRequest(f"{'standard input' if file == '-' else file}: {error}") from error
+        for note in contents.notes:
+            _note(note)
+        if continue_revisions and not dry_run:
+            skip_revisions(db, contents.revision)
+        with progress("comparing"):
+            plan = syncing.compare(db, rows, prune_prefix=under if prune else None)
+        if contents.format.is_relative and (broken := next(filter(_breaks_json, plan.writes), None)):
+            _note(
+                f"warning: {key_name(broken.difference.key)} is stored as JSON, and its new value is not JSON. If "
+                "programs read this folder as typed settings, import the file again with --typed"
+            )
+        _execute(db, plan, dry_run=dry_run, prune=prune, yes=yes, as_json=as_json)
+
+
+def _breaks_json(write: syncing.Write) -> bool:
+    _key, _before, value = write.difference
+    if value is None or write.options.get("content_type") != "application/json":
+        return False
+    try:
+        json.loads(value)
+    except (ValueError, RecursionError):
+        return True
+    return False
+
+
+def _execute(db: CliClient, plan: syncing.Plan, *, dry_run: bool, prune: bool, yes: bool, as_json: bool) -> None:
+    """Preview or apply the planned changes of an import, and print the result."""
+    differences = plan.differences
+    counts = {**count_differences(differences), "unchanged": plan.unchanged}
+    summary = ", ".join(f"{count:,} {what}" for what, count in counts.items() if prune or what != "removed")
+    result: dict[str, Any] = {**counts, "skipped": plan.leased, "written": 0, "revision": plan.revision}
+    if plan.leased:
+        _note(f"keys with a time to live or a lease are left alone: {plan.leased:,}")
+    if not plan.fits_one_transaction:
+        _note("the changes are too many for one transaction, so they are written in parts")
+    if dry_run:
+        if as_json:
+            result["differences"] = [difference_row(each) for each in differences]
+        else:
+            print_differences(differences)
+        syncing.prepare(db, plan)
+        print_result(result, f"{summary}; dry run, nothing was written", as_json=as_json)
+        return
+    if prune and differences:
+        print_differences(differences, err=True)
+        confirm(f"Go ahead ({summary})?", yes=yes)
+    with progress("importing") as report:
+        revision, transactions = syncing.apply(db, plan, is_guarded=prune, report=report)
+    result |= {"written": counts["added"] + counts["changed"], "revision": revision, "transactions": transactions}
+    parts = f" in {transactions:,} transactions" if transactions > 1 else ""
+    print_result(result, f"{summary}{parts}, revision {revision}", as_json=as_json)
+
+
+def _note(text: str) -> None:
+    typer.echo(printable(text), err=True)
+
+
+def _read_chunks(file: BufferedReader) -> Iterator[bytes]:
+    lines = 0
+    while True:
+        try:
+            part = file.read1(_PART_BYTES)
+        except OSError as error:  # a transfer would take it for a broken connection
+            raise ClientError(f"the input cannot be read after line {lines:,}: {error.strerror}") from error
+        if not part:
+            return
+        yield part
+        lines += part.count(b"\n")
+
+
+def _is_streamable(start: str, name: str) -> bool:
+    """Return whether the file can be streamed to the node unparsed: it is NDJSON without bare CR line endings."""
+    is_ndjson = format_of_lines(start) is Format.ndjson and not may_be_settings(start, name)
+    return is_ndjson and not re.search(r"\}\r+\{", start)
+
+
+def _first_line(parts: Iterator[bytes]) -> bytes:
+    """Read chunks until they contain a complete non-empty line, or the start of etcdctl's single-line JSON."""
+    head = bytearray()
+    for part in parts:
+        head += part
+        if etcd_file.START.match(head) or (b"\n" in part and b"\n" in head.lstrip(BOM_UTF8 + b" \t\r\n")):
+            break
+    return bytes(head)

@@ -1,0 +1,267 @@
+"""Sources of batched results for the clients' iterators: the pages of a range, and the changes of a watch."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final, Protocol, TypeVar
+
+from raftkv_client.connections.http_codec import Request, Response, document
+from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, clock
+from raftkv_client.errors import Compacted, RequestError
+from raftkv_client.steps.operations import Level, Operations, query
+from raftkv_client.values import Change, Data, Entry, entry_of, field_of, octets
+
+__all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "range", "watch"]
+
+T = TypeVar("T")
+PAGE: Final = 1_000
+WAIT_S: Final = 15.0
+"""How long a node may wait for changes before it responds. This also limits how late a hung node is noticed."""
+RETRY_INTERVAL_S: Final = 0.5
+ANSWER_S: Final = 1.0
+"""How long after the caller's time limit a response may still arrive."""
+
+
+class Batches(Protocol[T]):
+    """A source of result batches: the pages of a range, or the changes of a watch."""
+
+    is_range: bool
+    revision: int
+    """The revision of a range, once its first part has arrived. For a watch, the last one that was fully returned."""
+    has_begun: bool
+    """Whether `revision` is known."""
+
+    @property
+    def has_reached_store(self) -> bool:
+        """Whether the store was contacted before. If so, later requests must not recreate a deleted `file:` store."""
+
+    def begin(self) -> Steps[None]:
+        """Send the first request now, which sets `revision`. Otherwise the first `next_batch` does that."""
+
+    def next_batch(self, wait: float = math.inf) -> Steps[list[T] | None]:
+        """Return the next batch, or None at the end.
+
+        The batch is empty if no change arrives within `wait` seconds. Raises RequestError.
+        """
+
+
+class Pages:
+    """The entries of a range, all as of one revision."""
+
+    is_range = True
+
+    def __init__(
+        self,
+        operations: Operations,
+        options: Mapping[str, object],
+        *,
+        limit: int | None,
+        timeout: float | None,
+        is_patient: bool = False,
+    ) -> None:
+        """Prepare a range read. With `is_patient`, rate limit waits do not count towards the first page's timeout.
+
+        They never count for later pages.
+        """
+        self._is_patient = is_patient
+        self._operations = operations
+        self._options = options
+        self._left = limit
+        self._timeout = timeout
+        self._target: str | None = ""
+        self.revision = 0
+        self.has_begun = False
+        self.epoch = ""
+        """The epoch of that revision; empty if the node did not report it."""
+        self._first: list[Entry] | None = None
+
+    @property
+    def has_reached_store(self) -> bool:
+        return self.has_begun
+
+    def begin(self) -> Steps[None]:
+        if not self.has_begun:
+            self._first = yield from self.next_batch()
+
+    def next_batch(self, wait: float = math.inf) -> Steps[list[Entry] | None]:  # noqa: ARG002
+        if self._first is not None:
+            first, self._first = self._first, None
+            return first
+        if self._target is None or (self._left == 0 and self.has_begun):
+            return None
+        target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
+        call = Call(Request("GET", target), self._read_page, timeout=self._timeout, is_patient=self._is_patient)
+        page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+        entries = [entry_of(row) for row in page["rows"]][: self._left]
+        self.revision, self.has_begun = page["revision"], True
+        self._target, self._is_patient = page.get("next"), True
+        if self._left is not None:
+            self._left -= len(entries)
+        return entries
+
+    def _read_page(self, answer: Response) -> Any:
+        epoch = answer.headers.get("raftkv-epoch", "")
+        if epoch and self.epoch and epoch != self.epoch:
+            raise Compacted("the store was replaced between two pages; read the range again", code="compacted")
+        self.epoch = epoch or self.epoch
+        return document(answer)
+
+
+class WatchBatches:
+    """The changes after a revision, each once. After a failure, it continues at another node, without a time
+    limit."""
+
+    is_range = False
+
+    def __init__(
+        self, operations: Operations, bounds: dict[str, bytes], *, after: int | None, catch_up: bool
+    ) -> None:
+        self._operations = operations
+        self._bounds = bounds
+        self._catch_up = catch_up
+        self._keys: dict[str, int] | None = None
+        """The keys that exist at `revision`, and when each last changed. A later list is compared with them."""
+        self.revision = after or 0
+        self.has_begun = after is not None
+        self._next = self.revision
+
+    @property
+    def has_reached_store(self) -> bool:
+        return self.has_begun and self._operations.nodes.have_answered
+
+    def begin(self) -> Steps[None]:
+        """Learn the current revision, unless one was given, so that the watch starts now and not at `next_batch`."""
+        while not self.has_begun:
+            try:
+                yield from self._begin()
+            except RequestError as error:
+                if not self._may_retry(error):
+                    raise
+                yield Pause(RETRY_INTERVAL_S)
+
+    def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
+        self.revision = self._next
+        until = clock() + wait
+        while (left := until - clock()) > 0:
+            attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
+            try:
+                if not self.has_begun or (self._catch_up and self._keys is None):
+                    yield from self._begin(attempt_timeout)
+                try:
+                    return (yield from self._changes(left))
+                except Compacted:
+                    if self._keys is None:  # without the earlier keys, deletions cannot be found
+                        raise
+                    return (yield from self._difference(attempt_timeout))
+            except RequestError as error:
+                if not self._may_retry(error):
+                    raise
+                yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
+        return []
+
+    def _may_retry(self, error: RequestError) -> bool:
+        """Return whether a retry may help. If no node has ever responded, the address may be wrong."""
+        return error.retryable and self._operations.nodes.have_answered
+
+    def _begin(self, timeout: float | None = None) -> Steps[None]:
+        if self.has_begun and self.revision == 0:  # the store was empty
+            self._keys = {}
+            return
+        entries, revision = yield from self._list(self.revision if self.has_begun else None, timeout, keys_only=True)
+        self._keys = {entry.key: entry.revision for entry in entries} if self._catch_up else None
+        self.revision = self._next = revision
+        self.has_begun = True
+
+    def _list(
+        self, revision: int | None, timeout: float | None, *, keys_only: bool
+    ) -> Steps[tuple[list[Entry], int]]:
+        options = {**self._bounds, "revision": revision, "keys_only": "true" if keys_only else None}
+        pages = Pages(self._operations, options, limit=None if self._catch_up else 1, timeout=timeout)
+        entries: list[Entry] = []
+        while (page := (yield from pages.next_batch())) is not None:
+            entries += page
+        return entries, pages.revision
+
+    def _changes(self, left: float) -> Steps[list[Change]]:
+        def request(wait: float) -> Request:
+            return Request("GET", f"/v1/changes{query(**self._bounds, after=self.revision, wait_s=wait, limit=PAGE)}")
+
+        wait = min(left, WAIT_S)
+        timeout = min(wait + self._operations.timeout, left + ANSWER_S)
+        call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
+        page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
+        changes = [change_of(row) for row in page["changes"]]
+        if self._keys is not None:
+            for change in changes:
+                if change.type == "put":
+                    self._keys[change.key] = change.revision
+                else:
+                    self._keys.pop(change.key, None)
+        self._next = page["revision"]
+        return changes
+
+    def _difference(self, timeout: float | None) -> Steps[list[Change]]:
+        """After a compaction, list the keys again and synthesize the missed changes from the difference."""
+        entries, revision = yield from self._list(None, timeout, keys_only=False)
+        keys = {entry.key: entry.revision for entry in entries}
+        known = self._keys or {}
+        gone = [Change("delete", key, b"", revision, True) for key in sorted(known.keys() - keys.keys())]
+        put = [  # a restore brings back older versions; they count as changed now
+            Change("put", each.key, each.value, each.revision if each.revision > self.revision else revision, True)
+            for each in entries
+            if each.revision != known.get(each.key)
+        ]
+        self._keys = keys
+        self._next = revision
+        return gone + sorted(put, key=lambda change: change.revision)
+
+
+def range(
+    operations: Operations,
+    prefix: Data = "",
+    *,
+    start: Data | None = None,
+    end: Data | None = None,
+    limit: int | None = None,
+    reverse: bool = False,
+    keys_only: bool = False,
+    level: Level | None = None,
+    revision: int | None = None,
+    timeout: float | None = None,
+) -> Batches[Entry]:
+    flags = {name: "true" for name, is_set in (("reverse", reverse), ("keys_only", keys_only)) if is_set}
+    options = {**bounds(prefix, start, end), **flags, "level": level, "revision": revision}
+    return Pages(operations, options, limit=limit, timeout=timeout)
+
+
+def watch(
+    operations: Operations,
+    prefix: Data = "",
+    *,
+    key: Data | None = None,
+    start: Data | None = None,
+    end: Data | None = None,
+    after: int | None = None,
+    catch_up: bool = True,
+) -> Batches[Change]:
+    if key is not None:
+        if prefix or start is not None or end is not None:
+            raise ValueError("pass either a key or a range, not both")
+        start, end = octets(key), octets(key) + b"\0"
+    return WatchBatches(operations, bounds(prefix, start, end), after=after, catch_up=catch_up)
+
+
+def bounds(prefix: Data, start: Data | None, end: Data | None) -> dict[str, bytes]:
+    """Return the query options for a range. Raises ValueError if `prefix` is combined with `start` or `end`."""
+    if start is None and end is None:
+        return {"prefix": octets(prefix)} if prefix else {}
+    if prefix:
+        raise ValueError("pass either a prefix, or start and end, not both")
+    return {name: octets(bound) for name, bound in (("start", start), ("end", end)) if bound}
+
+
+def change_of(row: dict[str, Any]) -> Change:
+    """Convert one JSON event of a `/v1/changes` response to a `Change`."""
+    key = field_of(row, "key").decode("utf-8", "surrogateescape")
+    return Change(row["type"], key, field_of(row, "value"), row["revision"])

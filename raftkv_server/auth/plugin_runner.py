@@ -1,0 +1,159 @@
+"""Runs the authentication plugins (sign-ins), which map external credentials to users."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import shlex
+from collections.abc import Coroutine, Mapping, Sequence, Set
+from contextlib import suppress
+from inspect import iscoroutinefunction
+from time import gmtime, strftime, time
+from typing import Any, Final
+
+from raftkv_core.errors import InvalidRequest, RaftkvError, RequestError, Unavailable
+from raftkv_core.interfaces.extensions import SignedIn, SignIn
+from raftkv_core.interfaces.transport import Finding, Store
+from raftkv_server._util.pause_detector import boottime
+from raftkv_server._util.resolved_config import node_registry, own_config
+from raftkv_server.auth.async_sign_in import WaitingSignIn
+from raftkv_server.auth.callers import Unauthorized
+from raftkv_server.auth.token_format import UNKNOWN_TOKEN
+
+__all__ = ["EXPIRES_MAX_S", "SignIns", "require_unexpired", "selected_sign_ins"]
+
+RETRY_FIRST_S: Final = 1.0
+RETRY_MAX_S: Final = 60.0
+RECOVERED_S: Final = 30.0
+"""A failed authentication plugin is reported to `raftkv doctor` until its next `run` has lasted this long."""
+FAULT_LOG_INTERVAL_S: Final = 10.0
+"""Minimum time between logged plugin exceptions, so that unauthenticated clients cannot flood the log."""
+CREDENTIAL_BYTES_MAX: Final = 16 << 10
+"""Maximum credential size passed to a plugin.
+
+Any user can send megabytes to etcd's login, and parsing those stalls the worker.
+"""
+PERSON_CHARACTERS_MAX: Final = 180
+EXPIRES_MAX_S: Final = 253_402_300_799
+"""The end of the year 9999, beyond which clients cannot show a date."""
+
+_logger = logging.getLogger("raftkv.sign_in")
+
+
+def selected_sign_ins() -> dict[str, SignIn]:
+    """Instantiate this node's configured authentication plugins, by name. Raises ConfigError."""
+    config = own_config()
+    if config is None or "sign_in" not in config.extensions:
+        return {}
+    registry = node_registry(config.disabled)
+    selected = config.extensions_of("sign_in", registry)
+    return {plugin.name: registry.load(plugin)(settings) for plugin, settings in selected}
+
+
+def require_unexpired(identity: SignedIn) -> SignedIn:
+    if not identity.expires_s > time():
+        end = strftime("%Y-%m-%d %H:%M:%S", gmtime(max(0, identity.expires_s)))
+        raise Unauthorized(f"the token has expired, at {end} UTC; get a new one from its issuer")
+    return identity
+
+
+class SignIns:
+    """Tries each authentication plugin in order, and keeps their background tasks running."""
+
+    def __init__(self, store: Store, sign_ins: Mapping[str, SignIn]) -> None:
+        self._store = store
+        self._sign_ins = sign_ins
+        # A plugin written for an earlier release need not subclass SignIn.
+        self._issuers = {name: getattr(each, "trusted_issuers", ()) for name, each in sign_ins.items()}
+        self._quiet_until = 0.0
+        self._waiting = {
+            name: WaitingSignIn(name, each.identify, self.log_fault)
+            for name, each in sign_ins.items()
+            if iscoroutinefunction(each.identify)
+        }
+
+    def identify(self, credential: bytes) -> SignedIn:
+        """Return the identity from the first plugin that recognizes the credential; it may have expired.
+
+        Raises Unauthorized or Unavailable.
+        """
+        if self._sign_ins and len(credential) > CREDENTIAL_BYTES_MAX:
+            raise Unauthorized(f"the token has over {CREDENTIAL_BYTES_MAX} bytes; get a shorter one from its issuer")
+        for name, sign_in in self._sign_ins.items():
+            try:
+                identity: Any = self._waiting.get(name, sign_in).identify(credential)
+                if identity is None:
+                    continue
+                person = str(identity.person)[:PERSON_CHARACTERS_MAX].encode(errors="replace").decode()
+                expires_s, exchange_s = min(identity.expires_s, EXPIRES_MAX_S), max(0, identity.exchange_s)
+                issuer = identity.issuer if identity.issuer in self._issuers[name] else name
+                return SignedIn(str(identity.name), expires_s, person=person, exchange_s=exchange_s, issuer=issuer)
+            except Unavailable:
+                raise
+            except InvalidRequest as error:
+                raise Unauthorized(str(error)) from None
+            except Exception as error:
+                raise Unauthorized(self.log_fault(name)) from error
+        raise self.unknown()
+
+    def log_fault(self, name: str) -> str:
+        if boottime() >= self._quiet_until:
+            self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
+            _logger.exception("sign-in plugin %s failed", name)
+        return f"sign-in plugin {name} failed; the node's log has the cause"
+
+    def questions(self) -> list[asyncio.Task[None]]:
+        """Return the running tasks that verify credentials with an external issuer."""
+        return [task for each in self._waiting.values() for task in each.asking.values()]
+
+    def unknown(self) -> Unauthorized:
+        """Build the error for a credential that no plugin recognizes."""
+        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to sign-in plugin {name}" for name in self._sign_ins))
+
+    async def report_untrusted_issuers(self, issuers: Set[str]) -> None:
+        """Report to `raftkv doctor` the issuers with stored tokens that this node no longer trusts."""
+        trusted = {*self._issuers}.union(*self._issuers.values())
+        findings = [
+            Finding(
+                "issuer_gone",
+                "warning",
+                f"exchanged tokens of the issuer {issuer} are still valid, but this node does not trust that issuer",
+                "If you have removed the issuer on purpose, revoke its tokens",
+                f"raftkv token revoke --issuer {shlex.quote(issuer)}",
+            )
+            for issuer in sorted(issuers - trusted)
+        ]
+        await self._store.tell_findings("issuers", findings)
+
+    def background_work(self) -> list[Coroutine[Any, Any, None]]:
+        """Return one coroutine per authentication plugin that keeps its background work running."""
+        return [self._keep_running(name, sign_in) for name, sign_in in self._sign_ins.items()]
+
+    async def _keep_running(self, name: str, sign_in: SignIn) -> None:
+        delay_s = RETRY_FIRST_S
+        while True:
+            recovery = asyncio.ensure_future(self._recover(name))
+            try:
+                await sign_in.run()
+                await recovery
+                return
+            except Exception as error:
+                is_explained = isinstance(error, RaftkvError)
+                why = str(error) if is_explained else type(error).__name__
+                _logger.error("sign-in plugin %s failed: %s", name, why, exc_info=not is_explained)
+            finally:
+                delay_s = RETRY_FIRST_S if recovery.done() else delay_s
+                recovery.cancel()
+            remedy = f"It retries by itself, and may refuse valid tokens meanwhile. Check [sign_in.{name}]"
+            summary = f"sign-in plugin {name} failed: {why}"
+            await self._report_findings(name, [Finding("sign_in_failed", "warning", summary, remedy)])
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, RETRY_MAX_S)
+
+    async def _recover(self, name: str) -> None:
+        await asyncio.sleep(RECOVERED_S)
+        await self._report_findings(name, [])
+
+    async def _report_findings(self, name: str, findings: Sequence[Finding]) -> None:
+        with suppress(RequestError):  # the node is down, and forgets its findings anyway
+            await self._store.tell_findings(f"sign_in.{name}", findings)

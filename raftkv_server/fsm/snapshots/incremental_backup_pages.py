@@ -1,0 +1,205 @@
+"""Reads the pages of an incremental backup from the store. Stateless: each request carries its cursor.
+
+The revision history is only used to find which keys changed; a page carries the newest rows of those keys. Each page
+comes from a different read transaction, but a key that changes again reappears in a later page. So once a page
+reaches the end of the history, all pages together give exactly the state that its transaction saw, and the increment
+may be finished (*cut*) after that page.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from raftkv_core.commands.row_encoding import (
+    CHANGE_HEAD,
+    CHANGE_KEY,
+    KEY_PREFIX,
+    change_key,
+    changed_key,
+    row_hash,
+)
+from raftkv_core.errors import StorageDamaged, Unavailable
+from raftkv_core.interfaces.storage import ReadTransaction
+from raftkv_core.limits import LONG_KEY_BYTES_MAX
+from raftkv_server.fsm.snapshots.incremental_backup_format import End, Rows, TableRow, encode_frame
+from raftkv_server.fsm.snapshots.unversioned_rows import add_ids, is_own, position_of, read_unversioned, row_id
+from raftkv_server.fsm.storage.change_scan import scan_changes
+from raftkv_server.fsm.storage.meta import (
+    DIGEST_MASK,
+    ENGINE_KEY,
+    STATE_KEY,
+    TIMES_END,
+    TIMES_START,
+    Meta,
+    State,
+    read_meta,
+)
+
+__all__ = ["LEASE_OF_RECORD", "NO_LEASE", "Page", "PageRequest", "contents_of", "decode_request", "read_page"]
+
+PAGE_BYTES: Final = 4 << 20
+"""Size of the rows after which a page ends."""
+PAGE_CHANGES: Final = 4_096
+ROWS_AT_ONCE: Final = 16
+"""Rows to fetch per storage call; few, because each may have megabytes."""
+TIMES_MAX: Final = 100_000
+"""Maximum timestamp rows in an incremental backup. Beyond that, the oldest timestamps are dropped."""
+
+LEASE_OF_RECORD: Final = slice(26, 34)
+"""Offset of the lease id in `RECORD_HEAD`. These bytes are its key in the table `lease`."""
+NO_LEASE: Final = bytes(8)
+_CHANGES_END: Final = b"\xff" * CHANGE_KEY.size
+
+
+class PageRequest(msgspec.Struct, array_like=True):
+    epoch: str
+    cursor: bytes | None
+    """The first change that the backup lacks. None requests only the `end`."""
+    cut: bool = False
+    """Whether to end the increment if this page can complete it. The read is then linearizable."""
+    known: set[bytes] = set()
+    """With `cut`: the ids of the unversioned rows that the backup already has."""
+    idle_digest: str = ""
+    """With `cut`: return no rows if no key changed and `rows_digest` still has this value."""
+    times_from: int = 0
+    """With `cut`: the first revision whose timestamp is needed."""
+    digest_at: int | None = None
+    """If set, return only the `keys_digest` at this revision."""
+    members: list[bytes] | None = None
+    """With `cut`: the member ids in the last increment. If they differ, the store does not count as idle."""
+
+
+class Page(msgspec.Struct, array_like=True):
+    """One page of an incremental backup: the response to a `PageRequest`.
+
+    The page has no rows if the backup cannot continue: either the revision at the request's cursor was compacted, or
+    the store has begun a new Raft log (epoch), as it does after a restore.
+    """
+
+    epoch: str
+    compacted: int
+    contents: list[int]
+    """See `contents_of`."""
+    cursor: bytes = b""
+    frame: bytes = b""
+    """Encoded `Rows`; b"" if there are none."""
+    added: list[bytes] = []
+    removed: list[bytes] = []
+    has_more: bool = False
+    end: End | None = None
+    keys_digest: str = ""
+    """Hash of the keys at `digest_at`; empty if that revision is compacted or in the future."""
+    is_moving: bool = False
+    """Whether a migration from another store is running. Its initial copy drops the history."""
+
+
+decode_request: Final = msgspec.msgpack.Decoder(PageRequest).decode
+
+
+def contents_of(meta: Meta) -> list[int]:
+    """Return a fingerprint that changes whenever keys or unversioned rows, such as users and settings, change.
+
+    Fingerprints are comparable only within one Raft log (epoch).
+    """
+    state = meta.state
+    return [meta.digest, state.local_digest, state.format_version, state.sizes, state.sealed_index]
+
+
+def read_page(txn: ReadTransaction, request: PageRequest) -> bytes:
+    """Read and encode the next `Page` of an incremental backup. May be slow, so run it in a thread."""
+    meta = read_meta(txn)
+    if not meta.identity.history_id:
+        raise Unavailable("this node has none of the cluster's data yet; retry later", code="no_data")
+    page = Page(meta.identity.history_id.hex(), meta.state.compacted, contents_of(meta))
+    page.is_moving = meta.identity.move is not None and meta.identity.move.phase != "ended"
+    if request.digest_at is not None:
+        if page.compacted <= request.digest_at <= meta.state.revision:
+            page.keys_digest = _keys_digest_at(txn, meta, request.digest_at)
+    elif request.cursor is None:
+        page.end = End(position_of(meta, add_ids(map(row_id, read_unversioned(txn)))), [])
+    elif page.epoch == request.epoch and CHANGE_KEY.unpack(request.cursor)[0] > page.compacted + _is_copying(meta):
+        rows = Rows()
+        rest = _add_keys(txn, meta.state, request.cursor, rows)
+        page.has_more = rest is not None
+        page.cursor = rest or max(request.cursor, change_key(meta.state.revision + 1, 0))
+        if request.cut and not page.has_more:
+            page.end = _add_unversioned(txn, meta, request, rows)
+            page.added, page.removed, page.has_more = [*rows.added], rows.removed, page.end is None
+        if rows != Rows():
+            page.frame = encode_frame(rows)
+    return msgspec.msgpack.encode(page)
+
+
+def _keys_digest_at(txn: ReadTransaction, meta: Meta, revision: int) -> str:
+    """Return the hash of all keys at a past revision. The hash is a sum, so later changes can be subtracted."""
+    digest = meta.state.kv_digest
+    for _revision, _sub, change in scan_changes(txn, meta.state, revision + 1):
+        if change.prev[0] <= revision:  # the key's first change since then
+            for sign, record in ((1, change.preimage), (-1, txn.get("kv", KEY_PREFIX + change.key))):
+                digest += sign * row_hash(change.key, record) if record else 0
+    return f"{digest & DIGEST_MASK:016x}"
+
+
+def _add_keys(txn: ReadTransaction, state: State, cursor: bytes, rows: Rows) -> bytes | None:
+    """Add to `rows` the keys that changed from the history position `cursor` on.
+
+    Returns the position of the first change that did not fit, or None if all changes fit.
+    """
+    changes = txn.scan_heads("changes", cursor, _CHANGES_END, CHANGE_HEAD.size + LONG_KEY_BYTES_MAX)
+    changed = [(KEY_PREFIX + changed_key(head), at) for at, head in islice(changes, PAGE_CHANGES)]
+    rest = next((at for at, _head in changes), None)
+    keys, size = [*dict(changed)], 0  # in the order of their first changes
+    for first in range(0, len(keys), ROWS_AT_ONCE):
+        if size >= PAGE_BYTES:
+            rest = next(at for key, at in changed if key == keys[first])
+            del keys[first:]
+            break
+        found = txn.get_many("kv", keys[first : first + ROWS_AT_ONCE])
+        rows.records.update(found)
+        size += sum(map(len, found.values()))
+    for revision, sub, _change in scan_changes(txn, state, *CHANGE_KEY.unpack(cursor)):  # `scan_heads` checks nothing
+        if change_key(revision, sub) == rest:
+            break
+    if len(rows.records) < len(keys):
+        rows.deleted = [key for key in keys if key not in rows.records]
+        if len(txn.get_many("tombstones", rows.deleted)) < len(rows.deleted):
+            raise StorageDamaged("the store is inconsistent: a key is missing although it was not deleted")
+    leased = {key: lease for key, record in rows.records.items() if (lease := record[LEASE_OF_RECORD]) != NO_LEASE}
+    leases = txn.get_many("lease", [*set(leased.values())])
+    rows.own_leases = {key: leases[lease] for key, lease in leased.items() if is_own(leases[lease])}
+    return rest
+
+
+def _add_unversioned(txn: ReadTransaction, meta: Meta, request: PageRequest, rows: Rows) -> End | None:
+    """Add the changed users, leases, settings and quotas to `rows`, and list the removed ones.
+
+    Returns the increment's final frame, or None if some rows did not fit.
+    """
+    ids: set[bytes] = set()
+    added: dict[bytes, TableRow] = {}
+    size = 0
+    for row in read_unversioned(txn):
+        ids.add(each := row_id(row))
+        if size < PAGE_BYTES and each not in request.known:
+            added[each] = row
+            size += len(each) + sum(map(len, row))
+    position = position_of(meta, add_ids(ids))
+    members = [("members", key, row) for key, row in txn.scan("members")]
+    has_same_members = request.members in (None, [key for _table, key, _row in members])
+    if position.rows_digest == request.idle_digest and has_same_members and not (rows.records or rows.deleted):
+        return End(position, [])
+    rows.is_reset, rows.added, rows.removed = not request.known, added, [*request.known - ids]
+    if len(request.known) + len(added) - len(rows.removed) < len(ids):
+        return None
+    own = txn.get_many("meta", [ENGINE_KEY, STATE_KEY]).items()
+    first_time = TIMES_START + request.times_from.to_bytes(8, "big")
+    times = txn.scan("meta", first_time, TIMES_END, reverse=True, limit=TIMES_MAX)
+    return End(position, [("meta", key, row) for key, row in (*own, *times)] + members)
+
+
+def _is_copying(meta: Meta) -> bool:
+    """Return whether a migration is in its initial copy, whose writes leave no history for a backup to read."""
+    return meta.identity.move is not None and meta.identity.move.phase == "copying"

@@ -1,0 +1,192 @@
+"""Tracks lagging members on the leader: their snapshot progress, and whether they are catching up.
+
+Only the receiver knows how much of a snapshot it has, and cluster status queries do not include a new member yet. So
+the leader requests the status of each member whose log is not advancing. It reports that progress in its own status,
+along with the reasons why a new member's snapshots fail.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raftkv_core.errors import Refused, Unavailable
+from raftkv_core.interfaces.consensus import Clock, Consensus, Member
+from raftkv_core.values import Finding
+from raftkv_server.node.storage.incoming_snapshot_monitor import CopyStatus
+
+__all__ = ["CatchUpMonitor"]
+
+POLL_INTERVAL_S: Final = 1.0
+ASK_TIMEOUT_S: Final = 2.0
+TREND_S: Final = 15.0
+"""How long a member's lag must have been growing before it is reported."""
+GAP_S: Final = 45.0
+"""A member that makes no progress for this long is considered stuck or down, not slow.
+
+On a slow link, a single message may take most of this time.
+"""
+STEPS_MAX: Final = 30
+UNSTATED_FORMAT: Final = 5
+"""The newest data format that a node can read if its release is too old to report `format_max`."""
+
+
+class _PeerStatus(msgspec.Struct):
+    """The relevant fields of another node's status; defaults if it did not respond."""
+
+    version: str = ""
+    format_max: int = UNSTATED_FORMAT
+    copies: list[CopyStatus] = []
+    findings: list[dict[str, str]] = []
+
+
+class _ProgressSample(NamedTuple):
+    """A measurement of a lagging member: how much it had received, and how much the cluster had written.
+
+    The two amounts have the same unit: log entries or bytes.
+    """
+
+    at: float
+    taken: int
+    written: int
+
+
+class _Trend:
+    """Recent progress samples of one member's log replication or snapshot transfer."""
+
+    def __init__(self) -> None:
+        self._steps: deque[_ProgressSample] = deque(maxlen=STEPS_MAX)
+
+    def note(self, step: _ProgressSample) -> None:
+        steps = self._steps
+        if steps and step.taken == steps[-1].taken:
+            return
+        if steps and (step.taken < steps[-1].taken or step.at > steps[-1].at + GAP_S):
+            steps.clear()
+        steps.append(step)
+
+    def share(self, now: float) -> float | None:
+        """Return the member's replication rate as a fraction of the write rate, if it is clearly falling behind.
+
+        Returns None unless its lag grew in both halves of the samples.
+        """
+        steps = self._steps
+        if not steps or steps[-1].at < max(steps[0].at + TREND_S, now - GAP_S):
+            return None
+        first, middle, last = steps[0], steps[len(steps) // 2], steps[-1]
+        if not first.written - first.taken < middle.written - middle.taken < last.written - last.taken:
+            return None
+        share = (last.taken - first.taken) / (last.written - first.written)
+        return share if share < 0.9 else None
+
+
+class CatchUpMonitor:
+    """Monitors, on the leader, how lagging members catch up. Active while `run` is running."""
+
+    def __init__(
+        self, engine: Consensus, clock: Clock, *, logged_bytes: Callable[[], int], store_format: Callable[[], int]
+    ) -> None:
+        self._engine = engine
+        self._clock = clock
+        self._logged_bytes = logged_bytes
+        self._store_format = store_format
+        self._failures: list[Finding] = []
+        """Why snapshot transfers to joining members fail."""
+        self._matches: dict[str, int | None] = {}
+        self._trends: dict[tuple[str, str], _Trend] = {}
+        """By node id, and "log" or "copy"."""
+        self.copies: list[CopyStatus] = []
+        """The snapshots that other members are receiving or have refused."""
+
+    async def run(self) -> None:
+        while True:
+            await self._clock.sleep(POLL_INTERVAL_S)
+            await self.poll()
+
+    async def poll(self) -> None:
+        members = self._engine.member_statuses() if self._engine.status().role == "leader" else ()
+        stuck = [
+            each for each in members if each.lag != 0 and self._matches.get(each.node_id, -1) == each.match_index
+        ]
+        self._matches = {each.node_id: each.match_index for each in members}
+        self._trends = {key: trend for key, trend in self._trends.items() if key[0] in self._matches}
+        for each in members:
+            if each.match_index and each.lag is not None:
+                self._note(each.node_id, "log", each.match_index, each.match_index + each.lag)
+        stuck = [each for each in stuck if each.reachable is not False]
+        answers = [*zip(stuck, await asyncio.gather(*(self._ask(each.node_id) for each in stuck)), strict=True)]
+        self.copies = [
+            copy for each, peer_status in answers for copy in peer_status.copies if copy["node_id"] == each.node_id
+        ]
+        self._failures = [
+            finding
+            for each, peer_status in answers
+            if each.role == "learner"
+            for finding in self._find_failures(each.node_id, peer_status)
+        ]
+        for copy in self.copies:
+            self._note(copy["node_id"], "copy", copy["done_bytes"], self._logged_bytes())
+
+    def _note(self, node_id: str, way: str, taken: int, written: int) -> None:
+        self._trends.setdefault((node_id, way), _Trend()).note(
+            _ProgressSample(self._clock.monotonic(), taken, written)
+        )
+
+    async def _ask(self, node_id: str) -> _PeerStatus:
+        try:
+            described = await self._engine.ask_description(node_id, ASK_TIMEOUT_S)
+            return msgspec.json.decode(described or b"{}", type=_PeerStatus)
+        except (Unavailable, msgspec.MsgspecError):  # it is not essential, and the next poll asks again
+            return _PeerStatus()
+
+    def _find_failures(self, node_id: str, peer_status: _PeerStatus) -> Iterator[Finding]:
+        if too_old := self._explain_too_old(node_id, peer_status):
+            yield Finding("copy_failed", "warning", too_old, "Upgrade it, and add it again")
+        for each in peer_status.findings:
+            if each["check"] == "copy_failed":
+                yield Finding("copy_failed", "warning", f"{node_id}: {each['summary']}", each["remedy"])
+
+    def _explain_too_old(self, node_id: str, peer_status: _PeerStatus) -> str:
+        if not peer_status.version or peer_status.format_max >= (format_version := self._store_format()):
+            return ""
+        return f"{node_id} runs release {peer_status.version}, which cannot read this store's format {format_version}"
+
+    async def add_member(self, member: Member, timeout_s: float) -> None:
+        """Add `member` to the cluster through the consensus engine.
+
+        Raises Refused as soon as the member's release turns out to be too old for the store. Otherwise the member
+        would be sent snapshots until the timeout, and reject each.
+        """
+        adding = asyncio.ensure_future(self._engine.add_member(member, timeout_s))
+        too_old = asyncio.ensure_future(self._wait_until_too_old(member.node_id))
+        try:
+            done, _pending = await asyncio.wait((adding, too_old), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            adding.cancel()
+            too_old.cancel()
+            await asyncio.gather(adding, too_old, return_exceptions=True)
+        if adding not in done:
+            raise Refused(f"{too_old.result()}, so it was not added: upgrade it first", code="upgrade_first")
+        adding.result()
+
+    async def _wait_until_too_old(self, node_id: str) -> str:
+        while True:
+            await self._clock.sleep(POLL_INTERVAL_S)
+            if too_old := self._explain_too_old(node_id, await self._ask(node_id)):
+                return too_old
+
+    def findings(self) -> Iterator[Finding]:
+        yield from self._failures
+        now = self._clock.monotonic()
+        shares = {node_id: share for (node_id, _), trend in self._trends.items() if (share := trend.share(now))}
+        for node_id, share in shares.items():
+            yield Finding(
+                "slow_member",
+                "warning",
+                f"{node_id} replicates at {share:.0%} of the rate at which clients write, so it cannot catch up",
+                f"The link to {node_id}, or its disk, is slower than the writes. Give it a faster one, or write less",
+            )

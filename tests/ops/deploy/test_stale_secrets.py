@@ -1,0 +1,117 @@
+"""A deployment brings back no secret that an earlier one has replaced."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv_core.errors import ConfigError
+from raftkv_ops.deploy.stale_secrets import SecretHistory
+from raftkv_ops.init.cluster_directory import Choices, Cluster
+from raftkv_ops.init.staged_files import Draft
+
+OLD, NEW, NAME = b"the-leaked-token\n", b"the-new-token\n", "admin.token"
+
+
+class Site:
+    def __init__(self, folder):
+        self.cluster = Cluster.new(folder, Choices(name="c", id="1", consensus="solo"), b"")
+        self.record = folder / "hosts/fingerprints"
+        self.files, self.copies = {}, {}
+
+    def deploy(self, content, nodes=("node1", "node2"), reinstated=(), name=NAME):
+        history = SecretHistory(draft := Draft(self.cluster), [self.copies.get(each, b"") for each in nodes])
+        wanted = {each: {name: content} for each in nodes}
+        history.admit({each: self.files.get(each, {}) for each in nodes}, wanted, reinstated)
+        self.files |= wanted
+        self.copies |= dict.fromkeys(nodes, history.save())
+        draft.save()
+
+    def refuses(self, *given):
+        with pytest.raises(ConfigError, match=r"lacks the newest admin\.token"):
+            self.deploy(*given)
+
+
+@pytest.fixture
+def site(tmp_path):
+    """An earlier release deployed the old token, and node3 was down while it was replaced."""
+    site = Site(tmp_path)
+    site.files = {f"node{number}": {NAME: OLD} for number in "123"}
+    site.deploy(NEW)
+    return site
+
+
+@pytest.mark.parametrize(
+    "content", [OLD, OLD.strip() + b"\r\n", OLD + b"another-token\n", NEW + OLD, b"\xef\xbb\xbf" + OLD, b""]
+)
+def test_a_stale_file_is_refused_even_after_an_edit(site, content):
+    """A really new file still passes."""
+    site.refuses(content)
+    site.deploy(NEW + b"another-token\n")
+
+
+def test_either_the_hosts_or_the_folder_suffice(site):
+    """The folder protects new hosts after a total loss, and the hosts protect against a folder without the record."""
+    site.refuses(OLD, ["node4"])
+    site.record.unlink()
+    site.refuses(OLD)
+
+
+def test_a_host_that_was_down_does_not_make_its_secret_new(site):
+    """Not even if a stale folder reaches only that host."""
+    site.deploy(OLD, ["node3"])
+    site.refuses(OLD, ["node4"])
+    site.deploy(NEW, ["node1", "node2", "node3"])
+
+
+def test_an_admin_can_go_back_on_purpose(site):
+    """The other secret is the older one then."""
+    site.deploy(OLD, reinstated=[NAME])
+    site.deploy(OLD, ["node4"])
+    site.refuses(NEW)
+
+
+def test_the_history_outlasts_a_new_cluster_secret(site):
+    """The hosts keep its key. Without them, the error names the way out."""
+    site.cluster.shared["cluster.secret"] = b"another"
+    site.refuses(OLD)
+    with pytest.raises(ConfigError, match="then delete that file"):
+        site.deploy(NEW, ["node4"])
+
+
+def test_the_record_confirms_no_guess_and_does_not_grow(site, tmp_path):
+    """Another cluster with the same token has no line in common with it."""
+    before, other = site.record.read_text(), Site(tmp_path / "other")
+    for content in (OLD, NEW):
+        other.deploy(content)
+    site.deploy(NEW)
+    assert site.record.read_text() == before
+    assert {*before.splitlines()}.isdisjoint(other.record.read_text().splitlines())
+
+
+def test_a_file_of_comments_counts_as_empty(site):
+    """The template of a credentials file, which was never deployed, does not replace the credentials."""
+    site.refuses(b"# AWS_ACCESS_KEY_ID=\n\n# AWS_SECRET_ACCESS_KEY=\n")
+
+
+@pytest.mark.parametrize("kept", [NEW, b"team:p@ss word!\n"])
+def test_a_file_of_tokens_may_have_any_name(site, kept):
+    """An admin who adds a token to a stale copy does not bring a removed one back."""
+    for content in (OLD + kept, kept):
+        site.deploy(content, name="clients.txt")
+    with pytest.raises(ConfigError, match=r"lacks the newest clients\.txt"):
+        site.deploy(OLD + kept + b"another-token\n", name="clients.txt")
+
+
+def test_a_secret_may_begin_with_a_hash_sign(site):
+    """Such a secret is neither taken for an empty file, nor for another one like it."""
+    for content in (OLD, b"#the-first-secret\n", b"#the-second-secret\n"):
+        site.deploy(content, name="cluster.secret")
+    with pytest.raises(ConfigError, match=r"lacks the newest cluster\.secret"):
+        site.deploy(b"#the-first-secret\n", name="cluster.secret")
+
+
+@pytest.mark.parametrize("form", [b'{\n"region": "%s",\n"key": "%d"\n}', b"-----BEGIN %s KEY-----\n%d"])
+def test_a_line_of_a_document_may_return(site, form):
+    """A new key in JSON or PEM passes, although it shares a line with one that was replaced."""
+    for number, kind in enumerate((b"RSA", b"EC", b"RSA")):
+        site.deploy(form % (kind, number), name="bucket.key")
