@@ -166,7 +166,7 @@ class BaseView(Mapping[str, V]):
             if state.fresh_at >= began if revision is None else state.snapshot.revision >= revision:
                 return True
             if self._is_closed:
-                raise RuntimeError("the view is closed")
+                raise RuntimeError("the view is closed; create a new one with the client's `view()`")
             return False
 
         return is_reached

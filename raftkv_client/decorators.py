@@ -65,7 +65,8 @@ def lock_calls(
                 if inspect.iscoroutine(result := function(*arguments, **options)):
                     result.close()
                     raise TypeError(
-                        "the returned coroutine would run without the lock; use `locked` of an AsyncClient"
+                        "the decorated function returned a coroutine, which would run without the lock; "
+                        "use `AsyncClient.locked`"
                     )
                 return result
 
@@ -89,9 +90,9 @@ def _check_kind(function: Function, *, is_async: bool) -> None:
     if any(map(inspect.isgeneratorfunction, layers)) or any(map(inspect.isasyncgenfunction, layers)):
         raise TypeError("`locked` cannot decorate a generator; take the lock inside it, with `db.lock`")
     if not is_async and inspect.iscoroutinefunction(function):
-        raise TypeError("waiting for the lock would block the event loop; use `locked` of an AsyncClient")
+        raise TypeError("waiting for the lock would block the event loop; use `AsyncClient.locked`")
     if is_async and not any(map(inspect.iscoroutinefunction, layers)):
-        raise TypeError("an AsyncClient locks only an `async def`; use `locked` of a Client")
+        raise TypeError("`AsyncClient.locked` needs an `async def`; for this function, use `Client.locked`")
 
 
 def _skip_if_held(*, skip: bool) -> ExitStack:

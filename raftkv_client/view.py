@@ -53,7 +53,7 @@ class View(BaseView[V]):
 
     def __enter__(self) -> View[V]:
         if self._is_closed:
-            raise RuntimeError("the view is closed; get a new one from the client")
+            raise RuntimeError("the view is closed; create a new one with the client's `view()`")
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -115,7 +115,9 @@ class Nodes:
         if not self.all:
             raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
         if len(self.all) > 1 and any(node.local for node in self.all):
-            raise ValueError(f"file: and memory: exclude other URLs; give only one address, not {self}")
+            raise ValueError(
+                f"a file: or memory: URL cannot be combined with others; give only one address, not {self}"
+            )
         self.current = self.all[0]
         self.local = self.current.local
         self.rivals = Rivals(self.all)

@@ -104,7 +104,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _is_usable(self, name: object, fields: Any) -> bool:
         try:
             if not isinstance(name, str):
-                raise TypeError("the task's name must be text")
+                raise TypeError("a Celery task's name must be text")
             entry = self.Entry(**dict(fields, name=name, app=self.app))
             for each in (entry, next(entry)):
                 self._describe(each)

@@ -160,7 +160,7 @@ class Runs:
                     self._leadership.write([put(self._prefix, listing) if listing else delete(self._prefix)])
                 self._offered = names
             except ClientError as error:
-                log.error("jobs of %r cannot be offered to other processes: %s", self._prefix, error)
+                log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
 
     def _take_offers(self, now: datetime) -> Iterator[DueJob]:
         listing = self._client.get(self._prefix)

@@ -214,7 +214,7 @@ class LiveSettings(Generic[S]):
         finally:
             _READER.reset(reset)
         if self._view is None:
-            raise TypeError(f"{self._build!r} reads no SettingsSource; add one in its `settings_customise_sources`")
+            raise TypeError(f"{self._build!r} has no SettingsSource; add one in its `settings_customise_sources`")
         return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:

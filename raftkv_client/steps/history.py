@@ -95,7 +95,7 @@ def revision_at(operations: Operations, time: Time, *, timeout: float | None) ->
             raise ValueError(f"a timedelta says how long ago, so it must not be negative: {time!r}")
         time = datetime.now(timezone.utc) - time
     elif not isinstance(time, datetime):
-        raise TypeError(f"a time is a datetime, or a timedelta for how long ago, not {time!r}")
+        raise TypeError(f"the time must be a datetime, or a timedelta for how long ago, not {time!r}")
     answer = yield from _get(
         operations, f"/v1/revision{query(time=time.astimezone(timezone.utc).isoformat())}", timeout
     )

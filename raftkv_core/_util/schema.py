@@ -117,7 +117,7 @@ def to_plain(value: Any) -> Any:
 
 def _decode_path(kind: type, value: Any) -> Path:
     if kind is not Path:
-        raise TypeError(f"an option cannot have the type {kind.__name__}")
+        raise TypeError(f"a configuration option cannot have the type {kind.__name__}")
     if value == "":  # `Path` would turn it into the current directory
         raise ValueError("a path cannot be empty")
     return Path(value)

@@ -31,7 +31,9 @@ def import_file(path: str) -> object:
     """Import a plugin's file once. Raises PluginError for an unusable path, and whatever the file's code raises."""
     name = Path(path).stem
     if Path(path).is_dir():
-        raise PluginError("is a directory; list each plugin's .py file, or install a project with `pip install -e`")
+        raise PluginError(
+            "the path is a directory; list each plugin's .py file, or install a project with `pip install -e`"
+        )
     if not Path(path).is_file():
         raise PluginError("the plugin file does not exist; correct the path")
     spec = spec_from_file_location(name, path)

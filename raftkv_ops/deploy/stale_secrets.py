@@ -59,8 +59,8 @@ class SecretHistory:
         self._key = next((key for key in keys if not self._versions or _identify(key) in self._versions), b"")
         if not self._key:
             raise ConfigError(
-                f"{path} was created with another {SECRET_FILE}, and no host has its key; nothing was changed. Make "
-                "sure that all secret files in the cluster directory are the newest, and then delete that file"
+                f"{path} was created with another {SECRET_FILE}, and no host can verify it; nothing was changed. "
+                f"Make sure that all secret files in the cluster directory are the newest, and then delete {path}"
             )
         self._versions.add(_identify(self._key))
         for key, _, lines in kept:

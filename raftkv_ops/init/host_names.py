@@ -51,7 +51,9 @@ def check_together(hosts: Sequence[str]) -> None:
             f"{remote[0]} could not reach {local[0]}, which is a loopback address; use loopback for all hosts or none"
         )
     if "localhost" in hosts and "127.0.0.1" in hosts:
-        raise ConfigError("localhost and 127.0.0.1 are the same address; use 127.0.0.2 for one of them")
+        raise ConfigError(
+            "each node needs its own host, but localhost and 127.0.0.1 are the same address; use 127.0.0.2"
+        )
 
 
 def ip_of(host: str) -> IpAddress | None:

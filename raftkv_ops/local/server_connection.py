@@ -112,7 +112,7 @@ class Listener:
         """
         hello = _receive(sock, len(self._address.client_secret) + 1)
         if not hmac.compare_digest(hello[:-1], self._address.client_secret.encode()):
-            raise ValueError("the other process sent a wrong secret")
+            raise ValueError("the local store's handshake failed: wrong secret")
         sock.sendall(self._address.server_secret.encode())
         return Purpose(hello[-1:])
 
@@ -224,6 +224,6 @@ def _receive(sock: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         if not (part := sock.recv(size - len(data))):
-            raise ConnectionResetError("the other process closed the connection")
+            raise ConnectionResetError("the local store's handshake failed: the connection was closed")
         data += part
     return data

@@ -200,7 +200,7 @@ class _Merge:
         state.local_digest = counted.local_digest & DIGEST_MASK
         _check(self._recount, meta)
         if position_of(meta, add_ids(self._scratch.ids()), self._cut.complete_s) != self._cut:
-            raise StreamInvalid("the merged users, leases and settings do not match the digest of the last increment")
+            raise StreamInvalid("the restored users, leases and settings do not match the digest in the last backup")
         length_bytes = file.tell() + END.size
         file.seek(state_at)
         file.write(state.encode())

@@ -79,7 +79,9 @@ async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
         audit.write({"event": "forget_witness", **refusal._asdict()})
         if audit.lines_lost:
             raise ConfigError("security.audit_file cannot be written; nothing was changed. Free disk space for it")
-        env.logger.warning("discarded a peer's report of data loss", witness=refusal.witness, address=refusal.address)
+        env.logger.warning(
+            "discarded a peer's report that this node lost data", witness=refusal.witness, address=refusal.address
+        )
 
     try:
         return await opened.parts.engine.forget_witness(confirm)

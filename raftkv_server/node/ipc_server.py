@@ -514,7 +514,9 @@ class _Connection(FrameProtocol[list[WorkerMessage], NodeMessage]):
                 return
             value = pack(await self._services.calls.run(call.method, call.arguments, call.timeout_ms / 1_000))
             if len(bytes(value)) > FRAME_BYTES_MAX - 1_024:
-                raise InvalidRequest("the page is too large: request fewer rows at once", code="page_too_large")
+                raise InvalidRequest(
+                    "the result page is too large: request fewer rows at once", code="page_too_large"
+                )
             self.send(Result(call.id, value))
         except RequestError as error:
             self.send(from_error(call.id, 1, error))

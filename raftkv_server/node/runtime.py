@@ -486,7 +486,7 @@ class NodeRuntime:
         def ended(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                self._logger.error("a task failed", task=name, exc_info=error)
+                self._logger.error("a background task failed", task=name, exc_info=error)
                 self._fatal(f"{name} failed: {self._describe_fault(error, name)}", error)
 
         task.add_done_callback(ended)

@@ -100,7 +100,7 @@ class HeartbeatTable:
         """Open the table described by `variable`, the value of RAFTKV_HEARTBEATS. Raises OSError."""
         path, inode, timeout_s = variable.split(",")
         if os.stat(path).st_ino != int(inode):  # noqa: PTH116
-            raise OSError(f"{path} does not belong to this node's supervisor")
+            raise OSError(f"heartbeat file {path} does not belong to this node's supervisor")
         return cls(os.open(path, os.O_RDWR), float(timeout_s))
 
     @property
@@ -124,7 +124,7 @@ class HeartbeatTable:
                 self._own = row, kind, name.encode()
                 self._write_row()
                 return
-        raise OSError(f"the node has more than {ROWS_MAX} processes")
+        raise OSError(f"the watchdog's table is full: the node has more than {ROWS_MAX} processes")
 
     def leave(self) -> None:
         self._own = None

@@ -196,7 +196,7 @@ def decode_content(seed: int, header: Header, payload: bytes) -> Content | None:
         raise ValueError("the log frame's payload is too short") from error
     used = _table_offset(header, payload) + header.entry_count * _RECORD.size + sum([size for _, _, size in table])
     if used != len(payload):
-        raise ValueError(f"the log frame's payload has {len(payload)} bytes, and its parts have {used}")
+        raise ValueError(f"the log frame's payload has {len(payload)} bytes, but its fields add up to {used}")
     return Content(base, state, [term for term, _, _ in table])
 
 

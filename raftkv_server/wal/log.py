@@ -148,7 +148,9 @@ class DurableLog(Contents):
 
     def truncate(self, index: int) -> None:
         if index <= self.base.index:
-            raise ValueError(f"log entry {index} was compacted and cannot be truncated; the base is {self.base}")
+            raise ValueError(
+                f"log entry {index} was compacted and cannot be truncated; the log starts after {self.base}"
+            )
         if index > self.last_index:
             return
         self._cut(index)

@@ -159,7 +159,9 @@ class BasicsContract(ConsensusKit):
                     index = await member.read_index(level, timeout_s=1.0)
                 except Unavailable:
                     continue
-                raise AssertionError(f"{level} reads are not claimed: expected Unavailable, got index {index}")
+                raise AssertionError(
+                    f"{level} reads are not a declared capability: expected Unavailable, got index {index}"
+                )
 
     @on_cluster()
     async def test_roles_are_told(self, cluster: ClusterUnderTest) -> None:

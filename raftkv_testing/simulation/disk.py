@@ -155,7 +155,7 @@ class _SimFile:
 
     def _begin(self, operation: Operation) -> None:
         if self._life != self._disk.life:
-            raise RuntimeError(f"{self._path} was opened by a process that is dead")
+            raise RuntimeError(f"{self._path} was opened before the simulated crash; open it again")
         self._disk.begin(operation, self._path)
 
 

@@ -84,7 +84,7 @@ class StoreMedium:
     def _check(self, what: str) -> None:
         if self.failing:
             self.failing = False
-            raise StorageError(f"simulated: a {what} failed")
+            raise StorageError(f"simulated fault: the storage's {what} failed")
 
 
 def _apply(rows: dict[str, dict[bytes, bytes]], changes: _Changes) -> None:
@@ -128,7 +128,7 @@ class SimulatedStorage(MemoryStorage):
 
     def check_alive(self) -> None:
         if self._life_number != self.medium.life:
-            raise RuntimeError("the storage was opened by a process that is dead")
+            raise RuntimeError("the storage was opened before the simulated crash; open it again")
 
 
 class _SimulatedWrite(_MemoryWrite):

@@ -137,7 +137,7 @@ class VirtualLoop(BaseEventLoop):
         self._now = when
         self._turns = 0
         if self.ends_at is not None and when > self.ends_at:
-            raise AssertionError(f"not done after {self.ends_at:,} simulated seconds")
+            raise AssertionError(f"the simulation is not done after {self.ends_at:,} simulated seconds")
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run the function on the loop, because a single thread keeps the order reproducible."""

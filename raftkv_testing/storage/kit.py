@@ -63,7 +63,9 @@ class StorageKit:
             return
         held = cls.capabilities()
         if unknown := held - set(cls.capabilities_known):
-            raise TypeError(f"{cls.__name__} claims {unknown}; known: {', '.join(cls.capabilities_known)}")
+            raise TypeError(
+                f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
+            )
         for name in dir(cls):
             needed = getattr(getattr(cls, name), "needs_capabilities", held)
             if not needed <= held:

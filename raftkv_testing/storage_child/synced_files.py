@@ -62,7 +62,7 @@ class SyncedFiles:
             theirs.close()
             listeners = socket.recv_fds(ours, 1, 1)[1]
             if not listeners:
-                raise Unobservable("this kernel cannot report syncs")
+                raise Unobservable("this kernel cannot report fsync calls through seccomp")
             stack.callback(os.close, listeners[0])
             while message := self._receive(process, listeners[0]):
                 yield message

@@ -178,7 +178,9 @@ class TransportKit(ABC):
             return
         held = cls.capabilities()
         if unknown := held - set(cls.capabilities_known):
-            raise TypeError(f"{cls.__name__} claims {unknown}; known: {', '.join(cls.capabilities_known)}")
+            raise TypeError(
+                f"{cls.__name__} declares unknown capabilities {unknown}; known: {', '.join(cls.capabilities_known)}"
+            )
         for name in dir(cls):
             needed: frozenset[str] = getattr(getattr(cls, name, None), "needs_capabilities", frozenset())
             if not needed <= held:

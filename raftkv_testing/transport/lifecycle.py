@@ -42,7 +42,9 @@ class LifecycleContract(TransportKit):
             try:
                 assert served.client().put(b"first", b"v") == self.told(1)
             except OSError as error:
-                raise AssertionError(f"start must return only once it serves; a client got {error!r}") from error
+                raise AssertionError(
+                    f"start() must wait until the transport serves; a client got {error!r}"
+                ) from error
             finally:
                 served.hang_up()
 

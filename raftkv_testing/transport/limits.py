@@ -60,7 +60,9 @@ class LimitsContract(TransportKit):
             except ConnectionError:
                 pass
             else:
-                raise AssertionError(f"request size must be limited: {ENDLESS_BYTES} bytes of one were accepted")
+                raise AssertionError(
+                    f"request size must be limited: {ENDLESS_BYTES} bytes were accepted in one request"
+                )
         served.assert_goes_on("an endless request")
 
     @needs("limits")

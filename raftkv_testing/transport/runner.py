@@ -283,7 +283,7 @@ class ProcessHost(Host):
         try:
             status = self._process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
-            raise TimeoutError(f"it still runs {DEADLINE_S:g} s after SIGTERM") from None
+            raise TimeoutError(f"the transport still runs {DEADLINE_S:g} s after SIGTERM") from None
         assert status == 0, f"after SIGTERM the process must exit with status 0, not {status}:\n{self.output()}"
 
     def finds_store(self) -> bool:

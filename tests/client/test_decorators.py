@@ -92,7 +92,7 @@ def test_a_coroutine_behind_another_decorator_never_runs_without_the_lock(db, st
             return await aio.locked("a", ttl=TTL_S)(hidden)()
 
     assert asyncio.run(scenario()) is True
-    with pytest.raises(TypeError, match="of an AsyncClient"):
+    with pytest.raises(TypeError, match=r"`AsyncClient\.locked`"):
         db.locked("a", ttl=TTL_S)(hidden)()
 
 
@@ -113,8 +113,8 @@ def test_mistakes_are_named_before_any_request():
         (lambda: db.locked("{day}")(plain)(object()), "use one of its attributes"),
         (lambda: db.locked("{day!r}")(plain)(object()), "use one of its attributes"),
         (lambda: db.locked("{day}")(plain)({"a", "b"}), "a sorted list"),
-        (lambda: db.locked("a")(coroutine), "of an AsyncClient"),
-        (lambda: aio.locked("a")(plain), "of a Client"),
+        (lambda: db.locked("a")(coroutine), r"`AsyncClient\.locked`"),
+        (lambda: aio.locked("a")(plain), r"`Client\.locked`"),
         (lambda: db.locked("a")(generator), "take the lock inside it"),
         (lambda: db.locked("a")(contextmanager(generator)), "take the lock inside it"),
     ):

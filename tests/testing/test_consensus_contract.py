@@ -178,7 +178,7 @@ BROKEN = [
         broken.SoloConsensus,
         ("linearizable_reads", "simulatable"),
         "test_levels_that_are_not_claimed_are_unavailable",
-        "lease reads are not claimed: expected Unavailable",
+        "lease reads are not a declared capability: expected Unavailable",
     ),
     Broken(
         broken.HasNoCode,

@@ -149,7 +149,12 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     ),
     (broken.IgnoresItsDeadline, "test_a_stop_does_not_wait_for_ever", {}, "must end at its deadline"),
     (broken.LeavesATaskBehind, "test_a_stop_finishes_what_is_under_way", {}, "nothing must be left running"),
-    (broken.StartsTooEarly, "test_clients_are_served_when_it_has_started", {}, "must return only once it serves"),
+    (
+        broken.StartsTooEarly,
+        "test_clients_are_served_when_it_has_started",
+        {},
+        "must wait until the transport serves",
+    ),
     (broken.StartsWithoutItsPort, "test_a_port_in_use_is_a_clear_error", {}, "must prevent the start"),
     (broken.ServesStrangers, "test_protection_keeps_strangers_out", {}, "credential; get was served"),
     (broken.LooksIntoTheStore, "test_it_opens_no_storage", {}, "nothing of its store but Store"),

@@ -36,7 +36,7 @@ def parse_keys(data: bytes, algorithms: Sequence[str]) -> list[Key]:
         else:
             keys = [_from_jwk(jwk, algorithms) for jwk in json.loads(data)["keys"]]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError, UnsupportedAlgorithm):
-        raise ValueError('the content is neither a JWKS, {"keys": [...]}, nor public keys in PEM') from None
+        raise ValueError('the key data is neither a JWKS, {"keys": [...]}, nor public keys in PEM') from None
     return [key for key in keys if key.algorithms]
 
 

@@ -76,7 +76,7 @@ class JwtSettings(IssuerSettings, forbid_unknown_fields=True, frozen=True, kw_on
         for each in self.all_issuers:
             each.check()
         if len({each.issuer for each in self.all_issuers}) < len(self.all_issuers):
-            raise ValueError("an issuer is listed twice; give all its users in one table")
+            raise ValueError("a JWT issuer is listed twice; merge its two tables in [sign_in.jwt]")
 
     @property
     def all_issuers(self) -> tuple[IssuerSettings, ...]:

@@ -60,7 +60,7 @@ class BackupSettings(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
         except ConfigError as error:
             raise ValueError(str(error)) from None
         if not (self.target.startswith("/") or "://" in self.target):
-            raise ValueError("a target directory must be an absolute path")
+            raise ValueError("a backup target directory must be an absolute path")
         if self.late_after_s <= self.interval_s:
             raise ValueError("late_after_s must be larger than interval_s")
         parse_rules(self.keep)

@@ -65,7 +65,9 @@ class Target:
         """Store an object durably, and check it by reading it back."""
         with self._translate_errors("write to"):
             if self._folder and (free := shutil.disk_usage(self._folder).free) < len(data) + self.reserve_bytes:
-                raise TargetError(f"{self.address} has only {size(free)} left, which backups must leave free")
+                raise TargetError(
+                    f"{self.address} has only {size(free)} left, too little for backups; free some space"
+                )
             try:
                 self._store.put(name, data, use_multipart=False)
             except GenericError as error:

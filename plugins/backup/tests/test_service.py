@@ -292,7 +292,7 @@ def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any)
             packed.clear()
             rig.store.put(b"large", os.urandom(100_000))
             await until(
-                lambda: len(packed) >= 3 and "which backups must leave free" in rig.findings.get("backup_failed", "")
+                lambda: len(packed) >= 3 and "too little for backups" in rig.findings.get("backup_failed", "")
             )
             await rig.rounds(5)
             assert len(packed) == 3

@@ -45,7 +45,7 @@ def _parse(text: bytes) -> Any:
     try:
         return json.loads(text.decode(), parse_float=Decimal, parse_constant=_refuse_constant)
     except ArithmeticError:
-        raise ValueError("a number's exponent is too large") from None
+        raise ValueError("a JSON number's exponent is too large") from None
 
 
 def _describe(error: Exception) -> str:

@@ -57,7 +57,7 @@ async def propose(
 def _encode_command(command: pb.Command) -> bytes:
     """Encode a command for the core. Raises InvalidRequest."""
     if command.data:
-        raise InvalidRequest("`data` is not used: put the value into `value`")
+        raise InvalidRequest("the field `data` is not used; send the value in the field `value`")
     if command.op == "SET":
         return commands.put(command.key.encode(), command.value.encode())
     if command.op == "DELETE":

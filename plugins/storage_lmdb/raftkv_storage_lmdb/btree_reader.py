@@ -81,7 +81,7 @@ class LeafSizes:
                 is_in_page = min(ends) >= _ONE_KEY_END and max(ends) < self._page_bytes // 2
                 if is_in_page and all(map(le, ends, pick(self._nodes_at))):
                     return int(sum(ends) - _PAGE.size * len(ends)) // 2
-        raise _corruption_error(f"a leaf near page {numbers[0]} has an invalid header")
+        raise _corruption_error(f"a B-tree leaf near page {numbers[0]} has an invalid header")
 
 
 class BTreeReader:
@@ -140,7 +140,7 @@ class BTreeReader:
             yield len(nodes)
             return
         if not nodes:
-            raise _corruption_error(f"the branch at page {number} has an invalid header")
+            raise _corruption_error(f"the B-tree branch at page {number} has an invalid header")
         children = [*chain.from_iterable(map(_CHILD.unpack_from, repeat(page), nodes))]
         if start is not None:
             yield from self._count(children.pop(0), depth - 1, start, None if children else end, sum_keys)

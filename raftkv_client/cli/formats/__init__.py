@@ -70,7 +70,7 @@ def write(rows: Sequence[Row], chosen: Format, *, typed: bool = False) -> bytes:
     if (text := _write_exactly(rows, chosen, typed=typed)) is not None:
         return text.encode()
     row = next((row for row in rows if _write_exactly([row], chosen, typed=typed) is None), rows[0])
-    raise Unfit(row.key, "the key or its value would change on import")
+    raise Unfit(row.key, "this format cannot represent the key or its value; it would change on import")
 
 
 def warn_of_readers(rows: Sequence[Row], chosen: Format) -> list[str]:

@@ -153,7 +153,7 @@ def write(rows: Sequence[Row], delimiter: str) -> str:
     plain.writerow(("key", "value"))
     for row in rows:
         if b"\0" in row.key + row.value:
-            raise Unfit(row.key, "the key or its value has a zero byte")
+            raise Unfit(row.key, "the key or its value has a zero byte, which CSV cannot hold")
         cells = [f"'{cell}" if _FORMULA.match(cell) else cell for cell in row.texts()]
         # A spreadsheet may divide at any of these, and the rest of the cell could be a formula.
         (quoting if re.search(r"[,;\t\r\ufeff]", "".join(cells)) else plain).writerow(cells)

@@ -51,11 +51,11 @@ def _line(row: Row) -> str:
     if not re.fullmatch(r"[A-Za-z_][A-Za-z0-9_.-]*", name):
         raise Unfit(row.key, f"{name!r} is not a valid environment variable name")
     if "\0" in value:
-        raise Unfit(row.key, "the key's value has a zero byte")
+        raise Unfit(row.key, "the key's value has a zero byte, which a .env file cannot hold")
     if re.fullmatch(r"[\w./:@,+%=-]*", value):
         return f"{name}={value}\n"
     if not re.search(r"['\r]|\\(\\|\Z)", value):
         return f"{name}='{value}'\n"
     if re.search(r"[$`]", value):
-        raise Unfit(row.key, "the value needs double quotes, where a shell would expand $ or `")
+        raise Unfit(row.key, "the value cannot be quoted safely in a .env file: a shell would expand its $ or `")
     return f'{name}="{value.translate(_ESCAPES)}"\n'

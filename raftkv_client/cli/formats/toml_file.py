@@ -48,5 +48,5 @@ def _items(value: Any, key: str) -> Any:
     if isinstance(value, list):
         return [_items(each, key) for each in value]
     if value is None:
-        raise Unfit(key[1:].encode(), "TOML has no null")
+        raise Unfit(key[1:].encode(), "TOML has no null, so it cannot represent this value")
     return tomlkit.value(str(value)) if isinstance(value, Number) else value

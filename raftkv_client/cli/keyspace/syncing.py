@@ -109,7 +109,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     for row in contents.rows:
         key = prefix + row.key
         if not key or (not row.key and not contents.format.is_relative):
-            raise BadFile("a value has an empty key; give it one", row.line)
+            raise BadFile("the file has a value with an empty key; give it a key", row.line)
         if len(key) > LONG_KEY_BYTES_MAX:
             raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
         if len(row.value) > LARGE_VALUE_BYTES_MAX:

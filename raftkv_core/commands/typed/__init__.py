@@ -29,4 +29,4 @@ COMMANDS: Final = {op: kind for op, kind in TYPES.items() if kind.sender is not 
 """The operations that are valid as top-level commands, by opcode."""
 
 if _missing := {*Op} - {*TYPES, Op.IN_TURN, Op.BY}:  # these two only wrap a command
-    raise TypeError(f"Op.{min(_missing).name} has no description; add its class to raftkv_core/commands/typed")
+    raise TypeError(f"Op.{min(_missing).name} has no operation class; add one to raftkv_core/commands/typed")

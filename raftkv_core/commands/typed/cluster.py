@@ -295,7 +295,7 @@ class Report(NodeOperation, frozen=True):
     def check(self) -> None:
         check_node_id(self.node_id)
         if type(self.formats) not in (list, tuple) or not 1 <= len(self.formats) <= 64:
-            raise InvalidRequest("a member must report 1 to 64 data formats", code="bad_formats")
+            raise InvalidRequest("a member must report 1 to 64 supported data format versions", code="bad_formats")
         for format_version in self.formats:
             check_number("a format", format_version, "bad_formats")
         check_flag("low_space", self.low_space)

@@ -81,7 +81,9 @@ class Move(AdminOperation, frozen=True):
 
     def check(self) -> None:
         if type(self.source) is not str or not _SOURCE.fullmatch(self.source):
-            raise InvalidRequest(f"a source id needs 1 to 64 letters, not {safe_repr(self.source)}", code="bad_type")
+            raise InvalidRequest(
+                f"etcd's cluster id must have 1 to 64 characters, not {safe_repr(self.source)}", code="bad_type"
+            )
 
     def audit_facts(self) -> Mapping[str, Any]:
         return {"source": self.source}
@@ -182,7 +184,7 @@ class MoveLeases(Move, frozen=True):
         super().check()
         are_lists = {type(self.leases), type(self.ttls_ms)} <= {list, tuple}
         if not (are_lists and len(self.leases) == len(self.ttls_ms) <= COMMAND_KEYS_MAX):
-            raise InvalidRequest(f"give up to {COMMAND_KEYS_MAX} leases, each with a time to live", code="bad_lease")
+            raise InvalidRequest(f"expected at most {COMMAND_KEYS_MAX} leases, each with a TTL", code="bad_lease")
         for lease, ttl_ms in zip(self.leases, self.ttls_ms, strict=True):
             check_lease(lease)
             check_ttl(ttl_ms, minimum=0)

@@ -69,7 +69,9 @@ class Query:
         """Decode a transaction without writes. Raises InvalidRequest for any other command."""
         txn = decode_command(command).operation
         if not isinstance(txn, Transaction) or isinstance(txn, StrictTxn) or not txn.only_reads():
-            raise InvalidRequest("a query must be a read-only transaction; propose other commands", code="malformed")
+            raise InvalidRequest(
+                "query() needs a read-only transaction; use propose() for other commands", code="malformed"
+            )
         self._txn = txn
 
     def ranges(self) -> list[Bounds]:

@@ -25,5 +25,5 @@ __all__ = ["HANDLERS", "PAUSING"]
 
 if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/range_txn.py` executes these two
     raise TypeError(
-        f"nothing applies {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
+        f"no handler for {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
     )

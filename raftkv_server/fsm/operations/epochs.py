@@ -78,7 +78,7 @@ def _seal(context: ApplyContext, seal: cluster.Seal) -> None:
     entries up to here, so no later command may change anything.
     """
     if seal.next_history_id == context.history_id:
-        raise CommandRefused(Status.INVALID, "the next epoch id must differ from the current one")
+        raise CommandRefused(Status.INVALID, "sealing the log needs a new history id, not the current one")
     context.state.sealed_index, context.state.sealed_term = context.at
     context.next_history_id = seal.next_history_id
     context.buffer.put("meta", SEAL_KEY, encode_seal(seal.next_history_id))

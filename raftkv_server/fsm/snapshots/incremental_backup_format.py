@@ -112,7 +112,7 @@ def _read_frame(source: _Source) -> Begin | Rows | End:
     try:
         return _DECODER.decode(content)
     except msgspec.MsgspecError as error:
-        raise StreamInvalid("the file has a frame that this release cannot read: upgrade raftkv") from error
+        raise StreamInvalid("the backup has a frame that this release cannot read: upgrade raftkv") from error
 
 
 class _Source:

@@ -152,7 +152,7 @@ def test_settings_are_of_one_revision(db: Client) -> None:
 @pytest.mark.parametrize(
     ("prefixes", "error", "why"),
     [
-        ((), TypeError, "reads no SettingsSource"),
+        ((), TypeError, "has no SettingsSource"),
         (("a/", "b/"), TypeError, "one prefix"),
         (("bad/",), ValueError, "pool"),
     ],

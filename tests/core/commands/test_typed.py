@@ -36,7 +36,7 @@ def test_each_argument_is_checked(kind):
 def test_an_operation_without_a_description_fails_at_import(monkeypatch):
     """The error names the operation and the place for its class."""
     monkeypatch.delitem(TYPES, Op.ADD)
-    with pytest.raises(TypeError, match=r"Op\.ADD has no description; add its class to raftkv_core/commands/typed"):
+    with pytest.raises(TypeError, match=r"Op\.ADD has no operation class; add one to raftkv_core/commands/typed"):
         runpy.run_path(typed.__file__)
 
 

@@ -74,7 +74,7 @@ def test_the_history_outlasts_a_new_cluster_secret(site):
     """The hosts keep its key. Without them, the error names the way out."""
     site.cluster.shared["cluster.secret"] = b"another"
     site.refuses(OLD)
-    with pytest.raises(ConfigError, match="then delete that file"):
+    with pytest.raises(ConfigError, match="the newest, and then delete"):
         site.deploy(NEW, ["node4"])
 
 

@@ -109,7 +109,7 @@ def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher, t
     empty = os.open(tmp_path / "empty", os.O_CREAT | os.O_RDWR)
     with node, worker:
         for place in (other.place, f"/proc/{os.getpid()}/fd/{empty}", "/proc/self/fd/1000000", ""):
-            with pytest.raises(OSError, match=r"does not belong to this node|No such file"):
+            with pytest.raises(OSError, match=r"was not created by this node|No such file"):
                 IndexReader().begin(place, acknowledged.token, worker.fileno())
     os.close(empty)
     other.close()

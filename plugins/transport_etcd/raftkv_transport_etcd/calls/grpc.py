@@ -107,4 +107,4 @@ def _message(kind: type[RequestT], serialized: bytes | bytearray, is_compressed:
     try:
         return kind.FromString(bytes(serialized))
     except DecodeError:
-        raise InvalidRequest(f"the message is not a {kind.__name__}", code="malformed") from None
+        raise InvalidRequest(f"the gRPC message cannot be decoded as {kind.__name__}", code="malformed") from None

@@ -224,7 +224,7 @@ class Http1:
                     self._parser = httptools.HttpRequestParser(self)
                     data = head_without_upgrade(method, self._target, version, self._headers) + data[offer.args[0] :]
                     continue
-                self._reject(400, "this server is not a proxy")
+                self._reject(400, "CONNECT is not supported: this server is not a proxy")
             except httptools.HttpParserCallbackError:
                 raise
             except httptools.HttpParserError:

@@ -201,7 +201,9 @@ class Exchange:
         if isinstance(error, Problem):  # in the middle of a stream, which has reported it to the client
             _logger.warning("%s %s was aborted: %s", self.scope["method"], self.scope["path"], error.detail)
         else:
-            _logger.error("the application failed: %s %s", self.scope["method"], self.scope["path"], exc_info=error)
+            _logger.error(
+                "the HTTP request handler failed: %s %s", self.scope["method"], self.scope["path"], exc_info=error
+            )
         if self.state != self.FINISHED:
             self._connection.fail(self)
 

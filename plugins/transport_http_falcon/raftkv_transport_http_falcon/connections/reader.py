@@ -327,12 +327,15 @@ class Reader:
             raise Problem(505, "http_version", "this HTTP version is not supported; use HTTP/1.1")
         if method == b"CONNECT":
             raise Problem(
-                405, "method_not_allowed", "this server is not a proxy", headers={"allow": "GET, PUT, DELETE, POST"}
+                405,
+                "method_not_allowed",
+                "CONNECT is not supported: this server is not a proxy",
+                headers={"allow": "GET, PUT, DELETE, POST"},
             )
         if self._hosts != 1 and (self._hosts or version == "1.1"):
             raise Problem(400, "bad_host", "a request must have exactly one Host header")
         if self._chunked and version == "1.0":
-            raise Problem(400, "malformed_request", "HTTP/1.0 has no Transfer-Encoding")
+            raise Problem(400, "malformed_request", "Transfer-Encoding is not allowed in HTTP/1.0")
         self._keep_alive = parser.should_keep_alive() and version == "1.1"
         target = self._target if self._target.startswith(b"/") else _path_of(self._target)
         if b"#" in target:

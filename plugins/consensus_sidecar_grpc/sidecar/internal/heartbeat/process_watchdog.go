@@ -69,7 +69,7 @@ func open(path, inode string) (*os.File, error) {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if strconv.FormatUint(stat.Ino, 10) != inode {
-		return nil, fmt.Errorf("%s does not belong to this node's supervisor", path)
+		return nil, fmt.Errorf("heartbeat file %s does not belong to this node's supervisor", path)
 	}
 	return os.OpenFile(path, os.O_RDWR, 0)
 }
@@ -81,5 +81,5 @@ func lockRow(table *os.File) (int64, error) {
 			return row, err
 		}
 	}
-	return 0, fmt.Errorf("the node has more than %d processes", rowsMax)
+	return 0, fmt.Errorf("the watchdog's table is full: the node has more than %d processes", rowsMax)
 }

@@ -30,7 +30,7 @@ func LoadMarks(directory string) (*peerpb.SavedMarks, error) {
 	}
 	data, saved := content[min(len(content), crc32.Size):], &peerpb.SavedMarks{}
 	if !bytes.Equal(content, prependChecksum(data)) || proto.Unmarshal(data, saved) != nil {
-		return nil, fmt.Errorf("%s is damaged", path)
+		return nil, fmt.Errorf("rollback detection file %s is damaged", path)
 	}
 	return saved, nil
 }

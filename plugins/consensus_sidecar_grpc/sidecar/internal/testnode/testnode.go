@@ -151,7 +151,7 @@ func (n *Node) Wire() *frames.Socket {
 	socket := frames.New(connection, bufio.NewReader(connection))
 	go func() {
 		_ = socket.Serve(func(pb.Frame, []byte) (proto.Message, error) {
-			return nil, status.Error(codes.Unimplemented, "call the engine directly")
+			return nil, status.Error(codes.Unimplemented, "the test node does not forward requests; call the engine directly")
 		})
 	}()
 	return socket
@@ -189,7 +189,7 @@ func (n *Node) ReadIndex(ctx context.Context, request *pb.ReadIndexRequest) (*pb
 
 func (n *Node) answer(kind pb.Frame, message []byte) (proto.Message, error) {
 	if kind != pb.Frame_FRAME_APPLY_ENTRIES {
-		return nil, status.Errorf(codes.InvalidArgument, "a node answers no %v", kind)
+		return nil, status.Errorf(codes.InvalidArgument, "the test node does not handle messages of type %v", kind)
 	}
 	request := &pb.ApplyEntriesRequest{}
 	if err := proto.Unmarshal(message, request); err != nil {
@@ -369,10 +369,10 @@ func (n *Node) take(request *pb.ApplyEntriesRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.away {
-		return status.Error(codes.Unavailable, "the node is away")
+		return status.Error(codes.Unavailable, "the test node is unavailable")
 	}
 	if request.GetPrevIndex() > n.applied.GetIndex() {
-		return status.Errorf(codes.FailedPrecondition, "a gap: %d follows %d", request.GetPrevIndex()+1,
+		return status.Errorf(codes.FailedPrecondition, "log gap: entry %d follows entry %d", request.GetPrevIndex()+1,
 			n.applied.GetIndex())
 	}
 	for i, entry := range request.GetEntries() {
@@ -393,7 +393,7 @@ func (n *Node) MakeDurable(ctx context.Context, request *pb.MakeDurableRequest) 
 		return nil, err
 	}
 	if request.GetIndex() > n.State().GetApplied().GetIndex() {
-		return nil, status.Error(codes.FailedPrecondition, "that was not applied")
+		return nil, status.Error(codes.FailedPrecondition, "the requested log index is not applied yet")
 	}
 	return n.State(), nil
 }
@@ -450,7 +450,7 @@ func (n *Node) Restore(stream pb.StateMachine_RestoreServer) error {
 		data.Write(part.GetChunk())
 	}
 	if header == nil || uint64(data.Len()) != header.GetLengthBytes() {
-		return status.Errorf(codes.FailedPrecondition, "%d bytes came after %v", data.Len(), header)
+		return status.Errorf(codes.FailedPrecondition, "a snapshot of %d bytes does not match its header %v", data.Len(), header)
 	}
 	at := data.Len() - historyBytes
 	content, history := data.Bytes()[:at], data.Bytes()[at:]

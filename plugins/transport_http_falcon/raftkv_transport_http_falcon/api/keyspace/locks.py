@@ -77,7 +77,7 @@ class LockResource(Resource):
         text = _name(name)
         holders = query.number("holders") or 1
         if self.IS_SEMAPHORE and "holders" not in query:
-            raise Problem(400, "bad_parameter", "missing parameter `holders`: how many may hold it at once")
+            raise Problem(400, "bad_parameter", "missing parameter `holders`: the size of the semaphore")
         ttl_ms = read_ttl_ms(query) or _TTL_MS
         claim = await req.store.claims(self.KIND).claim(
             text,

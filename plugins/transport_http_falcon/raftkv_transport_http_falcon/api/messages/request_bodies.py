@@ -54,7 +54,7 @@ def decode_json(data: bytes) -> Any:
 
 def no_extension(code: int, _data: bytes) -> Any:
     """msgpack hook that rejects extension types with ValueError."""
-    raise ValueError(f"extension type {code} is not supported")
+    raise ValueError(f"msgpack extension type {code} is not supported")
 
 
 def decode_msgpack(data: bytes, **limits: int) -> Any:
@@ -87,7 +87,7 @@ def _check_number(lists: int = 0, maps: int = 0, fields: int = 0, elements: int 
     An empty item takes only one to three bytes, but costs as much to decode as a long string.
     """
     if maps > _MAPS_MAX:
-        raise Problem(413, "txn_too_large", f"a document may contain at most {_MAPS_MAX} maps")
+        raise Problem(413, "txn_too_large", f"a request body may contain at most {_MAPS_MAX} maps")
     if lists > _MAPS_MAX:
         raise ValueError(f"the body has more than {_MAPS_MAX} lists")
     if fields > _ALL_FIELDS_MAX or elements > _ELEMENTS_MAX:
@@ -103,7 +103,7 @@ def unique_fields(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     """
     fields = dict(pairs)
     if len(fields) != len(pairs):
-        raise ValueError("a field is given twice")
+        raise ValueError("a field is given twice in the request body")
     return fields
 
 
