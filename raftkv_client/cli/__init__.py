@@ -25,8 +25,8 @@ _BY_GROUP: Final = {
     "History and files": (
         ("history", "keyspace.history:history", "List the kept versions of a key, or the changes of many."),
         ("revert", "keyspace.revert:revert", "Bring keys back to an older state."),
-        ("import", "keyspace.bulk:import_keys", "Set many keys from a file."),
-        ("export", "keyspace.bulk:export_keys", "Print keys and values as NDJSON, or in another format."),
+        ("import", "keyspace.import_export:import_keys", "Set many keys from a file."),
+        ("export", "keyspace.import_export:export_keys", "Print keys and values as NDJSON, or in another format."),
     ),
     "Locks and leases": (
         ("lock", "locks.hold:lock", "Run a command on one machine at a time."),

@@ -500,7 +500,7 @@ def name_remove(
 
 
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
-    """Build a command that changes a user's rate and resource limits (`permissions.LIMITS`). None removes a limit."""
+    """Build a command that changes a user's limits (`key_permissions.LIMITS`). None removes a limit."""
     return _command(users.NameLimit(name, dict(limits)))
 
 

@@ -77,7 +77,7 @@ def check_workload(folder: Path, choices: Choices, replicas: int, image: str) ->
     }
     for key, value in wanted.items():
         if value and not re.search(rf"""\b{key}: ["']?{re.escape(value)}["']?[\s,]""", text):
-            raise ConfigError(f"{folder / WORKLOAD} lacks `{key}: {value}`; edit it, or remove it to regenerate it")
+            raise ConfigError(f"{folder / WORKLOAD} lacks `{key}: {value}`; edit it, or move it away for a new one")
 
 
 def pod_names(name: str, count: int) -> list[str]:

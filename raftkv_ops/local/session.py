@@ -17,7 +17,7 @@ _CLOSE_TIMEOUT_S: Final = 30.0
 class Session:
     """A program's connection to the background server of a `file:` store, which keeps the server running.
 
-    This is the client side of `handshake.Purpose.SESSION`.
+    This is the client side of `server_connection.Purpose.SESSION`.
     """
 
     def __init__(self, sock: socket.socket) -> None:

@@ -3,7 +3,7 @@
 Members that run older releases reject long keys and large values as malformed, and a storage engine need not support
 them. So `state.sizes` records which of the two limits have been raised, and the state machine refuses a command that
 exceeds the current limits, as the older members do. The encoding of commands is unchanged, so a retry is recognised.
-`node/writes/size_limit_upgrade.py` raises the limits once all members can hold the data. The limits are never lowered.
+`node/writes/size_limit_upgrade.py` raises the limits once all members can hold the data. They are never lowered.
 """
 
 from __future__ import annotations

@@ -284,7 +284,7 @@ class RowStore(Store, Accountant, Protocol):
         """Return the stored result of a command by its idempotency key; see `node/writes/idempotency_lookup.py`."""
 
     async def increment_page(self, request: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Return the next page of an incremental backup; see `raftkv_server.fsm.snapshots.incremental_backup_pages`."""
+        """Return the next page of an incremental backup; see `fsm/snapshots/incremental_backup_pages.py`."""
 
 
 class Sealer(Protocol):

@@ -1,7 +1,8 @@
 """The reading half of a `Store`: keys, ranges, transactions without writes, leases, history and watches.
 
-Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.in_process_store`),
-and that of a worker that reads storage itself (`raftkv_server.frontend.worker`).
+Subclasses add commands and everything else that the node must do: the node's own store
+(`raftkv_server.node.in_process_store`), and that of a worker that reads storage itself
+(`raftkv_server.frontend.worker`).
 """
 
 from __future__ import annotations

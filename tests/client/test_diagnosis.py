@@ -98,9 +98,9 @@ def test_a_broken_connection_needs_no_import() -> None:
     """A program whose environment a deploy has removed can still retry."""
     source = """if True:
         import sys
-        from raftkv_client.connections import attempts, nodes, wire
+        from raftkv_client.connections import http_codec, nodes, retry_loop
         sys.meta_path.clear()
-        call = attempts.Call(wire.Request("GET", "/"), bool, timeout=None)
-        assert attempts.no_answer_error(nodes.Node("", "", 0, None), ConnectionError(), call).retryable
+        call = retry_loop.Call(http_codec.Request("GET", "/"), bool, timeout=None)
+        assert retry_loop.no_answer_error(nodes.Node("", "", 0, None), ConnectionError(), call).retryable
     """
     subprocess.run([sys.executable, "-c", source], check=True)

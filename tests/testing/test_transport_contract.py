@@ -17,9 +17,8 @@ from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_testing import transport_client
-from raftkv_testing.transport import Operation, TransportContract
+from raftkv_testing.transport import Operation, TransportContract, runner
 from raftkv_testing.transport import kit as transport_kit
-from raftkv_testing.transport import runner as transport_host
 from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract
@@ -168,7 +167,7 @@ def test_a_broken_transport_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The test that states the broken sentence fails, and its message says what the contract asks."""
-    for module in (transport_host, transport_kit):
+    for module in (runner, transport_kit):
         monkeypatch.setattr(module, "DEADLINE_S", 2.0)
     monkeypatch.setattr(transport_client, "ANSWER_S", 2.0)
     with pytest.raises(AssertionError, match=asked):

@@ -189,7 +189,9 @@ def test_a_model_guards_its_folder(site: Site) -> None:
     """The command lists the keys that break it already, and what it cannot check."""
     with site.client("team") as db:
         db.put("shop/pool", "0")
-        code, said = site.run("schema", "from-model", "shop/", "plugins.check_schema.tests.test_models:Settings")
+        code, said = site.run(
+            "schema", "from-model", "shop/", "plugins.check_schema.tests.test_pydantic_schema:Settings"
+        )
         assert (code, "shop/pool: at /pool" in said, "not checked: deletes" in said) == (0, True, True), said
         db.put("shop/pool_name", '"main"')
         with pytest.raises(InvalidRequest, match="at /pool: the value is not"):

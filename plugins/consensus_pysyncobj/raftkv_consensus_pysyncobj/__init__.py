@@ -15,7 +15,7 @@ index, then waits until a majority has acknowledged a heartbeat round that start
 Read the modules in this order:
 
     pysyncobj_consensus                   start and stop, events, applying entries
-    node                                  shared by all parts: waits, requests to peers
+    shared_state                          shared by all parts: waits, requests to peers
     replication, raft_state               replication of entries; its state
     follower_progress                     the leader's view of a peer
     reads, heartbeat_rounds               reads, heartbeat rounds

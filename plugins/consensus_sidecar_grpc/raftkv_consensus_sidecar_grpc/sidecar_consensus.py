@@ -7,7 +7,7 @@ Modules:
     binary.py             where the sidecar's program is; grpc_addresses.py: where the two processes serve each other
     process.py            the sidecar's process and its log
     session.py            one sidecar process and the calls to it
-    frame_socket.py             the socket for calls made with every batch
+    frame_socket.py       the socket for calls made with every batch
     supervisor.py         restarts of the sidecar
     fsm_service.py        the calls that the node serves; also snapshot_transfer.py, legacy_api.py
     apply_batching.py     larger batches for a follower without clients

@@ -180,7 +180,7 @@ class TokensRevoke(UserChange, frozen=True):
 class NameLimit(UserChange, frozen=True):
     name: str
     limits: dict[str, int | None]
-    """The new limits, keyed as in `permissions.LIMITS`. None removes a limit."""
+    """The new limits, keyed as in `key_permissions.LIMITS`. None removes a limit."""
     audit_name = "name_limit"
 
     def check(self) -> None:

@@ -1,7 +1,7 @@
 """Sets and deletes keys and keeps history, leases, quotas, the state hash and counters in step.
 
-Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes (`put_fast_path.py` and
-`bulk_put.py`), and the initial copy of a migration writes records without a history.
+Operations change keys only through `KeyWriter`. Plain puts have fast paths that write the same bytes
+(`put_fast_path.py` and `bulk_put.py`), and the initial copy of a migration writes records without a history.
 """
 
 from __future__ import annotations

@@ -218,8 +218,7 @@ class Repair:
     def _finish(self) -> None:
         if self._files.is_set_aside:
             self.logger.warning(
-                "no member supplied a repair snapshot in time, so the node reopens its damaged store; run `raftkv "
-                "doctor`"
+                "repair from a peer is not possible now, so the node reopens its damaged store; run `raftkv doctor`"
             )
             self._files.put_back()
 

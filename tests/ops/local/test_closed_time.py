@@ -122,9 +122,8 @@ def test_a_small_disk_takes_writes_until_it_is_nearly_full(tmp_path, monkeypatch
     try:
         with Client(address.format(tmp_path)) as db:
             db.put("a", "1")
-            no_retries = mock.patch.object(
-                retry_loop, "_backoff_s", return_value=3_600
-            )  # the last one could time out
+            # The last retry could time out.
+            no_retries = mock.patch.object(retry_loop, "_backoff_s", return_value=3_600)
             with no_retries, pytest.raises(NoSpace):
                 db.put_many((str(number), bytes(1_000)) for number in range(20_000))
             assert db.delete("a")

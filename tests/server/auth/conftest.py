@@ -35,7 +35,11 @@ class Teams:
 @pytest.fixture(autouse=True)
 def patient_names(monkeypatch):
     """Extend the short waits after which the product goes on without the newest names."""
-    for wait in ("access.START_TIMEOUT_S", "administration.ADD_TIMEOUT_S", "limited.NEW_RIGHTS_TIMEOUT_S"):
+    for wait in (
+        "authenticator.START_TIMEOUT_S",
+        "administration.ADD_TIMEOUT_S",
+        "authorized_store.NEW_RIGHTS_TIMEOUT_S",
+    ):
         monkeypatch.setattr(f"raftkv_server.auth.{wait}", 60.0)
 
 

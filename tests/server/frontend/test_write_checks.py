@@ -435,5 +435,5 @@ class TestContract(WriteCheckContract):
         monkeypatch.setattr(Words, "check", check)
         with pytest.raises(AssertionError, match="gets accepted"):
             self.test_each_put_gets_its_own_verdict()
-        with pytest.raises(AssertionError, match="it fails for"):
+        with pytest.raises(AssertionError, match="the check fails for"):
             self.test_any_bytes_get_a_verdict()

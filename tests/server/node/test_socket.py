@@ -33,8 +33,7 @@ from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.ipc.calls import Calls, StatusCall
 from raftkv_server.ipc.client import COMMANDS_TARGET, NodeClient
 from raftkv_server.ipc.messages import FRAME_BYTES_MAX, PROTOCOL, News
-from raftkv_server.node import in_process_store as store_module
-from raftkv_server.node import ipc_server
+from raftkv_server.node import in_process_store, ipc_server
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process.datadir import Layout
 from tests.support.waiting import until
@@ -191,7 +190,7 @@ def test_reads_of_one_tick_travel_together(run: Run, connected: Any, monkeypatch
 
             await read_all()
             assert len(calls) == 1
-            monkeypatch.setattr(store_module, "ROWS_BYTES", 400)
+            monkeypatch.setattr(in_process_store, "ROWS_BYTES", 400)
             await read_all()
             assert 6 <= len(calls) <= 12, "two or three values fit into one answer"
             calls.clear()

@@ -26,7 +26,7 @@ from tests.support.waiting import until
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch):
     """Extend the short waits after which the product goes on without a report or a confirmation."""
-    for wait in ("access.START_TIMEOUT_S", "administration.ADD_TIMEOUT_S", "administration.REPORTS_TIMEOUT_S"):
+    for wait in ("authenticator.START_TIMEOUT_S", "administration.ADD_TIMEOUT_S", "administration.REPORTS_TIMEOUT_S"):
         monkeypatch.setattr(f"raftkv_server.auth.{wait}", 60.0)
 
 
