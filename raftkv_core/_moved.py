@@ -232,7 +232,7 @@ MOVED = {
     ),
     "raftkv_core.serving.tokens": "raftkv_server.auth.token_files raftkv_server.auth.user_cache",
     "raftkv_core.testing": "raftkv_testing",
-    "raftkv_server.node.preferred_leader": "raftkv_server.node.leadership",
+    "raftkv_server.node.preferred_leader": "raftkv_server.node.leadership_transfer",
 }
 """Maps each old module path to its new path, or to several space-separated paths if the module was split."""
 
