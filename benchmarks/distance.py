@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import PROTOCOL
 
 from benchmarks.rig.large_nodes import Etcd, Member, Raftkv, retry_request
 from benchmarks.rig.observers import measure_observers

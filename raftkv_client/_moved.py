@@ -12,13 +12,13 @@ __all__ = ["MOVED", "Finder"]
 _BY_PACKAGE = {
     ("raftkv_client", "raftkv_client"): "blocks=context_managers ownership=lock_ownership",
     ("raftkv_client", "raftkv_client.connections"): """
-        addresses=happy_eyeballs async_pool attempts=retry_loop diagnosis nodes places=semaphore sockets=blocking_pool
-        transfers=streamed_bodies turns=idempotency wire=http_codec""",
+        addresses=happy_eyeballs async_pool attempts=retry_loop diagnosis=wrong_url_diagnosis nodes places=semaphore
+        sockets=blocking_pool transfers=streamed_bodies turns=idempotency wire=http_codec""",
     ("raftkv_client", "raftkv_client.steps"): """
         batches=pagination bulk following=view_sync history holding=leases keeping=keepalive operations""",
     ("raftkv_client.background", "raftkv_client.background"): "abandoned=abandoned_locks",
     ("raftkv_client.cli", "raftkv_client.cli"): """
-        asking=connection_options backups=backup_reader_loading difference=diff past=point_in_time""",
+        asking=connection_options backups=backup_reader_loading difference=confirm_changes past=point_in_time""",
     ("raftkv_client.cli", "raftkv_client.cli.cluster"): """
         compact doctor member_commands=members rules=permission_patterns settings status surveying=member_statuses
         tokens upgrade""",
@@ -30,13 +30,17 @@ _BY_PACKAGE = {
         surveying=member_statuses""",
     ("raftkv_client.cli.formats", "raftkv_client.cli.formats"): "contents=shared_types",
     ("raftkv_client.cli.keyspace", "raftkv_client.cli.keyspace"): """
-        bulk=import_export preview=dry_run streaming=ndjson_streams""",
-    ("raftkv_client.cli.locks", "raftkv_client.cli.locks"): "running=child_process",
+        bulk=import_export from_etcd=etcd_json_import preview=dry_run streaming=ndjson_streams""",
+    ("raftkv_client.cli.locks", "raftkv_client.cli.locks"): "jobs=list_scheduled_jobs running=child_process",
     ("raftkv_client.connections", "raftkv_client.connections"): """
-        addresses=happy_eyeballs attempts=retry_loop overdue=hedging routes=address_failover sockets=blocking_pool
-        transfers=streamed_bodies wire=http_codec""",
+        addresses=happy_eyeballs attempts=retry_loop deadlines=server_deadlines diagnosis=wrong_url_diagnosis
+        overdue=hedging routes=address_failover sockets=blocking_pool transfers=streamed_bodies wire=http_codec""",
+    ("raftkv_client.contrib", "raftkv_client.contrib"): """
+        job_records=job_record_parsing job_runs=apscheduler_due_jobs job_timetable=apscheduler_queue
+        typed_document=nested_settings""",
     ("raftkv_client.health", "raftkv_client.health"): """
-        copies=snapshot_transfers reported=node_findings shared_options=config_drift survey=models""",
+        backups=backup_progress copies=snapshot_transfers older_releases=legacy_alarms reported=node_findings
+        shared_options=config_drift survey=models""",
     ("raftkv_client.steps", "raftkv_client.steps"): "batches=pagination mirror=view_sync",
 }
 """Maps (old package, new package) to the modules that moved, each as `name` or `old_name=new_name`."""

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, overload
 
 from raftkv_client.background.abandoned_locks import limit_releases, wait_for_releases
-from raftkv_client.background.probes import start_checks, start_uplink_probe
+from raftkv_client.background.failover_probes import start_checks, start_uplink_probe
 from raftkv_client.background.renewal import THREAD_LIFE_MIN_S, renew_on_thread
 from raftkv_client.connections.blocking_pool import BlockingPool
 from raftkv_client.connections.nodes import Nodes

@@ -32,7 +32,11 @@ _BY_GROUP: Final = {
         ("lock", "locks.hold:lock", "Run a command on one machine at a time."),
         ("elect", "locks.hold:elect", "Run a command on one machine, with others standing by."),
         ("lease", "locks.lease:lease", "Keep a key while a command runs."),
-        ("jobs", "locks.jobs:jobs", "List scheduled jobs, with their last and next run and their leader."),
+        (
+            "jobs",
+            "locks.list_scheduled_jobs:jobs",
+            "List scheduled jobs, with their last and next run and their leader.",
+        ),
     ),
     "Cluster": (
         ("status", "cluster.status:status", "Show the cluster: members, lag, releases, alarms."),

@@ -205,7 +205,7 @@ class CliClient(Client):
         except CannotOpen as error:
             raise client.Unavailable(str(error)) from error
         except NotSent as error:
-            from raftkv_client.connections.diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
+            from raftkv_client.connections.wrong_url_diagnosis import diagnose  # noqa: PLC0415 - only failures pay for the import
 
             if why := diagnose(nodes.current, error):
                 raise client.InvalidRequest(why) from error

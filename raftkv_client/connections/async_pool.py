@@ -18,13 +18,13 @@ from weakref import WeakValueDictionary
 
 from raftkv_client.connections.address_failover import NO_ROUTE
 from raftkv_client.connections.blocking_pool import IDLE_S, set_socket_options
-from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.happy_eyeballs import Addresses, Race
 from raftkv_client.connections.hedging import POLL_INTERVAL_S, Overdue, Silent
 from raftkv_client.connections.http_codec import BrokenAnswer, NotSent, Response, SpeaksTls
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Rivals
 from raftkv_client.connections.retry_loop import ATTEMPT_MAX_S, Exchange, Pause, Steps
 from raftkv_client.connections.semaphore import FifoSemaphore
+from raftkv_client.connections.wrong_url_diagnosis import speaks_tls
 
 __all__ = ["AsyncPool", "in_own_thread"]
 

@@ -13,12 +13,12 @@ from typing import Final, TypeVar, cast
 
 from raftkv_client import system
 from raftkv_client.connections.address_failover import NO_ROUTE, Route
-from raftkv_client.connections.diagnosis import speaks_tls
 from raftkv_client.connections.happy_eyeballs import Addresses, Race
 from raftkv_client.connections.hedging import POLL_INTERVAL_S, Silent
 from raftkv_client.connections.http_codec import NotSent, Response, SpeaksTls
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.retry_loop import ATTEMPT_S, Pause, Steps
+from raftkv_client.connections.wrong_url_diagnosis import speaks_tls
 
 __all__ = ["IDLE_S", "BlockingConnection", "BlockingPool", "Connection", "Stopped", "set_socket_options"]
 

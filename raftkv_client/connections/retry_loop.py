@@ -12,7 +12,7 @@ OSError: `blocking_pool.py` does that for threads, `async_pool.py` for asyncio. 
   (`idempotency.py`).
 - A rate-limited caller stays with its node, and waits for the `retry_after_s` of the response.
 - The call's timeout ends all of that, and the last failure is raised.
-- A refused write is not sent again if the time left is too short to receive the response (`deadlines.py`).
+- A refused write is not sent again if the time left is too short to receive the response (`server_deadlines.py`).
 
 An abandoned write may still arrive, from the buffers of a hung node, and would undo the next write. So the next write
 first *settles* the abandoned ones: see `settle`.
@@ -27,8 +27,6 @@ import time
 from collections.abc import Callable, Generator, Mapping
 from typing import Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
-from raftkv_client.connections.deadlines import NODE_TIMEOUT_S, PATIENCE, REFUSAL_S, retry_needs_s, with_deadline
-from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.hedging import Overdue, Repeat, Silent, choose_repeat
 from raftkv_client.connections.http_codec import NotSent, Request, Response, document
 from raftkv_client.connections.idempotency import SequenceNumber
@@ -36,7 +34,15 @@ from raftkv_client.connections.local import CannotOpen
 from raftkv_client.connections.nodes import Node, Nodes, Overtaken, Rivals
 from raftkv_client.connections.request_log import is_logging_requests, log_attempt
 from raftkv_client.connections.retry_rules import Failure, Verdict, decide_retry, retry_window_s
+from raftkv_client.connections.server_deadlines import (
+    NODE_TIMEOUT_S,
+    PATIENCE,
+    REFUSAL_S,
+    retry_needs_s,
+    with_deadline,
+)
 from raftkv_client.connections.tracing import is_tracing, trace_attempt
+from raftkv_client.connections.wrong_url_diagnosis import diagnose
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
 

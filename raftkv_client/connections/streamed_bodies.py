@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from raftkv_client.connections.blocking_pool import PART_BYTES, BlockingConnection, BlockingPool
-from raftkv_client.connections.diagnosis import diagnose
 from raftkv_client.connections.http_codec import Request, Response
 from raftkv_client.connections.nodes import NO_RIVALS, Node, Rivals
+from raftkv_client.connections.wrong_url_diagnosis import diagnose
 from raftkv_client.errors import OutcomeUnknown, Unavailable, error_of
 
 __all__ = ["Transfer"]

@@ -33,8 +33,8 @@ from apscheduler.triggers.interval import IntervalTrigger
 
 from raftkv_client.client import Client
 from raftkv_client.connections.tracing import leave_trace
-from raftkv_client.contrib.job_records import read_summary
-from raftkv_client.contrib.job_runs import DueJob, Runs, encode, next_run_s
+from raftkv_client.contrib.apscheduler_due_jobs import DueJob, Runs, encode, next_run_s
+from raftkv_client.contrib.job_record_parsing import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, log
 from raftkv_client.errors import PreconditionFailed
 from raftkv_client.forks import call_after_fork

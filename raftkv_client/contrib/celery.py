@@ -17,8 +17,8 @@ from raftkv_client import values
 from raftkv_client.client import Client, Lock
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
-from raftkv_client.contrib.future_runs import FutureRuns
-from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.future_date_warning import FutureRuns
+from raftkv_client.contrib.job_record_parsing import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unauthorized
 from raftkv_client.transactions import put

@@ -28,7 +28,7 @@ from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
 
 from raftkv_client.client import Client
-from raftkv_client.contrib.typed_document import TypedDocument, input_type
+from raftkv_client.contrib.nested_settings import TypedDocument, input_type
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.view_sync import log
 from raftkv_client.view import View

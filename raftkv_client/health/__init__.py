@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from raftkv_client.health import backups, cluster_checks, config_drift, node_checks, node_findings
+from raftkv_client.health import backup_progress, cluster_checks, config_drift, node_checks, node_findings
+from raftkv_client.health.legacy_alarms import add_findings
 from raftkv_client.health.models import SEVERITIES, Finding, Member, Survey, figure, log_syncs, size
-from raftkv_client.health.older_releases import add_findings
 from raftkv_client.health.snapshot_transfers import copy_to
 
 __all__ = ["Finding", "Survey", "report", "size"]
@@ -48,7 +48,7 @@ def report(survey: Survey, more: Iterable[Finding] = (), *, needs_all: bool = Fa
         "term": own.get("term"),
         "revision": newest.get("revision"),
         "keys": figure(newest, "state", "keys"),
-        "backups": backups.summary(survey),
+        "backups": backup_progress.summary(survey),
         "state": next((finding.severity for finding in findings if finding.severity != "note"), "ok"),
         "members": [_member(member, survey) for member in survey.members],
         "findings": [finding._asdict() for finding in findings],

@@ -23,7 +23,7 @@ import msgpack
 from msgspec.structs import astuple
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import check_idempotency_key, check_key, check_range
+from raftkv_core.commands.argument_validation import check_idempotency_key, check_key, check_range
 from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.commands.entries import check_entry
 from raftkv_core.commands.key_permissions import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgpack
 from msgspec import Struct
 
-from raftkv_core.commands.arguments import check_idempotency_key
+from raftkv_core.commands.argument_validation import check_idempotency_key
 from raftkv_core.commands.opcodes import Op, format_of
 from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD, split_sequence_number

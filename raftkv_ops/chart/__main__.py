@@ -14,7 +14,7 @@ from pathlib import Path
 from raftkv_core.config import load_config
 from raftkv_core.errors import RaftkvError
 from raftkv_core.registry import Registry
-from raftkv_ops.begin.command import describe_backups
+from raftkv_ops.bootstrap.command import describe_backups
 from raftkv_ops.chart.kubernetes_client import OwnNamespace
 from raftkv_ops.chart.pods import StatefulSet
 from raftkv_ops.chart.rollout import roll_out

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftkv_core.errors import RaftkvError
-from raftkv_ops.chart.bootstrap import begin_once
+from raftkv_ops.chart.bootstrap_job import begin_once
 from raftkv_ops.chart.pods import ChartPod, StatefulSet
 from raftkv_ops.deploy.pod import is_ready
 from raftkv_ops.deploy.rollout import Node, Rollout, on_all, say, wait_until

@@ -26,7 +26,7 @@ from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.deploy.stale_secrets import SecretHistory
 from raftkv_ops.init.backups import refuse_retired_keys
 from raftkv_ops.init.cluster_directory import CERTIFICATES, CHAIN, CONFIGURATION, KEY, ROOT, Cluster, Files, template
-from raftkv_ops.init.machines import BEGUN, Machines
+from raftkv_ops.init.machine_files import BEGUN, Machines
 from raftkv_ops.init.restore import BACKUP
 from raftkv_ops.init.staged_files import Draft
 from raftkv_ops.init.toml_editing import ETC, named_files

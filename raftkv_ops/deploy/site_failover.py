@@ -37,7 +37,7 @@ from raftkv_ops.init.ca_loading import check_authority, trusted_authority
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.cluster_directory import Cluster, Files
 from raftkv_ops.init.existing_cluster import make_node, zone_of
-from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.machine_files import Machines
 from raftkv_ops.init.staged_files import Draft
 from raftkv_server.cli.terminal import confirm_by_name
 

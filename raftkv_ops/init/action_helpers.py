@@ -11,7 +11,7 @@ import typer
 from raftkv_ops.init.certificates import Authority
 from raftkv_ops.init.cluster_directory import Cluster, Files
 from raftkv_ops.init.kubernetes import Kubernetes
-from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.machine_files import Machines
 from raftkv_ops.init.staged_files import Draft
 
 __all__ = ["become_admin", "print_steps", "save", "target_of", "validity", "warn"]

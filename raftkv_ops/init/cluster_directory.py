@@ -9,8 +9,8 @@
     D/backup.key              reads the backups, and goes to no node
     D/backup.env              credentials for the backups' target, copied to each node
 
-`machines.py` adds a folder for each node, or `kubernetes.py` the manifests; `shared_config.py` fills in what nodes
-share.
+`machine_files.py` adds a folder for each node, or `kubernetes.py` the manifests; `shared_config.py` fills in what
+nodes share.
 """
 
 from __future__ import annotations

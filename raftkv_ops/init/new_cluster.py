@@ -29,7 +29,7 @@ from raftkv_ops.init.cluster_directory import (
     Files,
     template,
 )
-from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.machine_files import Machines
 from raftkv_ops.init.restore import BACKUP, Restore
 from raftkv_ops.init.staged_files import Draft
 from raftkv_ops.init.toml_editing import edit

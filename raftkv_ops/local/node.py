@@ -27,9 +27,9 @@ from raftkv_core.config import Config, LimitSettings
 from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import ConfigError
 from raftkv_core.registry import Registry
-from raftkv_ops.local.client_compat import Latch
+from raftkv_ops.local.client_import_fallbacks import Latch
 from raftkv_ops.local.direct_reads import DirectReads
-from raftkv_ops.local.exit_guard import park_at_exit
+from raftkv_ops.local.park_loops_at_exit import park_at_exit
 from raftkv_server._util.threads import thread_pool
 from raftkv_server.frontend.write_checks import selected_checks
 from raftkv_server.node.runtime import NodeRuntime

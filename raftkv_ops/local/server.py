@@ -27,6 +27,7 @@ from raftkv_core.config.checks import load_selected
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_ops.local.code_change_detection import LoadedCode
+from raftkv_ops.local.keepalive_session import Session
 from raftkv_ops.local.launch import STARTED
 from raftkv_ops.local.server_connection import (
     OUTDATED,
@@ -37,13 +38,12 @@ from raftkv_ops.local.server_connection import (
     is_served,
     retire_server,
 )
-from raftkv_ops.local.session import Session
 from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_server.frontend.sockets import allow_files
 from raftkv_server.process.datadir import DirectoryLock
 
 if TYPE_CHECKING:
-    from raftkv_ops.local.host import Host
+    from raftkv_ops.local.in_process_host import Host
 
 __all__ = ["main"]
 
@@ -65,7 +65,7 @@ class _Server:
     """Serves a shared `file:` store. Each connection's handshake runs on its own thread, which a session keeps."""
 
     def __init__(self, folder: StoreFolder, registry: Registry) -> None:
-        from raftkv_ops.local.host import Host  # noqa: PLC0415 - slow to import, and surplus servers end sooner
+        from raftkv_ops.local.in_process_host import Host  # noqa: PLC0415 - slow to import, and surplus servers end sooner
 
         self._folder = folder
         self._open_store = partial(Host, folder, registry)
@@ -219,7 +219,7 @@ def _prepare(folder: StoreFolder) -> _Server:
 
 
 def _load_code(folder: StoreFolder) -> Registry:
-    import_module("raftkv_ops.local.host")
+    import_module("raftkv_ops.local.in_process_host")
     registry = Registry.discover()
     if (file := folder.node / "raftkv.toml").exists():
         load_selected(load_config(file, environ={}, options={}, registry=registry).config, registry)

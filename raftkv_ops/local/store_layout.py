@@ -16,7 +16,7 @@ from pathlib import Path
 
 from raftkv_core import system
 from raftkv_core._util.files import make_folder
-from raftkv_ops.local.client_compat import may_open
+from raftkv_ops.local.client_import_fallbacks import may_open
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.file_ownership import Owner, other_owner
 

@@ -21,12 +21,12 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.system import IS_LINUX, boottime
-from raftkv_ops.local.host import Host, cannot_share
+from raftkv_ops.local.in_process_host import Host, cannot_share
+from raftkv_ops.local.keepalive_session import Session
 from raftkv_ops.local.launch import find_python, is_closed_to_owner, launch_server
-from raftkv_ops.local.memory_lock import MemoryLock
+from raftkv_ops.local.memory_store_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.server_connection import Purpose, dial, is_outdated, is_served, remove_dead_address
-from raftkv_ops.local.session import Session
 from raftkv_ops.local.store_layout import FolderId, StoreFolder
 from raftkv_server.process.datadir import Layout
 

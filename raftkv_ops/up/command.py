@@ -34,10 +34,10 @@ from raftkv_ops.up.layout import (
     wipe,
 )
 from raftkv_ops.up.member import LocalMember
-from raftkv_ops.up.metrics import compare
 from raftkv_ops.up.single_process import one_node, serve
 from raftkv_ops.up.view import Plain, Row, Table, open_view
 from raftkv_ops.up.workers import with_one_worker
+from raftkv_ops.up.write_rate_and_digests import compare
 from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.cli.config_rendering import consensus_engines
 from raftkv_server.cli.errors import report
@@ -48,7 +48,7 @@ from raftkv_server.process.forks import is_fork_unsafe, preload
 from raftkv_server.process.nonblocking_stderr import make_nonblocking
 from raftkv_server.process.python_build import this_python
 from raftkv_server.process.signals import Signals, exiting_on_sigterm
-from raftkv_server.process.temporary import temporary_places
+from raftkv_server.process.writable_temp_dirs import temporary_places
 
 __all__ = ["app", "example_commands", "introduction"]
 

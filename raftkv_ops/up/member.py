@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, TextIO
 
 from raftkv_core.registry import Registry
 from raftkv_ops.up.layout import Node
-from raftkv_ops.up.metrics import Samples, next_round
 from raftkv_ops.up.ports import accepts, url
 from raftkv_ops.up.view import Row
+from raftkv_ops.up.write_rate_and_digests import Samples, next_round
 from raftkv_server.process.address_wait import bound
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.launch_commands import prepare
@@ -18,7 +18,7 @@ from raftkv_server.process.log_format import LineLogger
 from raftkv_server.process.supervisor import REFUSALS, NodeSupervisor, Phase
 
 if TYPE_CHECKING:
-    from raftkv_ops.up.status import StatusProbe
+    from raftkv_ops.up.status_polling import StatusProbe
 
 __all__ = ["LocalMember"]
 
@@ -152,7 +152,7 @@ class LocalMember:
 
     def _poll(self, now: float) -> None:
         if self._probe is None:
-            from raftkv_ops.up.status import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
+            from raftkv_ops.up.status_polling import StatusProbe  # noqa: PLC0415  (slow, and by now the nodes run)
 
             self._probe = StatusProbe(Layout(self.node.config.node.data_dir), self.node.name)
             self._answered_at = now

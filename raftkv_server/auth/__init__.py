@@ -11,7 +11,7 @@ A user has a name, permissions and credentials. Routes, settings and released me
 from raftkv_server.auth.administration import Administration
 from raftkv_server.auth.authenticator import Access, Authenticator, subject_of
 from raftkv_server.auth.authorized_store import LimitedStore
-from raftkv_server.auth.callers import Forbidden, SignInPending, Unauthorized
+from raftkv_server.auth.caller_permissions import Forbidden, SignInPending, Unauthorized
 from raftkv_server.auth.token_files import TokenFile
 from raftkv_server.auth.user_cache import VisibleRoles
 from raftkv_server.rates.watch_count import OpenWatch

@@ -15,7 +15,7 @@ from raftkv_core.errors import InvalidRequest, Refused, RequestError, Unavailabl
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Outcome, raise_for_status
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import Caller, Right, Validity
+from raftkv_server.auth.caller_permissions import Caller, Right, Validity
 from raftkv_server.auth.token_format import digest_of, make_token
 from raftkv_server.fsm.user_records import Role, Token, User, UserTable, decode_users
 

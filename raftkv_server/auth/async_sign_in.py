@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_server._util.pause_detector import boottime
-from raftkv_server.auth.callers import SignInPending
+from raftkv_server.auth.caller_permissions import SignInPending
 from raftkv_server.auth.token_format import digest_of
 
 __all__ = ["WaitingSignIn"]

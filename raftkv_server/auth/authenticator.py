@@ -18,7 +18,7 @@ from raftkv_server._util.renamed_arguments import renamed_arguments
 from raftkv_server._util.resolved_config import own_config
 from raftkv_server.auth.async_sign_in import WaitingSignIn
 from raftkv_server.auth.authorized_store import LimitedStore, OpenStore
-from raftkv_server.auth.callers import Caller, Unauthorized, Validity
+from raftkv_server.auth.caller_permissions import Caller, Unauthorized, Validity
 from raftkv_server.auth.passwords import Passwords
 from raftkv_server.auth.plugin_runner import SignIns, require_unexpired, selected_sign_ins
 from raftkv_server.auth.token_exchange import Exchanged, exchange

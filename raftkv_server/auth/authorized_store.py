@@ -34,7 +34,7 @@ from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.prefixes import above_prefix
 from raftkv_server._util.renamed_arguments import renamed_arguments
 from raftkv_server._util.watch_guards import Guard
-from raftkv_server.auth.callers import Caller, Forbidden, Right, SignInPending
+from raftkv_server.auth.caller_permissions import Caller, Forbidden, Right, SignInPending
 from raftkv_server.auth.required_permissions import check_command, key_of_put
 from raftkv_server.auth.user_cache import UserCache, VisibleRoles
 from raftkv_server.auth.write_checks import checks_of
@@ -44,10 +44,10 @@ from raftkv_server.locks import Claims
 from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, reads_of_values
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
-from raftkv_server.rates.top import top_of
+from raftkv_server.rates.top_response import top_of
 from raftkv_server.rates.usage_reporter import Meter
 from raftkv_server.rates.watch_count import OpenWatch
-from raftkv_server.reads.status import Audience, visible_to
+from raftkv_server.reads.status_fields import Audience, visible_to
 
 __all__ = ["LimitedStore", "OpenStore", "await_new_rights"]
 

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.transport import Store
-from raftkv_server.auth.callers import Caller
+from raftkv_server.auth.caller_permissions import Caller
 from raftkv_server.auth.session_tokens import find_login, store_login
 from raftkv_server.auth.token_format import TOKEN_PREFIX
 from raftkv_server.auth.user_cache import UserCache

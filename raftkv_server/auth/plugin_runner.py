@@ -17,7 +17,7 @@ from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.resolved_config import node_registry, own_config
 from raftkv_server.auth.async_sign_in import WaitingSignIn
-from raftkv_server.auth.callers import Unauthorized
+from raftkv_server.auth.caller_permissions import Unauthorized
 from raftkv_server.auth.token_format import UNKNOWN_TOKEN
 
 __all__ = ["EXPIRES_MAX_S", "SignIns", "require_unexpired", "selected_sign_ins"]

@@ -10,7 +10,7 @@ from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.sequence_numbers import INNER_OFFSET, SEQUENCED_HEAD
 from raftkv_core.commands.typed.base import Sender, TypedOperation
 from raftkv_core.commands.typed.transactions import Transaction
-from raftkv_server.auth.callers import Caller, Right
+from raftkv_server.auth.caller_permissions import Caller, Right
 from raftkv_server.fsm.parsed_command import Command
 
 __all__ = ["check_command", "key_of_put"]

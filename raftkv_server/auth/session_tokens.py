@@ -8,7 +8,7 @@ from typing import Final
 from raftkv_core import commands
 from raftkv_core.interfaces.transport import Store
 from raftkv_core.values import Status, raise_for_status
-from raftkv_server.auth.callers import Caller
+from raftkv_server.auth.caller_permissions import Caller
 from raftkv_server.auth.token_format import derive_tokens, digest_of
 from raftkv_server.auth.user_cache import UserCache
 from raftkv_server.fsm.user_records import LOGIN, Token

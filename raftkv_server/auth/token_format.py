@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from raftkv_server.auth.callers import Unauthorized
+from raftkv_server.auth.caller_permissions import Unauthorized
 
 __all__ = [
     "TOKEN_PREFIX",

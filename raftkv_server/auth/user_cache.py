@@ -19,7 +19,7 @@ from raftkv_core.interfaces.extensions import SignedIn
 from raftkv_core.interfaces.transport import NamesNews, Store
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.watch_guards import Guard
-from raftkv_server.auth.callers import Caller, Unauthorized, Validity
+from raftkv_server.auth.caller_permissions import Caller, Unauthorized, Validity
 from raftkv_server.auth.token_format import digest_of, person_in, refusal_of
 from raftkv_server.fsm.user_records import Role, Token, User, decode_users
 

@@ -8,8 +8,8 @@ from typing import Final
 
 from raftkv_core.errors import StreamInvalid
 from raftkv_core.registry import Registry
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
 from raftkv_server.fsm.snapshots.incremental_backup_format import BackupPosition
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_server.fsm.snapshots.unversioned_rows import add_ids, position_of, read_unversioned, row_id
 from raftkv_server.fsm.storage.scrub import find_damage

@@ -21,7 +21,7 @@ from raftkv_server._util.scratch_folders import scratch_folder
 from raftkv_server.node.storage.backup import Backup, read_backup, read_members
 from raftkv_server.node.storage.backup import backup as make_backup
 from raftkv_server.node.storage.backup import restore as make_restore
-from raftkv_server.node.storage.restore_revision import moment
+from raftkv_server.node.storage.restore_clock_check import moment
 from raftkv_server.process.signals import exiting_on_sigterm
 
 __all__ = ["MinRevision", "ShortRevisions", "backup", "fewer_members", "restore"]

@@ -16,7 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.structured_logging import configure_logging, get_logger

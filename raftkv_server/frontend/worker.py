@@ -53,7 +53,7 @@ from raftkv_server.process.datadir import Layout
 from raftkv_server.process.error_forwarding import report
 from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, start_heartbeat
 from raftkv_server.process.structured_logging import configure_logging, keep_logging
-from raftkv_server.process.temporary import temporary_places
+from raftkv_server.process.writable_temp_dirs import temporary_places
 from raftkv_server.rates.messages import Use, Waiver
 from raftkv_server.reads.leader_loss import Monitor
 from raftkv_server.reads.scheduler import ReadScheduler, copy_error

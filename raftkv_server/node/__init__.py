@@ -32,7 +32,7 @@ Read it in this order:
     removal_detection             whether the other members have removed this node
     catch_up_monitor              how far a member that is behind has come
     offline_lease_clock           letting leases age while a store inside a program is closed
-    history_window                how far back in time the history reaches, and who used it up
+    history_window_report         how far back in time the history reaches, and who used it up
     findings                      problems that an operator must act on
     quota_upkeep                  counting new quotas; the warning for full ones
     restart_check                 whether the node could restart and rejoin

@@ -16,10 +16,10 @@ from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_core.values import Finding
 from raftkv_server.node.health.monitor import HealthMonitor
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.health.verdict import SLOW_FSYNC_S, SLOW_POLLS, STALL_S, Facts, Impairment
 from raftkv_server.node.status_exchange import query_peer_statuses
-from raftkv_server.reads.status import NodeFacts
+from raftkv_server.reads.status_fields import NodeFacts
 
 __all__ = ["Leadership", "Move", "can_lead", "choose_move"]
 

@@ -39,7 +39,7 @@ from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.consensus import EngineFactory
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage.disk_full_engine import DiskFullEngine

@@ -1,4 +1,4 @@
-"""Reports a node's status: the fields of `reads/status.py`, and whether the node is ready."""
+"""Reports a node's status: the fields of `reads/status_fields.py`, and whether the node is ready."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ from raftkv_server.node.catch_up_monitor import CatchUpMonitor
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.health.monitor import HealthMonitor
-from raftkv_server.node.health.report import HealthReport
-from raftkv_server.node.history_window import HistoryReach
+from raftkv_server.node.health.peer_report import HealthReport
+from raftkv_server.node.history_window_report import HistoryReach
 from raftkv_server.node.leadership_transfer import Leadership, can_lead
-from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.reads.catch_up_check import LagMonitor
 from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status_exchange import member_ids
@@ -45,7 +45,7 @@ from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.process.build_info import installed_commit
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.token_buckets import Ledger
-from raftkv_server.reads.status import ClusterStatus, NodeFacts, StoreStatus
+from raftkv_server.reads.status_fields import ClusterStatus, NodeFacts, StoreStatus
 from raftkv_server.tls.monitor import TlsMonitor
 
 __all__ = ["NodeStatus", "exposed_listeners", "needs_named_admin"]

@@ -12,7 +12,7 @@ import msgspec
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Consensus
 from raftkv_core.values import Finding
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 
 __all__ = ["AskHealth", "Status", "ask_members", "describe", "member_ids", "query_peer_statuses", "report_health"]
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from raftkv_core.errors import DataDirectoryError
-from raftkv_server.process.temporary import temporary_places
+from raftkv_server.process.writable_temp_dirs import temporary_places
 
 __all__ = ["create", "read_record", "remove", "reuse"]
 

@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from raftkv_server.process import upgrade_detection
+from raftkv_server.process import package_change_detection
 from raftkv_server.process.children import READY_FD, WAIT_FD, Child
 from raftkv_server.process.disk_stalls import StallDetector
 from raftkv_server.process.heartbeat_table import INTERVAL_S
@@ -404,7 +404,7 @@ class NodeSupervisor:
         self.stop()
 
     def _stop_if_upgraded(self) -> bool:
-        if is_upgraded := upgrade_detection.was_replaced():
+        if is_upgraded := package_change_detection.was_replaced():
             self._fail_with(EXIT_FAILED, "raftkv was upgraded while running, so the node stops; start it again")
         return is_upgraded
 

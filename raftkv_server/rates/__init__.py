@@ -7,7 +7,7 @@
                                                 ─ asks ──►   exemptions     requests exempt from the limit
     watch_count          a caller's watches
     usage_reporter       all callers            ─ tells ─►   token_buckets  the last seconds of each caller
-    top                  adds up the members    ◄─ status ─
+    top_response         adds up the members    ◄─ status ─
 
 `messages` defines the messages between the two sides.
 """

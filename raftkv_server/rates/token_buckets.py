@@ -10,7 +10,7 @@ import msgspec
 
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.rates.messages import COUNTS, Use, summed
-from raftkv_server.rates.top import WINDOW_S, shortened
+from raftkv_server.rates.top_response import WINDOW_S, shortened
 
 __all__ = ["Ledger"]
 

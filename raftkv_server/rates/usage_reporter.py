@@ -14,7 +14,7 @@ from raftkv_core.interfaces.transport import Store
 from raftkv_server.rates.messages import Accountant
 from raftkv_server.rates.metered_store import MeteredStore
 from raftkv_server.rates.prefix_usage import Tally
-from raftkv_server.rates.top import ADDRESSES_MAX, shortened
+from raftkv_server.rates.top_response import ADDRESSES_MAX, shortened
 
 __all__ = ["Meter"]
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar, cast
 
-from raftkv_core.commands.arguments import check_bound, check_key
+from raftkv_core.commands.argument_validation import check_bound, check_key
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction

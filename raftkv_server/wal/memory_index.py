@@ -16,7 +16,7 @@ from typing import Final
 from raftkv_core.errors import LogDamaged
 from raftkv_core.values import Entry, Position, new
 from raftkv_server.wal.format import HEADER_BYTES, decode_content, decode_entries, decode_header
-from raftkv_server.wal.pointer import REPLACE
+from raftkv_server.wal.pointer_file import REPLACE
 from raftkv_server.wal.segments import Segment
 from raftkv_server.wal.writer import Written
 

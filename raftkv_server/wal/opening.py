@@ -13,7 +13,7 @@ from raftkv_core.errors import DataDirectoryError, DirectoryFull, LogDamaged
 from raftkv_core.values import Position
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.format import FRAME_ALIGN, MAGIC, Ballot, encode_frame, segment_seed
-from raftkv_server.wal.pointer import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
+from raftkv_server.wal.pointer_file import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
 from raftkv_server.wal.recovery import Recovered, recover
 from raftkv_server.wal.reserve import Reserve
 from raftkv_server.wal.segments import SegmentFiles, is_full, segment_name, segment_numbers

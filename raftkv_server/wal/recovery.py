@@ -28,7 +28,7 @@ from raftkv_server.wal.format import (
     segment_seed,
 )
 from raftkv_server.wal.memory_index import FrameIndex, Terms
-from raftkv_server.wal.pointer import REPLACE, Pointer
+from raftkv_server.wal.pointer_file import REPLACE, Pointer
 from raftkv_server.wal.segments import Segment, SegmentFiles, segment_name, segment_numbers
 from raftkv_server.wal.writer import WriterState
 

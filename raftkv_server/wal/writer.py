@@ -23,7 +23,7 @@ from msgspec import Struct
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import SyncExecutor
 from raftkv_server.wal.format import Ballot, encode_frame, segment_seed
-from raftkv_server.wal.pointer import ID_BYTES, PointerFile
+from raftkv_server.wal.pointer_file import ID_BYTES, PointerFile
 from raftkv_server.wal.segments import Segment, SegmentFiles, is_full
 
 __all__ = ["GROUP_BYTES_MAX", "Failed", "Report", "ResetDone", "Writer", "WriterState", "Written"]

@@ -39,7 +39,7 @@ from raftkv_testing.consensus.durability import DurabilityContract
 from raftkv_testing.consensus.faults import FaultsContract
 from raftkv_testing.consensus.kit import ConsensusKit, needs, on_cluster, unless
 from raftkv_testing.consensus.lifecycle import LifecycleContract
-from raftkv_testing.consensus.logs import LogsContract
+from raftkv_testing.consensus.log_store_mismatch import LogsContract
 from raftkv_testing.consensus.membership import MembershipContract
 from raftkv_testing.consensus.optional import OptionalContract
 from raftkv_testing.consensus.reads import ReadsContract

@@ -16,7 +16,7 @@ from raftkv_core.errors import ConfigError, NotApplied, OutcomeUnknown, Unavaila
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Level, Member, Position
 from raftkv_server.node.engine_dependencies import SystemClock
 from raftkv_server.node.storage.log_consistency import check_log
-from raftkv_testing.consensus.recording import NOTHING, RecordingMachine, Referee, Stored, Submission
+from raftkv_testing.consensus.recording_fsm import NOTHING, RecordingMachine, Referee, Stored, Submission
 from raftkv_testing.ports import free_ports
 from raftkv_testing.real_consensus_context import RealLife, RealNode, RealNodes
 from raftkv_testing.simulation.clock import SimulatedClock

@@ -21,7 +21,7 @@ from raftkv_core._util.schema import to_typed
 from raftkv_core.hookspecs import ConsensusPlugin
 from raftkv_core.interfaces.consensus import Consensus, ConsensusCapability, ConsensusContext, Position
 from raftkv_testing.consensus.cluster import ClusterUnderTest
-from raftkv_testing.consensus.recording import NOTHING
+from raftkv_testing.consensus.recording_fsm import NOTHING
 from raftkv_testing.real_consensus_context import RealNodes
 from raftkv_testing.simulation.context import Simulation
 from raftkv_testing.simulation.virtual import run_virtual

@@ -18,8 +18,8 @@
 
     run_virtual(scenario())
 
-Use `RecordingMachine` (recording.py) as the state machine, unless you simulate a whole node. A single seeded random
-source determines network delays, disk latencies, the data that survives a power loss, and the engines' own
+Use `RecordingMachine` (recording_fsm.py) as the state machine, unless you simulate a whole node. A single seeded
+random source determines network delays, disk latencies, the data that survives a power loss, and the engines' own
 randomness. The same seed therefore gives the same run on any machine, as long as the engine takes time, randomness,
 files, sockets and tasks only from its context. The contract suite `raftkv_testing.consensus` is built on this.
 """

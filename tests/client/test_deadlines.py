@@ -8,10 +8,10 @@ import pytest
 
 from raftkv_client import Client, Unavailable
 from raftkv_client.connections import retry_loop as rules
-from raftkv_client.connections.deadlines import NODE_TIMEOUT_S
 from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.retry_loop import Call, Pause, attempts
+from raftkv_client.connections.server_deadlines import NODE_TIMEOUT_S
 from raftkv_client.transactions import put
 from raftkv_core.config import LimitSettings
 from tests.client.answers import NO_LEADER

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from raftkv_client import AsyncClient, Client
-from raftkv_client.cli.diff import Difference, print_differences
+from raftkv_client.cli.confirm_changes import Difference, print_differences
 from raftkv_client.transactions import compare
 
 

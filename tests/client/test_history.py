@@ -14,7 +14,7 @@ import pytest
 from raftkv_transport_http_falcon.api.keyspace.revert import _HISTORY_STEP_BYTES
 
 from raftkv_client import AsyncClient, Client, Compacted, Forbidden, InvalidRequest, PreconditionFailed, transactions
-from raftkv_client.cli.diff import Difference, print_differences
+from raftkv_client.cli.confirm_changes import Difference, print_differences
 from raftkv_client.cli.keyspace import delete
 from raftkv_client.cli.point_in_time import format_time, parse_time
 from raftkv_client.cli.printing import shell_line

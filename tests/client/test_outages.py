@@ -17,7 +17,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from raftkv_client import AsyncClient, Client, InvalidRequest, OutcomeUnknown, Unavailable
-from raftkv_client.background import probes
+from raftkv_client.background import failover_probes
 from raftkv_client.connections import (
     address_failover,
     blocking_pool,
@@ -219,7 +219,7 @@ def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance,
         return decisions[-1]
 
     monkeypatch.setattr(hedging, "clock", lambda: 0.0)
-    monkeypatch.setattr(probes, "start_daemon", lambda _probe: None)
+    monkeypatch.setattr(failover_probes, "start_daemon", lambda _probe: None)
     monkeypatch.setattr(hedging, "TOKENS_MAX", tokens)
     monkeypatch.setattr(hedging.RepeatBudget, "take", record_decision)
     use(balancer.url, lambda client: resolve(call(client)))
@@ -251,29 +251,29 @@ def test_closed_client_is_freed(balance, use):
 
 def test_latency_does_not_count_as_upload_time(balance, monkeypatch):
     """A distant member's link can still be fast."""
-    monkeypatch.setattr(probes, "start_daemon", lambda probe: probe())
-    monkeypatch.setattr(probes, "clock", iter([0, DEADLINE_S]).__next__)
-    monkeypatch.setattr(probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
+    monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
+    monkeypatch.setattr(failover_probes, "clock", iter([0, DEADLINE_S]).__next__)
+    monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
     with Client(balance("healthy").url) as client:
         nodes = client._operations.nodes
         nodes.repeats.probe_uplink(nodes.repeats)
-    assert nodes.repeats.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / probes.PADDING_BYTES
+    assert nodes.repeats.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / failover_probes.PADDING_BYTES
 
 
 def test_uwsgi_master_does_not_probe_the_uplink(monkeypatch):
     """A thread in the master could make its workers hang."""
     started = []
-    monkeypatch.setattr(probes, "is_uwsgi_master", lambda: True)
-    monkeypatch.setattr(probes, "start_daemon", started.append)
-    probes.start_uplink_probe(None, hedging.RepeatBudget())
+    monkeypatch.setattr(failover_probes, "is_uwsgi_master", lambda: True)
+    monkeypatch.setattr(failover_probes, "start_daemon", started.append)
+    failover_probes.start_uplink_probe(None, hedging.RepeatBudget())
     assert not started
 
 
 @pytest.mark.parametrize(("status", "is_measured"), [(404, True), (403, True), (502, False)])
 def test_uplink_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status, is_measured):
     """Only a proxy that cannot reach its backend says nothing about the link."""
-    monkeypatch.setattr(probes, "start_daemon", lambda probe: probe())
-    monkeypatch.setattr(probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
+    monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
+    monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
     with Client(balance(status).url) as client:
         budget = client._operations.nodes.repeats
         budget.probe_uplink(budget)
@@ -308,8 +308,8 @@ def test_successful_repeats_do_not_use_up_the_budget(balance, use, monkeypatch):
 def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
     """It stays away while the first URL is impaired, failing or only briefly healthy."""
     near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
-    monkeypatch.setattr(probes, "clock", lambda: now)
-    monkeypatch.setattr(probes, "start_daemon", lambda check: check())
+    monkeypatch.setattr(failover_probes, "clock", lambda: now)
+    monkeypatch.setattr(failover_probes, "start_daemon", lambda check: check())
     states = ["impaired", "healthy", "healthy", "failing", "healthy", "impaired", *["healthy"] * 6]
 
     async def work(client):
@@ -326,8 +326,8 @@ def test_client_returns_to_a_recovered_member(balance, use, monkeypatch):
 def test_client_does_not_flap_to_a_ready_member_that_fails_requests(balance, use, monkeypatch):
     """A member that passes its check but fails the first request after the return is not tried at every check."""
     near, far, now = balance("impaired"), balance("healthy"), time.monotonic() + 1e9
-    monkeypatch.setattr(probes, "clock", lambda: now)
-    monkeypatch.setattr(probes, "start_daemon", lambda check: check())
+    monkeypatch.setattr(failover_probes, "clock", lambda: now)
+    monkeypatch.setattr(failover_probes, "start_daemon", lambda check: check())
 
     async def work(client):
         nonlocal now

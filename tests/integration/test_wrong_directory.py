@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftkv_server.wal.disk import RealDisk
-from raftkv_server.wal.pointer import PointerFile
+from raftkv_server.wal.pointer_file import PointerFile
 from raftkv_testing.deployment import Deployment
 from tests.support.commands import raftkv
 

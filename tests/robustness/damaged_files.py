@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from raftkv_server.wal.disk import RealDisk
 from raftkv_server.wal.format import HEADER_BYTES, MAGIC, decode_header, segment_seed
-from raftkv_server.wal.pointer import PointerFile
+from raftkv_server.wal.pointer_file import PointerFile
 
 __all__ = ["KINDS", "Damage", "damage_file"]
 

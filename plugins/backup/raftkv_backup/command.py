@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final
 import msgspec
 import typer
 
-from raftkv_backup import cli_operations, live_cluster
+from raftkv_backup import cli_operations, verify_and_revert
 from raftkv_backup.errors import BackupError, Damaged
 from raftkv_backup.plugin import BACKUP, REQUEST_KEY
 from raftkv_client import ClientError
@@ -130,7 +130,7 @@ def verify(
         raise ConfigError("--max-age cannot be combined with --at")
     due_s = max(0.0, time.time() - parse_duration(max_age or MAX_AGE))
     own_epoch = "" if file or epoch else _ask_epoch_of_cluster(connect, context)
-    choose = partial(live_cluster.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
+    choose = partial(verify_and_revert.choose_own, own_epoch, at) if own_epoch else cli_operations.ask_epoch
     with scratch_folder() as folder:
         (restored := Path(folder, "restored")).mkdir()
         if file:
@@ -146,7 +146,7 @@ def verify(
             facts, about = _facts(fetched), str(fetched)
     if own_epoch and not at:
         with connect() as db:
-            live_cluster.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
+            verify_and_revert.check_current(db, fetched, datetime.fromtimestamp(due_s, timezone.utc))
     elif max_age and found.complete_s < due_s:
         raise BackupError(f"{about} is older than {max_age}; check that backups are still made")
     elif max_age and found.complete_s > time.time() + parse_duration(max_age):
@@ -165,7 +165,7 @@ def verify(
         for summary in cli_operations.find_unreadable(
             target, fetched.epoch.cluster, key_file, credentials_file
         ).values():
-            typer.echo(printable(f"warning: {summary}. {live_cluster.FIND_KEY}"), err=True)
+            typer.echo(printable(f"warning: {summary}. {verify_and_revert.FIND_KEY}"), err=True)
 
 
 def _ask_epoch_of_cluster(connect: Connect, context: typer.Context) -> str:

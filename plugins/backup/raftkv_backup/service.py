@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftkv_backup.async_target import Connection
-from raftkv_backup.leader import Leader
+from raftkv_backup.backup_loop import Leader
 from raftkv_backup.manifest import fingerprint
 from raftkv_backup.outage_marker import Outage
 from raftkv_backup.plugin import BACKUP

@@ -10,7 +10,7 @@ import time
 from typing import Any
 
 import pytest
-from raftkv_backup import encryption, leader, retention, uploads
+from raftkv_backup import backup_loop, encryption, retention, uploads
 from raftkv_backup.async_target import Backoff
 from raftkv_backup.errors import TargetError
 from raftkv_backup.manifest import Manifest, new_upload, part_name
@@ -168,7 +168,7 @@ def test_retention_spares_an_upload_that_a_full_backup_has_overtaken(play: Any, 
             await until(lambda: 1 in inspections)
             rig.store.put(b"a", b"")
             await until(lambda: held)
-            monkeypatch.setattr(time, "time", lambda: now_s() + 2 * leader.ABANDONED_S)
+            monkeypatch.setattr(time, "time", lambda: now_s() + 2 * backup_loop.ABANDONED_S)
             await until(lambda: 2 in inspections)
             release.set()
             await until(lambda: kinds(rig).count("c") == 1)

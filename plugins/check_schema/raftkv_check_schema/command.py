@@ -11,7 +11,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from raftkv_check_schema.plugin import SCHEMA, SCHEMAS
-from raftkv_check_schema.pydantic_schema import import_model, schema_of, unchecked
+from raftkv_check_schema.pydantic_to_json_schema import import_model, schema_of, unchecked
 from raftkv_check_schema.subprocess_client import Validator
 from raftkv_client import ClientError, Entry, Forbidden, InvalidRequest
 from raftkv_client.cli.plugins import Connect, Json, ask_node, client_command, print_result, print_table, printable

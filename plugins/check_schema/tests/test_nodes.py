@@ -190,7 +190,7 @@ def test_a_model_guards_its_folder(site: Site) -> None:
     with site.client("team") as db:
         db.put("shop/pool", "0")
         code, said = site.run(
-            "schema", "from-model", "shop/", "plugins.check_schema.tests.test_pydantic_schema:Settings"
+            "schema", "from-model", "shop/", "plugins.check_schema.tests.test_pydantic_to_json_schema:Settings"
         )
         assert (code, "shop/pool: at /pool" in said, "not checked: deletes" in said) == (0, True, True), said
         db.put("shop/pool_name", '"main"')

@@ -12,7 +12,7 @@ from raftkv_consensus_pysyncobj.pysyncobj_consensus import PySyncObjConsensus
 
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Member, Position
-from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
+from raftkv_testing.consensus.recording_fsm import RecordingMachine, Referee, Stored
 from raftkv_testing.simulation.context import EPOCH, Simulation
 from raftkv_testing.simulation.virtual import run_virtual
 

@@ -20,7 +20,7 @@ from raftkv_core.errors import IdentityMismatch, InvalidRequest, OutcomeUnknown,
 from raftkv_core.interfaces.consensus import Consensus, ConsensusContext, Member, MemberStatus, Position
 from raftkv_testing.consensus.cluster import ClusterMember, ClusterUnderTest, until
 from raftkv_testing.consensus.kit import ConsensusKit, on_cluster
-from raftkv_testing.consensus.recording import Stored
+from raftkv_testing.consensus.recording_fsm import Stored
 from raftkv_testing.simulation import context
 from raftkv_testing.simulation.context import EPOCH
 from raftkv_testing.simulation.disk import SimDisk

@@ -15,7 +15,7 @@ from raftkv_core.errors import ConfigError, DataDirectoryError, DirectoryLocked
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline import recovery
 from raftkv_server.cli.offline.recovery import Survivor, recover
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
+from raftkv_server.fsm.snapshots.new_epoch import REVISIONS_SKIPPED
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.simulation.context import recorded_logger
 from tests.integration.recovering import check_node, do_recover, fill, join, make_config, restore_from_solo, running

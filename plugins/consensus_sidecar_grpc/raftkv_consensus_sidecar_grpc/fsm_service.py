@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 import grpc
 
 from raftkv_consensus_sidecar_grpc.apply_batching import ApplyBatcher
-from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import (
     StateMachineServicer,
@@ -22,6 +21,7 @@ from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import (
 from raftkv_consensus_sidecar_grpc.legacy_api import Tokens, propose
 from raftkv_consensus_sidecar_grpc.proto_conversion import entries_of, node_state
 from raftkv_consensus_sidecar_grpc.session import OPTIONS, SESSION, CallFailed
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import PROTOCOL
 from raftkv_consensus_sidecar_grpc.snapshot_transfer import install, parts
 from raftkv_core.errors import ConfigError, IdentityMismatch, RaftkvError, StreamInvalid
 from raftkv_core.interfaces.consensus import ConsensusContext, Entry, EntryKind, Machine, Position

@@ -17,11 +17,11 @@ import grpc
 from google.protobuf.message import Message
 
 from raftkv_consensus_sidecar_grpc.binary import REMEDY
-from raftkv_consensus_sidecar_grpc.configuration import PROTOCOL
 from raftkv_consensus_sidecar_grpc.frame_socket import MESSAGE_BYTES_MAX, CallFailed, FrameSocket
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from raftkv_consensus_sidecar_grpc.generated.consensus_pb2_grpc import RaftNodeStub
 from raftkv_consensus_sidecar_grpc.process import Child, ExitStatus
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import PROTOCOL
 from raftkv_core.errors import ConfigError
 
 __all__ = ["OPTIONS", "SESSION", "CallFailed", "NotStarted", "Session", "SidecarExited"]

@@ -2,19 +2,20 @@
 
 Modules:
 
-    plugin.py             settings
-    configuration.py      the sidecar's line of configuration
-    binary.py             where the sidecar's program is; grpc_addresses.py: where the two processes serve each other
-    process.py            the sidecar's process and its log
-    session.py            one sidecar process and the calls to it
-    frame_socket.py       the socket for calls made with every batch
-    supervisor.py         restarts of the sidecar
-    fsm_service.py        the calls that the node serves; also snapshot_transfer.py, legacy_api.py
-    apply_batching.py     larger batches for a follower without clients
-    proposals.py          entries on their way to the leader
-    dry_run.py            checks whether a new sidecar would accept the current files
-    proto_conversion.py   conversion between messages and the core's types
-    sidecar_consensus.py  the interface to the core
+    plugin.py                 settings
+    sidecar_config_writer.py  the sidecar's line of configuration
+    binary.py                 where the sidecar's program is
+    listen_addresses.py       where the two processes serve each other
+    process.py                the sidecar's process and its log
+    session.py                one sidecar process and the calls to it
+    frame_socket.py           the socket for calls made with every batch
+    supervisor.py             restarts of the sidecar
+    fsm_service.py            the calls that the node serves; also snapshot_transfer.py, legacy_api.py
+    apply_batching.py         larger batches for a follower without clients
+    proposals.py              entries on their way to the leader
+    dry_run.py                checks whether a new sidecar would accept the current files
+    proto_conversion.py       conversion between messages and the core's types
+    sidecar_consensus.py      the interface to the core
 
 The sidecar has its own log, so this engine never opens the core's (`ConsensusContext.open_log`).
 """
@@ -28,7 +29,6 @@ from typing import Final, TypeVar
 
 from raftkv_consensus_sidecar_grpc import grpc_fork_support as _fork  # noqa: F401 - before gRPC
 from raftkv_consensus_sidecar_grpc.binary import find_program
-from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.dry_run import try_members
 from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
@@ -48,6 +48,7 @@ from raftkv_consensus_sidecar_grpc.proto_conversion import (
     timeout_ms,
 )
 from raftkv_consensus_sidecar_grpc.session import CallFailed, Session, SidecarExited
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import Configuration
 from raftkv_consensus_sidecar_grpc.supervisor import Supervisor, startup_error
 from raftkv_core.errors import InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv_core.interfaces.consensus import (

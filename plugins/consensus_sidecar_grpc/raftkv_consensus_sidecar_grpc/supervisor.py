@@ -12,14 +12,14 @@ from typing import Any, Final
 import grpc
 
 from raftkv_consensus_sidecar_grpc.binary import REMEDY, find_program
-from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.fsm_service import FsmService
 from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
-from raftkv_consensus_sidecar_grpc.grpc_addresses import Sockets
+from raftkv_consensus_sidecar_grpc.listen_addresses import Sockets
 from raftkv_consensus_sidecar_grpc.plugin import SidecarSettings
 from raftkv_consensus_sidecar_grpc.process import BAD_ADDRESS, BAD_CONFIGURATION, BAD_DISK, ExitStatus
 from raftkv_consensus_sidecar_grpc.proto_conversion import node_state, timeout_ms
 from raftkv_consensus_sidecar_grpc.session import CallFailed, NotStarted, Session, SidecarExited
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import Configuration
 from raftkv_core.errors import (
     ConfigError,
     DataDirectoryError,

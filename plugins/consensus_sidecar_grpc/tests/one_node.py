@@ -17,7 +17,7 @@ from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 from raftkv_core.commands.entries import ProposalId, encode_entry
 from raftkv_core.interfaces.consensus import Position
 from raftkv_testing.consensus.cluster import until
-from raftkv_testing.consensus.recording import RecordingMachine, Referee, Stored
+from raftkv_testing.consensus.recording_fsm import RecordingMachine, Referee, Stored
 from raftkv_testing.deployment import DEADLINE_S
 from raftkv_testing.real_consensus_context import RealNodes
 from raftkv_testing.simulation.context import EPOCH

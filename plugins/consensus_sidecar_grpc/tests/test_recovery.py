@@ -14,7 +14,7 @@ from raftkv_consensus_sidecar_grpc.sidecar_consensus import SidecarConsensus
 from raftkv_core.errors import DataDirectoryError
 from raftkv_core.interfaces.consensus import Entry, Position, SurvivingLog
 from raftkv_server.cli.offline.recovery import Survivor
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
+from raftkv_server.fsm.snapshots.new_epoch import REVISIONS_SKIPPED
 from tests.integration.recovering import check_node, do_recover, fill, join, make_config, restore_from_solo
 
 

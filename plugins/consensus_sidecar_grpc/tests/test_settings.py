@@ -14,8 +14,8 @@ import pytest
 import raftkv_consensus_sidecar_grpc
 from raftkv_consensus_sidecar_grpc import binary
 from raftkv_consensus_sidecar_grpc.binary import find_program
-from raftkv_consensus_sidecar_grpc.configuration import Configuration
 from raftkv_consensus_sidecar_grpc.plugin import SIDECAR, SidecarSettings
+from raftkv_consensus_sidecar_grpc.sidecar_config_writer import Configuration
 
 from raftkv_core.errors import ConfigError
 from raftkv_core.interfaces.consensus import ConsensusContext

@@ -3,7 +3,7 @@
 import threading
 
 import pytest
-from raftkv_transport_etcd.services import keys, range_options, transactions
+from raftkv_transport_etcd.services import kv_writes, range_options, transactions
 
 from raftkv_core import commands
 
@@ -26,7 +26,7 @@ def test_only_large_responses_are_built_in_a_thread(server, etcd, monkeypatch, m
         seen.append((len(found), threading.get_ident()))
         add_rows(field, found, **options)
 
-    for module in (keys, range_options, transactions):
+    for module in (kv_writes, range_options, transactions):
         monkeypatch.setattr(module, "add_rows", noted)
     server.apply(commands.txn([], [commands.op_put(b"k%d" % number, bytes(150_000)) for number in range(count)]))
     assert etcd(method, **fields).ByteSize() > count * 150_000

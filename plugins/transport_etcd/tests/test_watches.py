@@ -7,7 +7,7 @@ from collections import defaultdict
 from itertools import islice
 
 import pytest
-from raftkv_transport_etcd.services import events, idle_watches
+from raftkv_transport_etcd.services import events, idle_watch_progress
 
 from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
@@ -343,7 +343,7 @@ def test_a_watch_from_a_negative_revision_is_cancelled(etcd):
 @pytest.fixture
 def await_polls(monkeypatch):
     """`await_polls(count)` lets that many polls for idle watches run. There are no others."""
-    due, poll = [], idle_watches.IdleWatches._poll
+    due, poll = [], idle_watch_progress.IdleWatches._poll
 
     async def counted(self):
         if due:
@@ -354,8 +354,8 @@ def await_polls(monkeypatch):
         due.extend(range(count))
         wait_for(lambda: not due, "polls")
 
-    monkeypatch.setattr(idle_watches, "POLL_INTERVAL_S", 0.002)
-    monkeypatch.setattr(idle_watches.IdleWatches, "_poll", counted)
+    monkeypatch.setattr(idle_watch_progress, "POLL_INTERVAL_S", 0.002)
+    monkeypatch.setattr(idle_watch_progress.IdleWatches, "_poll", counted)
     return wait
 
 
@@ -399,6 +399,6 @@ def test_idle_watch_behind_an_early_compaction(server, stream, await_polls, is_l
     server.put(b"a", b"b", b"c")
     await_polls()
     server.apply(commands.compact(4))
-    await_polls(idle_watches.COMPACTED_POLLS + 2)
+    await_polls(idle_watch_progress.COMPACTED_POLLS + 2)
     server.put(b"idle")
     assert next(stream).header.revision == (5 if is_left_to_clients else 4)

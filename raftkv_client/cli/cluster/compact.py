@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from raftkv_client.cli.confirm_changes import Yes, confirm
 from raftkv_client.cli.connection_options import (
     MOVED_URL,
     TIMEOUT_S,
@@ -15,7 +16,6 @@ from raftkv_client.cli.connection_options import (
     document,
     management_command,
 )
-from raftkv_client.cli.diff import Yes, confirm
 from raftkv_client.cli.printing import print_result
 from raftkv_client.steps.operations import query
 

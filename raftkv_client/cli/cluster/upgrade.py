@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftkv_client.cli.confirm_changes import Yes, confirm
 from raftkv_client.cli.connection_options import MOVED_URL, TIMEOUT_S, Connect, Json, Timeout, management_command
-from raftkv_client.cli.diff import Yes, confirm
 from raftkv_client.cli.printing import print_result
 from raftkv_client.errors import ClientError
 from raftkv_client.health.cluster_checks import NEWEST_FORMAT

@@ -7,8 +7,8 @@ from typing import Annotated, Any, NamedTuple
 
 import typer
 
+from raftkv_client.cli.confirm_changes import Difference, difference_row, print_differences
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
-from raftkv_client.cli.diff import Difference, difference_row, print_differences
 from raftkv_client.cli.formats.shared_types import key_name
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.missing_store import IfMissing

@@ -10,8 +10,8 @@ from typing import Annotated, Final
 import typer
 
 from raftkv_client import transactions
+from raftkv_client.cli.confirm_changes import Difference, difference_row
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command, document
-from raftkv_client.cli.diff import Difference, difference_row
 from raftkv_client.cli.keyspace.dry_run import ask_checks
 from raftkv_client.cli.keyspace.keys import IdempotencyKey, IfRevision, write_headers
 from raftkv_client.cli.missing_store import IfMissing

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from raftkv_client import transactions
+from raftkv_client.cli.confirm_changes import Difference
 from raftkv_client.cli.connection_options import CliClient, document
-from raftkv_client.cli.diff import Difference
 from raftkv_client.errors import RequestError
 from raftkv_client.transactions import Operation
 

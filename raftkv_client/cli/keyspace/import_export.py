@@ -17,13 +17,13 @@ from typing import Annotated, Any, Final, cast
 import typer
 
 from raftkv_client.cli import formats
+from raftkv_client.cli.confirm_changes import Yes, confirm, count_differences, difference_row, print_differences
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
-from raftkv_client.cli.diff import Yes, confirm, count_differences, difference_row, print_differences
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.detection import format_of_lines, may_be_settings, refuse_other_files, warn_of_base64
 from raftkv_client.cli.formats.shared_types import BadFile, Format, Row, Unfit, check_prefix, key_name
 from raftkv_client.cli.keyspace import syncing
-from raftkv_client.cli.keyspace.from_etcd import import_etcd, skip_revisions
+from raftkv_client.cli.keyspace.etcd_json_import import import_etcd, skip_revisions
 from raftkv_client.cli.keyspace.ndjson_streams import stream_export, stream_import
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.point_in_time import At, Revision, resolve_revision

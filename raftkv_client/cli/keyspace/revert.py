@@ -19,8 +19,8 @@ from typing import Annotated, NamedTuple
 import typer
 
 from raftkv_client.cli.backup_reader_loading import find_backups
+from raftkv_client.cli.confirm_changes import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.connection_options import CliClient, Connect, Json, client_command
-from raftkv_client.cli.diff import Difference, Yes, confirm, count_differences, print_differences
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.cli.keyspace.spool import LongPlan

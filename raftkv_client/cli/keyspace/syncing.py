@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
+from raftkv_client.cli.confirm_changes import Difference
 from raftkv_client.cli.connection_options import CliClient
-from raftkv_client.cli.diff import Difference
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, QuotaExceeded, RequestError

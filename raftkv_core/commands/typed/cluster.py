@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import check_digests, check_flag, check_id, check_node_id, check_number
+from raftkv_core.commands.argument_validation import check_digests, check_flag, check_id, check_node_id, check_number
 from raftkv_core.commands.cluster_settings import SETTINGS, check_settings
 from raftkv_core.commands.opcodes import Base, Op
 from raftkv_core.commands.safe_repr import safe_repr

@@ -9,7 +9,14 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftkv_core.commands.arguments import check_flag, check_key, check_lease, check_number, check_ttl, check_value
+from raftkv_core.commands.argument_validation import (
+    check_flag,
+    check_key,
+    check_lease,
+    check_number,
+    check_ttl,
+    check_value,
+)
 from raftkv_core.commands.key_permissions import Permission
 from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.safe_repr import safe_repr

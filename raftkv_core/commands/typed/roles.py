@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from raftkv_core.commands.arguments import check_bound, check_flag
+from raftkv_core.commands.argument_validation import check_bound, check_flag
 from raftkv_core.commands.key_permissions import RULES_MAX, Permission
 from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.safe_repr import safe_repr

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, Final
 
-from raftkv_core.commands.arguments import check_node_id, check_number
+from raftkv_core.commands.argument_validation import check_node_id, check_number
 from raftkv_core.commands.key_permissions import DIGEST_BYTES, LIMITS, TOKEN_ID_BYTES, check_rules
 from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.safe_repr import safe_repr

@@ -30,7 +30,7 @@ from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts, begin_engine, change_store, rewrite_store
 from raftkv_server.cli.terminal import progress
-from raftkv_server.fsm.snapshots.epochs import continue_after_seal
+from raftkv_server.fsm.snapshots.new_epoch import continue_after_seal
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.assembly.consensus import configured_members

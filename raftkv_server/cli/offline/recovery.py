@@ -3,7 +3,7 @@
     recover(config, registry, logger, confirm)     # on a stopped node; then start it
 
 Recovery first applies every entry of the surviving log, committed or not, because acknowledged writes may be among
-them. Then the store begins a Raft log with a new id (an epoch, see `fsm.snapshots.epochs`), so that no node of the
+them. Then the store begins a Raft log with a new id (an epoch, see `fsm.snapshots.new_epoch`), so that no node of the
 old cluster can join and no revision is reused. Finally, the engine is bootstrapped with this node alone. After a
 crash in between, no node can start on the directory until `recover` has completed.
 """
@@ -24,11 +24,11 @@ from raftkv_core.interfaces.storage import WriteTransaction
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts, begin_engine, change_store
 from raftkv_server.cli.terminal import progress
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.storage.restore_revision import check_revisions
+from raftkv_server.node.storage.restore_clock_check import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
 __all__ = ["Survivor", "recover"]

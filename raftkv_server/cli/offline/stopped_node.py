@@ -15,7 +15,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 

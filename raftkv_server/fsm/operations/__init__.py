@@ -9,8 +9,8 @@ from __future__ import annotations
 from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.typed import TYPES
 from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
+    bootstrap_and_seal,
     cluster,
-    epochs,
     keys,
     leases,
     migrated_users,
@@ -19,7 +19,7 @@ from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
     transactions,
     users,
 )
-from raftkv_server.fsm.operations.handlers import HANDLERS, PAUSING
+from raftkv_server.fsm.operations.handler_registry import HANDLERS, PAUSING
 
 __all__ = ["HANDLERS", "PAUSING"]
 

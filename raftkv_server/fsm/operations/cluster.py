@@ -8,7 +8,7 @@ from raftkv_core.commands.typed import cluster
 from raftkv_core.limits import FORMAT
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext, Check, MemberReport
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.size_limits import check_storage_limits
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.meta import SETTINGS_KEY, encode_settings

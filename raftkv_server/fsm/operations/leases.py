@@ -10,7 +10,7 @@ from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.keys.range_txn import ROW_BYTES, Steps
 from raftkv_server.fsm.leases import LEASE_RULES_FORMAT
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.size_limits import LONG_KEYS
 from raftkv_server.fsm.storage.buffer import CommandRefused
 

@@ -7,7 +7,7 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed import migration
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.operations.migration import current_move
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.user_records import Role, User

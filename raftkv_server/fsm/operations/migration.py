@@ -11,7 +11,7 @@ from raftkv_core.commands.typed.base import TypedOperation
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.keys.put_fast_path import remove_tombstone
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
 from raftkv_server.fsm.storage.meta import DIGEST_MASK, MoveState

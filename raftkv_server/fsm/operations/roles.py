@@ -9,7 +9,7 @@ from raftkv_core.commands.safe_repr import safe_repr
 from raftkv_core.commands.typed import roles
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.user_records import Role
 

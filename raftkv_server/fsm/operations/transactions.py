@@ -13,7 +13,7 @@ from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.keys.bulk_put import bulk_put
 from raftkv_server.fsm.keys.range_txn import Steps, holds
-from raftkv_server.fsm.operations.handlers import HANDLERS, applies
+from raftkv_server.fsm.operations.handler_registry import HANDLERS, applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftkv_core.commands.typed import users
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.user_records import User
 

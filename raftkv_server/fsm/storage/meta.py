@@ -159,7 +159,7 @@ class EpochIdentity:
     base_revision: int = 0
     """The epoch's starting revision.
 
-    Before genesis: the highest allowed one, or 0 for any (see `snapshots/epochs.py`).
+    Before genesis: the highest allowed one, or 0 for any (see `snapshots/new_epoch.py`).
     """
     move: MoveState | None = None
     """The state of a migration, from format 8 on.

@@ -31,7 +31,7 @@ from raftkv_server.node.assembly.repair import RepairParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.status import make_status
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.fsm_adapter import NodeMachine
 from raftkv_server.node.in_process_store import LocalStore
 from raftkv_server.node.ipc_server import NodeServer, Services

@@ -24,7 +24,7 @@ from raftkv_core.interfaces.consensus import (
 from raftkv_core.values import Outcome
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_health
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.join import find_member
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.status_exchange import member_ids

@@ -13,11 +13,11 @@ from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_digests
 from raftkv_server.node.fsm_adapter import NodeMachine
-from raftkv_server.node.health.facts import Sample
 from raftkv_server.node.health.monitor import HealthMonitor
+from raftkv_server.node.health.sample_aggregation import Sample
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.reads.buffered_reads import BufferedReads
-from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.reads.catch_up_check import LagMonitor
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.hang_monitor import HangMonitor
 from raftkv_server.node.user_distribution import UserPublisher

@@ -16,7 +16,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage.checksums import CheckedReader, CheckedStorage
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.audit import AuditLog
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.fsm_adapter import BeginSnapshot
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.reads.watch_registry import WatchRegistry

@@ -15,7 +15,7 @@ from raftkv_server.node.catch_up_monitor import CatchUpMonitor
 from raftkv_server.node.config_checksums import shared_options, unenforced_rules, write_checks
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.engine_dependencies import SystemNetwork
-from raftkv_server.node.history_window import HistoryReach
+from raftkv_server.node.history_window_report import HistoryReach
 from raftkv_server.node.leadership_transfer import Leadership
 from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck

@@ -16,7 +16,7 @@ from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.admission import Admission
 from raftkv_server.node.writes.batches import Batch, FutureSink
 from raftkv_server.node.writes.client_urls import Advertiser
-from raftkv_server.node.writes.delete_gate import RemovalGate
+from raftkv_server.node.writes.delete_space_gate import RemovalGate
 from raftkv_server.node.writes.format_gate import can_raise_format, check_format
 from raftkv_server.node.writes.leader_tasks import Genesis, LeaseExpirer, Ticker
 from raftkv_server.node.writes.proposer import Proposer

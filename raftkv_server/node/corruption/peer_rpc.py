@@ -16,8 +16,8 @@ import msgspec
 
 from raftkv_core.errors import RaftkvError, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, Position, Snapshot
-from raftkv_server.node.corruption.corrupt_row_check import NamedRows
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.corruption.command_precheck import NamedRows
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.storage.digest_check import Digests
 
 __all__ = [

@@ -16,12 +16,12 @@ from raftkv_core.interfaces.consensus import Clock, Consensus, Machine, Position
 from raftkv_core.values import Finding
 from raftkv_server.fsm.snapshots.snapshot import read_header
 from raftkv_server.node.audit import AuditLog
+from raftkv_server.node.corruption.failure_triage import REPLACE, Triage, last_resort
 from raftkv_server.node.corruption.peer_rpc import pull_snapshot
 from raftkv_server.node.corruption.placeholder_fsm import PlaceholderMachine
 from raftkv_server.node.corruption.scrubber import DAY_S, Scrubber
-from raftkv_server.node.corruption.triage import REPLACE, Triage, last_resort
 from raftkv_server.node.status_exchange import Status, member_ids, query_peer_statuses
-from raftkv_server.reads.status import ScrubStatus
+from raftkv_server.reads.status_fields import ScrubStatus
 
 __all__ = ["Repair"]
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_core.values import Finding
-from raftkv_server.node.health.facts import POLL_INTERVAL_S, FactCollector, Sample
+from raftkv_server.node.health.sample_aggregation import POLL_INTERVAL_S, FactCollector, Sample
 from raftkv_server.node.health.verdict import Impairment, judge
 
 __all__ = ["HealthMonitor"]

@@ -2,7 +2,7 @@
 
 A backup file holds a snapshot (`raftkv_server.fsm.snapshots.snapshot`) with timestamps
 (`raftkv_server.fsm.snapshots.backup_timestamps`). Restoring it begins a Raft log with a new id (an epoch, see
-`raftkv_server.fsm.snapshots.epochs`), so nodes of the old epoch cannot join in, and no revision is used twice.
+`raftkv_server.fsm.snapshots.new_epoch`), so nodes of the old epoch cannot join in, and no revision is used twice.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from raftkv_core.registry import Registry
 from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.size_limits import held_by
 from raftkv_server.fsm.snapshots.backup_timestamps import LABEL_BYTES_MAX, Label, read_label
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, install, keys_of_table, read_header
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.ipc.calls import StatusCall
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.node.storage.non_durable_storage import chunks_of, make_storage
-from raftkv_server.node.storage.restore_revision import check_revisions
+from raftkv_server.node.storage.restore_clock_check import check_revisions
 from raftkv_server.process.datadir import DataDirectory, Layout
 from raftkv_server.reads.backups import open_stream
 

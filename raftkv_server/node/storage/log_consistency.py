@@ -27,7 +27,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.limits import ENTRY_BYTES_MAX, ROW_BYTES_MAX, TABLE_KEY_BYTES_MAX
 from raftkv_core.values import Entry, Position
 from raftkv_server.wal.disk import Disk
-from raftkv_server.wal.pointer import POINTER_NAME, REPLACE
+from raftkv_server.wal.pointer_file import POINTER_NAME, REPLACE
 
 __all__ = [
     "StoreLost",
@@ -43,7 +43,7 @@ READ_BYTES: Final = 1 << 20
 
 
 class StoreLost(DataDirectoryError):
-    """The store is empty, and the log cannot rebuild it. A member can repair that (`corruption/triage.py`)."""
+    """The store is empty, and the log cannot rebuild it. A member can repair that (`failure_triage.py`)."""
 
 
 def check_log_exists(disk: Disk, directory: Path, store: Position) -> None:

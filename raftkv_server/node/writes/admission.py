@@ -39,7 +39,7 @@ from raftkv_server.node.corruption.write_gate import WriteGate
 from raftkv_server.node.storage.digest_check import DigestCheck
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
-from raftkv_server.node.writes.delete_gate import RemovalGate
+from raftkv_server.node.writes.delete_space_gate import RemovalGate
 from raftkv_server.node.writes.idempotency_lookup import recall
 from raftkv_server.node.writes.proposer import Proposer
 from raftkv_server.node.writes.revoke_format_gate import RevokeGate

@@ -15,7 +15,7 @@ from raftkv_core.commands.cluster_settings import DEFAULTS, check_settings
 from raftkv_core.commands.entries import COMMAND_WEIGHT_MAX
 from raftkv_core.errors import RequestError
 from raftkv_core.interfaces.consensus import Clock
-from raftkv_server.fsm.snapshots.epochs import base_revision
+from raftkv_server.fsm.snapshots.new_epoch import base_revision
 from raftkv_server.fsm.state import StateMachine
 
 __all__ = ["Genesis", "LeaseExpirer", "Ticker"]

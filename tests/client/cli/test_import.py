@@ -14,7 +14,7 @@ import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
 from raftkv_client import Client
-from raftkv_client.cli.diff import Difference, print_differences
+from raftkv_client.cli.confirm_changes import Difference, print_differences
 from raftkv_client.cli.keyspace import syncing
 from raftkv_client.transactions import get
 from raftkv_core import limits

@@ -25,7 +25,7 @@ from apscheduler.triggers.cron import CronTrigger
 
 from raftkv_client import Client
 from raftkv_client.contrib.apscheduler import JobStore
-from raftkv_client.contrib.job_runs import encode
+from raftkv_client.contrib.apscheduler_due_jobs import encode
 from raftkv_client.errors import error_of
 from raftkv_testing.deployment import DEADLINE_S, wait_for
 from tests.client.contrib.schedulers import JOB, ByHand
@@ -89,7 +89,7 @@ def test_a_job_of_another_process_wakes_the_leader(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It would otherwise sleep for an hour here."""
-    monkeypatch.setattr("raftkv_client.contrib.job_runs.POLL_INTERVAL_S", 3_600)
+    monkeypatch.setattr("raftkv_client.contrib.apscheduler_due_jobs.POLL_INTERVAL_S", 3_600)
     leader = start(BackgroundScheduler)
     leader.add_job(JOB, id="first")
     assert runs.get(timeout=DEADLINE_S) == (leader, "first")
@@ -320,7 +320,7 @@ def test_a_lost_offer_is_made_again(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A revert of the folder removes it, for example."""
-    monkeypatch.setattr("raftkv_client.contrib.job_runs._SKIP_S", 0.01)
+    monkeypatch.setattr("raftkv_client.contrib.apscheduler_due_jobs._SKIP_S", 0.01)
     old, new = start(), start()
     new.add_executor("debug", "mail")
     new.add_job(JOB, id="job", executor="mail")

@@ -15,7 +15,7 @@ from celery.schedules import crontab
 
 from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
-from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.job_record_parsing import read_summary
 from raftkv_client.errors import error_of
 from raftkv_testing.waiting import DEADLINE_S
 from tests.support.commands import said_here

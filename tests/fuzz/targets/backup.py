@@ -16,12 +16,12 @@ import xxhash
 from raftkv_storage_memory.memory_storage import MemoryStorage
 
 from raftkv_core.errors import ConfigError, StorageError
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import END, END_MARK, HEAD, ROW, TABLES, install
 from raftkv_server.fsm.storage.meta import _ROWS, DIGEST_MASK, STATE_KEY
 from raftkv_server.fsm.storage.recount import Recount
 from raftkv_server.node.storage.backup import check_backup, read_backup, read_members
-from raftkv_server.node.storage.restore_revision import moment
+from raftkv_server.node.storage.restore_clock_check import moment
 
 EXPECTED = {"restored", "refused"}
 CHUNKS_MAX = 2_000

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from raftkv_core.errors import DataDirectoryError
 from raftkv_server.wal.format import FRAME_ALIGN, HEADER_BYTES, MAGIC, segment_seed
-from raftkv_server.wal.pointer import POINTER_NAME
+from raftkv_server.wal.pointer_file import POINTER_NAME
 from raftkv_server.wal.segments import segment_name
 from raftkv_testing.simulation.disk import SimDisk
 from raftkv_testing.simulation.log import SimulatedLog

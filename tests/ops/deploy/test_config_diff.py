@@ -13,7 +13,7 @@ from raftkv_ops.deploy.manual_edits import adopt_edits
 from raftkv_ops.deploy.ssh import Ssh
 from raftkv_ops.init.certificates import Authority, new_key
 from raftkv_ops.init.cluster_directory import Cluster, Files
-from raftkv_ops.init.machines import Machines
+from raftkv_ops.init.machine_files import Machines
 from raftkv_ops.init.staged_files import Draft
 from raftkv_ops.init.toml_editing import edit, parse
 from tests.ops.init.folders import contents, init

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from raftkv_backup import cli_operations, service
-from raftkv_backup.leader import Leader
+from raftkv_backup.backup_loop import Leader
 
 from plugins.backup.tests.rig import Rig
 from tests.ops.init.folders import BACKUP, configuration, contents, init

@@ -127,9 +127,9 @@ def test_a_fork_during_the_opening_keeps_no_lock(tmp_path: Path, step: str) -> N
     """The child uses the store after its parent has ended without a close, however far the opening had come."""
     code = """if True:
         import os, sys, threading, types, raftkv_client
-        from raftkv_ops.local import host
-        host.threading = types.SimpleNamespace(**vars(threading))
-        owner = host.threading if "." in sys.argv[2] else host
+        from raftkv_ops.local import in_process_host
+        in_process_host.threading = types.SimpleNamespace(**vars(threading))
+        owner = in_process_host.threading if "." in sys.argv[2] else in_process_host
         real = getattr(owner, name := sys.argv[2].rpartition(".")[2])
         is_there, forked, (is_over, over) = threading.Event(), threading.Event(), os.pipe()
         setattr(owner, name, lambda *words, **options: (is_there.set(), forked.wait(), real(*words, **options))[2])

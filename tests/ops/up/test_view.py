@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from raftkv_ops.up.metrics import Samples, compare, next_round
 from raftkv_ops.up.view import Plain, Row, Table
+from raftkv_ops.up.write_rate_and_digests import Samples, compare, next_round
 from tests.support.screen import Screen
 
 

@@ -104,7 +104,7 @@ def trimmed_too_far() -> None:
 def rights_for_ever() -> None:
     """A worker never looks a caller up again."""
     from raftkv_server.auth import LimitedStore
-    from raftkv_server.auth.callers import Validity
+    from raftkv_server.auth.caller_permissions import Validity
 
     refresh_caller = LimitedStore.refresh_caller
 
@@ -140,7 +140,7 @@ def careless_etcd() -> None:
 
 def stalled_loops() -> None:
     """The loops of the node and of etcd's worker compute for half a second, when they first take a write."""
-    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.kv_writes import Keys
 
     from raftkv_server.node.writes.admission import Admission
 

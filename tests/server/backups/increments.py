@@ -3,7 +3,7 @@
 import time
 
 from raftkv_server.backups import Follower, merge_backup
-from raftkv_server.fsm.snapshots.epochs import base_revision, begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import base_revision, begin_new_epoch
 from tests.server.backups.following import take_full
 from tests.server.fsm.harness import Node, genesis
 

@@ -10,7 +10,7 @@ from raftkv_core import commands as c
 from raftkv_core.commands import MovedKey, MovedName, Status
 from raftkv_core.commands.principal import as_principal, encode_principal
 from raftkv_core.errors import Compacted
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_testing.in_memory_store import MachineStore
 from raftkv_testing.verify import contradictions

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands import RULES_MAX, MovedName, MovedRole, Permission, Status
-from raftkv_server.auth.callers import Caller, Validity
+from raftkv_server.auth.caller_permissions import Caller, Validity
 from raftkv_server.fsm.user_records import decode_users
 
 HASH = "$2a$04$" + "x" * 53

@@ -11,7 +11,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Status
 from raftkv_core.errors import InvalidRequest
 from raftkv_core.interfaces.consensus import Entry, EntryKind, Position
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch, continue_after_seal
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch, continue_after_seal
 from raftkv_server.fsm.storage.meta import SEAL_KEY, encode_seal, read_meta
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, logical, same_outcome
 from tests.server.fsm.harness import HISTORY, Node, Storages, genesis, position, small_bounds

@@ -24,7 +24,7 @@ from raftkv_core.limits import (
 from raftkv_server.fsm import operations
 from raftkv_server.fsm.keys.read_only_txn import Query
 from raftkv_server.fsm.size_limits import ALL_SIZES, LARGE_VALUES, LONG_KEYS, StorageTooSmall, held_by
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.fsm.storage import reads

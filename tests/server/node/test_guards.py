@@ -23,7 +23,7 @@ from raftkv_core.errors import InvalidRequest, NoSpace, RequestError
 from raftkv_core.interfaces.extensions import WriteCheck
 from raftkv_core.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from raftkv_server.auth import Access, Forbidden
-from raftkv_server.auth.callers import Caller, Validity
+from raftkv_server.auth.caller_permissions import Caller, Validity
 from raftkv_server.auth.required_permissions import check_command, key_of_put
 from raftkv_server.frontend.worker import SocketStore
 from raftkv_server.frontend.write_checks import WriteChecks

@@ -11,7 +11,7 @@ from raftkv_core.config import NodeSettings
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_server.node.corruption.peer_rpc import query_health
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.leadership_transfer import Leadership
 from raftkv_server.node.removal_detection import RemovalCheck

@@ -11,9 +11,9 @@ from raftkv_core.interfaces.consensus import ConsensusStatus, Member
 from raftkv_server.auth.write_checks import NoChecks
 from raftkv_server.frontend import worker
 from raftkv_server.node.corruption.peer_rpc import query_health
-from raftkv_server.node.health.facts import FactCollector, Sample
 from raftkv_server.node.health.monitor import HealthMonitor
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
+from raftkv_server.node.health.sample_aggregation import FactCollector, Sample
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.status_exchange import ask_members
 from tests.support.waiting import until

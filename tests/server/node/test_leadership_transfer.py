@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from raftkv_core.config import NodeSettings
 from raftkv_core.errors import Unavailable
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.health.verdict import Facts, judge
 from raftkv_server.node.leadership_transfer import Leadership, Move, choose_move
 from raftkv_testing.simulation.clock import SimulatedClock

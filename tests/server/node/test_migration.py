@@ -21,7 +21,7 @@ from raftkv_core.interfaces.consensus import Member, Position
 from raftkv_core.registry import Registry
 from raftkv_server.cli.offline import engine_migration
 from raftkv_server.cli.offline.engine_migration import SealedNode, migrate
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED
+from raftkv_server.fsm.snapshots.new_epoch import REVISIONS_SKIPPED
 from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.process import datadir

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv_core import commands
 from raftkv_core.interfaces.consensus import Member
-from raftkv_server.node.health.report import HealthReport
+from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.status_exchange import ask_members
 from raftkv_server.node.writes import token_expiry
 from raftkv_testing.simulation.virtual import run_virtual

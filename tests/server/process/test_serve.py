@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from raftkv_ops.up.status import StatusProbe
+from raftkv_ops.up.status_polling import StatusProbe
 from raftkv_server.process.datadir import Layout
 from raftkv_testing.waiting import wait_for
 from tests.server.process.import_counter import COUNTS_IMPORTS

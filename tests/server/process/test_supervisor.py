@@ -475,7 +475,7 @@ def test_no_process_is_restarted_from_the_files_of_an_upgrade(
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
     wait_for(lambda: fakes.pids("t0"))
-    monkeypatch.setattr("raftkv_server.process.upgrade_detection.VERSION_FILE", str(tmp_path / "fake.py"))
+    monkeypatch.setattr("raftkv_server.process.package_change_detection.VERSION_FILE", str(tmp_path / "fake.py"))
     supervised.step()
     assert supervised.state is Phase.RUNNING
     os.kill(fakes.pids(who)[0], signal.SIGKILL)

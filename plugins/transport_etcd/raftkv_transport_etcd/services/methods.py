@@ -12,7 +12,7 @@ from raftkv_transport_etcd.plugin import EtcdSettings
 from raftkv_transport_etcd.services.auth import Auth
 from raftkv_transport_etcd.services.cluster_and_maintenance import Cluster
 from raftkv_transport_etcd.services.health import Health
-from raftkv_transport_etcd.services.keys import Keys
+from raftkv_transport_etcd.services.kv_writes import Keys
 from raftkv_transport_etcd.services.leases import Leases
 from raftkv_transport_etcd.services.locks_and_elections import Locks
 from raftkv_transport_etcd.services.migration_rpc import MOVE, move

@@ -12,7 +12,7 @@ from raftkv_server.frontend.requests import KeyRange, Pacer
 from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_transport_etcd.generated import etcd_pb2 as pb
 from raftkv_transport_etcd.plugin import EtcdSettings
-from raftkv_transport_etcd.services.idle_watches import IdleWatches
+from raftkv_transport_etcd.services.idle_watch_progress import IdleWatches
 from raftkv_transport_etcd.services.range_options import span_of
 from raftkv_transport_etcd.services.response_header import Node
 from raftkv_transport_etcd.services.rpc_types import Call

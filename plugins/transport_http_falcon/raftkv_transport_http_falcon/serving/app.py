@@ -16,7 +16,7 @@ import falcon.asgi
 
 from raftkv_core.interfaces.transport import Store
 from raftkv_server.auth import Access, RateLimited, SignInPending
-from raftkv_transport_http_falcon.api.access_control import AccessControl
+from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
 from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.messages.requests import Request
 from raftkv_transport_http_falcon.api.messages.responses import Response

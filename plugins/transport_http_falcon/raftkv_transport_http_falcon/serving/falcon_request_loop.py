@@ -28,8 +28,8 @@ from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
 from raftkv_transport_http_falcon.problems import Problem, from_error
 from raftkv_transport_http_falcon.serving.asgi import FREE_BODY, Message
 from raftkv_transport_http_falcon.serving.errors import add_unknown_outcome, answer_errors, set_problem, to_problem
+from raftkv_transport_http_falcon.serving.plugin_write_outcome import CURRENT_SCOPE, track_writes
 from raftkv_transport_http_falcon.serving.routes import Handler, Router
-from raftkv_transport_http_falcon.serving.write_tracking import CURRENT_SCOPE, track_writes
 
 __all__ = ["FalconLoop"]
 

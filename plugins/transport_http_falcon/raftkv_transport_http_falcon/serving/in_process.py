@@ -20,7 +20,7 @@ from raftkv_transport_http_falcon.plugin import HttpSettings
 from raftkv_transport_http_falcon.serving.app import Site
 from raftkv_transport_http_falcon.serving.plugin_routes import add_routes
 from raftkv_transport_http_falcon.serving.routes import ROUTES, route_labels
-from raftkv_transport_http_falcon.serving.sockets import listen
+from raftkv_transport_http_falcon.serving.socket_assignment import listen
 
 __all__ = ["InProcessHttp"]
 

@@ -18,8 +18,8 @@ from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.route_decorators import Answer, Operation
 from raftkv_transport_http_falcon.connections.exchange import SAFE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles, HttpRoute
+from raftkv_transport_http_falcon.serving.plugin_write_outcome import track_writes
 from raftkv_transport_http_falcon.serving.routes import Route, Router
-from raftkv_transport_http_falcon.serving.write_tracking import track_writes
 
 __all__ = ["add_route", "add_routes", "describe_failure", "find_routes", "usable_entry_points"]
 

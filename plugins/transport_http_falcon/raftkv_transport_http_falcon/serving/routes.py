@@ -16,7 +16,7 @@ from falcon.routing import map_http_methods, set_default_responders
 from raftkv_core.errors import RequestError
 from raftkv_server.auth import SignInPending
 from raftkv_transport_http_falcon.api import openapi
-from raftkv_transport_http_falcon.api.access_control import AccessControl
+from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
 from raftkv_transport_http_falcon.api.handler_context import Service
 from raftkv_transport_http_falcon.api.keyspace import (
     bulk_import,
@@ -25,10 +25,10 @@ from raftkv_transport_http_falcon.api.keyspace import (
     history,
     kv,
     leases,
-    listing,
     lock_lists,
     locks,
     quotas,
+    range_list_and_delete,
     revert,
     search,
     transactions,
@@ -78,7 +78,7 @@ class Route:
 
 ROUTES: Final = (
     Route("http", "/v1/kv/{key}", kv.KeyResource),
-    Route("http", "/v1/kv", listing.RangeResource),
+    Route("http", "/v1/kv", range_list_and_delete.RangeResource),
     Route("http", "/v1/search", search.SearchResource),
     Route("http", "/v1/export", export.ExportResource),
     Route("http", "/v1/import", bulk_import.ImportResource),

@@ -45,7 +45,7 @@ from raftkv_transport_http_falcon.serving.gunicorn_config import (
 )
 from raftkv_transport_http_falcon.serving.plugin_routes import find_routes
 from raftkv_transport_http_falcon.serving.routes import route_labels
-from raftkv_transport_http_falcon.serving.sockets import adjust, choose, listen
+from raftkv_transport_http_falcon.serving.socket_assignment import adjust, choose, listen
 from raftkv_transport_http_falcon.serving.worker import HttpWorker
 
 __all__ = ["HttpServer", "serve"]

@@ -10,7 +10,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Base, Status
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.errors import Compacted, InvalidRequest, MachineFault, StreamNeeded
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import REVISIONS_SKIPPED, begin_new_epoch
 from raftkv_server.fsm.snapshots.snapshot import install
 from raftkv_server.fsm.storage import reads
 from tests.server.fsm.checks import Pending, check_numbers, check_reads, dump, same_outcome

@@ -73,7 +73,7 @@ def test_nothing_goes_back_behind_an_event(run, connected, question):
 def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
     """A client with several connections reads its own writes, and the changes that its watch has reported."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
-    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.kv_writes import Keys
     from raftkv_transport_etcd.services.ranges import Ranges
     from raftkv_transport_etcd.services.response_header import Node
 
@@ -132,7 +132,7 @@ def test_progress_needs_no_quorum_and_no_history(run, connected):
 def test_a_compaction_holds_for_watches_and_stale_reads_once_it_is_answered(run, connected):
     """A member of a cluster commits the compaction first, although its gets need no commit."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
-    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.kv_writes import Keys
     from raftkv_transport_etcd.services.response_header import Node
 
     async def work():
@@ -155,7 +155,7 @@ def test_a_compaction_holds_for_watches_and_stale_reads_once_it_is_answered(run,
 def test_compaction_works_on_a_full_store(run, connected):
     """A store that refuses puts for lack of space accepts a compaction, and refuses its repeat as compacted."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
-    from raftkv_transport_etcd.services.keys import Keys
+    from raftkv_transport_etcd.services.kv_writes import Keys
     from raftkv_transport_etcd.services.response_header import Node
 
     async def work():

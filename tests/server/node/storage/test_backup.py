@@ -17,14 +17,14 @@ from raftkv_core.config import Config
 from raftkv_core.errors import ConfigError, Unavailable
 from raftkv_core.interfaces.consensus import Member
 from raftkv_core.registry import Registry
-from raftkv_server.fsm.snapshots.epochs import (
+from raftkv_server.fsm.snapshots.new_epoch import (
     REVISIONS_PER_S,
     SHORT_REVISIONS_PER_S,
     base_revision,
     begin_new_epoch,
 )
 from raftkv_server.fsm.storage.meta import read_meta
-from raftkv_server.node.storage import restore_revision
+from raftkv_server.node.storage import restore_clock_check
 from raftkv_server.node.storage.backup import backup, restore
 from tests.integration.recovering import add, do_recover, make_config, running
 from tests.support.commands import said_here
@@ -137,7 +137,7 @@ def test_a_backup_that_is_restored_twice_gives_no_token_twice(
     restore(first, Registry.discover(), file, quiet)
     token = asyncio.run(write(first))
     with monkeypatch.context() as patch:
-        patch.setattr(restore_revision.time, "time", lambda: 1_000_000_000)
+        patch.setattr(restore_clock_check.time, "time", lambda: 1_000_000_000)
         with pytest.raises(ConfigError, match=r"2001-09-09 .*--min-revision"):
             restore(second, Registry.discover(), file, quiet)
     assert not Path(second.node.data_dir).exists()
@@ -214,5 +214,5 @@ def test_short_revisions_that_are_ahead_of_the_clock_are_refused() -> None:
     """The cluster wrote faster than they allow for, so an earlier restore of this data may have got further."""
     ahead = int(time.time() + 3_600) * SHORT_REVISIONS_PER_S
     with pytest.raises(ConfigError, match="--min-revision"):
-        restore_revision.check_revisions(ahead, min_revision=None, short=True)
-    restore_revision.check_revisions(ahead, min_revision=None, short=False)
+        restore_clock_check.check_revisions(ahead, min_revision=None, short=True)
+    restore_clock_check.check_revisions(ahead, min_revision=None, short=False)

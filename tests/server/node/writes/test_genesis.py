@@ -14,7 +14,7 @@ from raftkv_core import commands
 from raftkv_core.commands import Outcome
 from raftkv_core.commands.cluster_settings import DEFAULTS
 from raftkv_core.errors import InvalidRequest, Unavailable
-from raftkv_server.fsm.snapshots.epochs import REVISIONS_SKIPPED, begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import REVISIONS_SKIPPED, begin_new_epoch
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.leader_tasks import Genesis
 

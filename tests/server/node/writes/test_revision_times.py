@@ -14,7 +14,7 @@ from raftkv_core import commands as c
 from raftkv_core.commands import Op
 from raftkv_core.errors import Compacted, Refused
 from raftkv_core.limits import FORMATS_REPORTED, TIME_MS_MAX
-from raftkv_server.fsm.snapshots.epochs import begin_new_epoch
+from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.history import read_history, revision_at
 from raftkv_server.node.writes.format_gate import can_raise_format
 from raftkv_server.node.writes.revision_times import Timekeeper

@@ -1,4 +1,4 @@
-// Recognises the records of the Python client's schedulers, as its `contrib/job_records.py` does.
+// Recognises the records of the Python client's schedulers, as its `contrib/job_record_parsing.py` does.
 
 import { moment } from "./format.js";
 

@@ -3,7 +3,7 @@
 import msgspec
 
 from raftkv_server.rates.messages import Use
-from raftkv_server.rates.top import top_of
+from raftkv_server.rates.top_response import top_of
 
 
 def test_usage_is_summed_and_missing_members_are_listed():

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv_core.errors import RaftkvError
-from raftkv_ops.chart.bootstrap import begin_once
+from raftkv_ops.chart.bootstrap_job import begin_once
 from raftkv_ops.chart.pods import ChartPod
 from raftkv_ops.deploy import rollout
 from tests.ops.chart.namespace import MemoryNamespace

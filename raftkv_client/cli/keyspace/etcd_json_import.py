@@ -9,8 +9,8 @@ from typing import Final
 
 import typer
 
+from raftkv_client.cli.confirm_changes import count_differences
 from raftkv_client.cli.connection_options import CliClient, document
-from raftkv_client.cli.diff import count_differences
 from raftkv_client.cli.formats import etcd_file
 from raftkv_client.cli.formats.shared_types import Contents, Format, Row
 from raftkv_client.cli.keyspace import syncing

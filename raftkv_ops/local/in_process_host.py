@@ -16,7 +16,7 @@ from typing import Final
 
 from raftkv_core.errors import DirectoryLocked
 from raftkv_core.registry import Registry
-from raftkv_ops.local.client_compat import Latch
+from raftkv_ops.local.client_import_fallbacks import Latch
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.store_layout import StoreFolder
 from raftkv_ops.up.layout import ClusterOptions, lay_out

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv_core import commands as c
 from raftkv_core.commands.principal import encode_principal, principal_head
-from raftkv_server.node.history_window import HistoryReach
+from raftkv_server.node.history_window_report import HistoryReach
 from tests.server.fsm.harness import Node, Storages
 
 RED, BLUE = (principal_head(encode_principal(*each)) for each in (("red", 1), ("blue", 2)))

@@ -6,8 +6,8 @@ from typing import TypedDict
 
 import pytest
 
-from raftkv_server.reads import status
-from raftkv_server.reads.status import Audience, visible_to
+from raftkv_server.reads import status_fields
+from raftkv_server.reads.status_fields import Audience, visible_to
 
 STATUS = {
     "role": "leader",
@@ -39,4 +39,4 @@ def test_a_field_without_an_audience_is_refused():
         secret: str
 
     with pytest.raises(TypeError, match="status field 'secret' needs an annotation"):
-        status._fields_of(More)
+        status_fields._fields_of(More)

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv_core.errors import DataDirectoryError
 from raftkv_server.process import socketdir
-from raftkv_server.process.temporary import temporary_places
+from raftkv_server.process.writable_temp_dirs import temporary_places
 from raftkv_testing.ports import free_http_port
 from raftkv_testing.waiting import wait_for
 

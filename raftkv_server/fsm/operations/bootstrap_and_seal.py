@@ -11,7 +11,7 @@ from raftkv_core.errors import MachineFault, StreamNeeded
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.operations.cluster import change_settings
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound

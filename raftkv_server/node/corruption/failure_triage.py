@@ -27,7 +27,7 @@ REPLACE: Final = (
 )
 _RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
-_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "corrupt_row_check.py"))
+_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "command_precheck.py"))
 """Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve."""
 FAILURES_MAX: Final = 2
 """The number of failures after which the store counts as unusable.

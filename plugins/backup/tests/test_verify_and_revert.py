@@ -15,7 +15,7 @@ from unittest.mock import Mock
 import pytest
 from raftkv_backup import cli_operations, restore
 from raftkv_backup.errors import BackupError
-from raftkv_backup.live_cluster import check_current
+from raftkv_backup.verify_and_revert import check_current
 
 from plugins.backup.tests.real_nodes import backup_options, wait_saved
 from plugins.backup.tests.rig import EPOCH, Site
@@ -135,6 +135,6 @@ def test_backup_dated_in_the_future_is_checked_by_revision(monkeypatch, minutes_
     now = datetime.now(timezone.utc)
     db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})
     fetched = Mock(position=Mock(epoch=EPOCH), revision=7, time=now + timedelta(minutes=minutes_ahead))
-    monkeypatch.setattr("raftkv_backup.live_cluster.ask_node", lambda _db: Mock(own={"history_id": EPOCH}))
+    monkeypatch.setattr("raftkv_backup.verify_and_revert.ask_node", lambda _db: Mock(own={"history_id": EPOCH}))
     with nullcontext() if is_current else pytest.raises(BackupError, match="up to revision 8"):
         check_current(db, fetched, now - timedelta(hours=1))

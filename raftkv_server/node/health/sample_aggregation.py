@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftkv_core.interfaces.consensus import ConsensusStatus
 from raftkv_server.node.health.verdict import SLOW_FSYNC_S, Facts
-from raftkv_server.node.reads.lag import BEHIND_S
+from raftkv_server.node.reads.catch_up_check import BEHIND_S
 from raftkv_server.node.storage.sync_times import sync_totals
 
 __all__ = ["POLL_INTERVAL_S", "FactCollector", "Sample"]

@@ -23,7 +23,7 @@ from raftkv_server.fsm.keys.range_txn import ROW_BYTES, STEP_ROWS
 from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.reads.barrier import ReadBarrier
 from raftkv_server.node.storage.committer import Committer
-from raftkv_server.node.storage.delete_space import AMPLE_BYTES, ONE_KEY_BYTES_MAX, deletes_of, needed_bytes
+from raftkv_server.node.storage.delete_space_estimate import AMPLE_BYTES, ONE_KEY_BYTES_MAX, deletes_of, needed_bytes
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.writes.batches import Batch, Sink
 from raftkv_server.node.writes.revoke_format_gate import catch_up

@@ -16,9 +16,9 @@ from apscheduler.job import Job
 from raftkv_client.client import Client
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
-from raftkv_client.contrib.future_runs import FutureRuns
-from raftkv_client.contrib.job_records import read_next_run_s, read_summary
-from raftkv_client.contrib.job_timetable import Timetable
+from raftkv_client.contrib.apscheduler_queue import Timetable
+from raftkv_client.contrib.future_date_warning import FutureRuns
+from raftkv_client.contrib.job_record_parsing import read_next_run_s, read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown
 from raftkv_client.transactions import compare, delete, put
@@ -228,7 +228,7 @@ def next_run_s(job: Job) -> float:
 
 
 def encode(job: Job, last_run: datetime | None = None) -> bytes:
-    """Serialize a job for the store: its next run time, the pickled job and a JSON summary (job_records.py).
+    """Serialize a job for the store: its next run time, the pickled job and a JSON summary (job_record_parsing.py).
 
     The summary leaves out the job's arguments, which may be secrets.
     """

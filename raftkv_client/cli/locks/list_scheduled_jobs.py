@@ -13,7 +13,7 @@ import typer
 from raftkv_client.cli.connection_options import Connect, Json, client_command
 from raftkv_client.cli.missing_store import IfMissing
 from raftkv_client.cli.printing import print_table, progress
-from raftkv_client.contrib.job_records import read_election, read_summary
+from raftkv_client.contrib.job_record_parsing import read_election, read_summary
 from raftkv_client.errors import Forbidden, InvalidRequest
 
 __all__ = ["jobs"]

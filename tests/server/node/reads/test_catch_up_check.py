@@ -8,7 +8,7 @@ from typing import Any
 
 from raftkv_core.errors import Unavailable
 from raftkv_core.interfaces.consensus import Position
-from raftkv_server.node.reads.lag import LagMonitor
+from raftkv_server.node.reads.catch_up_check import LagMonitor
 from raftkv_testing.simulation.virtual import run_virtual
 
 

@@ -10,7 +10,7 @@ from raftkv_core.config import Selected
 from raftkv_core.errors import InvalidRequest, NoSpace
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_server.node.runtime import NodeFailed
-from raftkv_server.node.storage.delete_space import encode_budget
+from raftkv_server.node.storage.delete_space_estimate import encode_budget
 from tests.support.waiting import until
 
 SIZE_MAX = 24 << 20

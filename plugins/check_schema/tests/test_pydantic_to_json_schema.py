@@ -20,7 +20,7 @@ from pydantic import (
     field_validator,
 )
 from pydantic_settings import BaseSettings
-from raftkv_check_schema.pydantic_schema import schema_of, unchecked
+from raftkv_check_schema.pydantic_to_json_schema import schema_of, unchecked
 from raftkv_check_schema.subprocess_client import Validator
 
 

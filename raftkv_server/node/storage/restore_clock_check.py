@@ -1,6 +1,6 @@
 """Checks that a restored or recovered store can derive its first new revision from this machine's clock.
 
-See `fsm.snapshots.epochs`.
+See `fsm.snapshots.new_epoch`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from datetime import datetime, timezone
 from typing import Final
 
 from raftkv_core.errors import ConfigError
-from raftkv_server.fsm.snapshots.epochs import (
+from raftkv_server.fsm.snapshots.new_epoch import (
     REVISIONS_PER_S,
     REVISIONS_SKIPPED,
     SHORT_BASE_MAX,
