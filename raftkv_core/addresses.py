@@ -30,7 +30,7 @@ class Address(NamedTuple):
             host.encode("idna")  # as a DNS lookup would
         except UnicodeError:
             raise ValueError(
-                f"{host!r} is not a valid host name: each part needs 1 to 63 letters; correct it, or use an IP "
+                f"{host!r} is not a valid host name: each label needs 1 to 63 letters; correct it, or use an IP "
                 "address"
             ) from None
         return cls(host, int(port))

@@ -264,7 +264,7 @@ def _load(scheme: str, name: str) -> Store:
     for entry in entry_points(group=ENTRY_POINTS, name=scheme):
         store: Store = entry.load()(name)
         return store
-    raise ValueError(f"{scheme}: runs a store in this process; install the package `raftkv`, 0.1.5 or newer")
+    raise ValueError(f"{scheme}: URLs need the embedded server; install the package `raftkv`, 0.1.5 or newer")
 
 
 def _import_thread_pools() -> None:

@@ -522,7 +522,7 @@ def _drop_superseded(nodes: Nodes, answer: Response, sent: tuple[str, ...]) -> N
     predecessor = answer.headers.get("raftkv-succeeds", "")
     if {*nodes.refused_epochs} - {*sent, predecessor}:
         nodes.refuse_epoch(predecessor)
-        raise ConnectionError("the response may be from a cluster that disaster recovery has replaced")
+        raise ConnectionError("response discarded: it may be from the old cluster, before disaster recovery")
 
 
 def _dedupe_s(answer: Response) -> float:

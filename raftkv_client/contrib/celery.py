@@ -203,13 +203,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
             is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
-            log.error("%s is not a valid run record (%r); resetting it", stored.key, error)
+            log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
         local = last.astimezone(now.tzinfo) if now.tzinfo else last
         # A record of 0.1.4 shows its zone only by the offset.
         is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
         if not is_same_zone:
-            log.warning("the time zone has changed, so the run record %s is reset", stored.key)
+            log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
         if is_restored:  # the runs before this process started are not made up for
             local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0

@@ -188,7 +188,9 @@ class Runs:
         except InvalidRequest as error:
             log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
         except OutcomeUnknown as error:
-            log.error("a run of the job %r may be recorded without starting, and so be lost: %s", key, error)
+            log.error(
+                "a run of the job %r may be lost: it did not start, but may be recorded as started: %s", key, error
+            )
             if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this job's record
                 raise
         except ClientError:

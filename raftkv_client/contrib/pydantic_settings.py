@@ -125,7 +125,7 @@ def _warn_once(model: str, prefix: str, unused: tuple[str, ...]) -> None:
     remedy = "A key is the prefix and a field's name, nested by / and without `env_prefix`"
     if any(name.startswith("/") for name in unused) and not prefix.endswith("/"):
         remedy = f"Did you mean the prefix {prefix + '/'!r}?"
-    log.warning("%s has no field for %d of its keys: %s. %s", model, len(unused), keys, remedy)
+    log.warning("settings model %s has no field for %d stored keys: %s. %s", model, len(unused), keys, remedy)
 
 
 def _read(client: Client | None, prefix: str) -> Mapping[str, bytes]:

@@ -345,7 +345,7 @@ class Claim(Hold):
             raise Held(f"{message}, which would wait for ever; locks are not reentrant", code="held") from None
         import logging  # noqa: PLC0415 - it would slow down every start
 
-        logging.getLogger("raftkv_client").warning("%s; it now waits for itself", message)
+        logging.getLogger("raftkv_client").warning("%s; possible deadlock, as locks are not reentrant", message)
 
     def _acquire(self, wait: float) -> Steps[None]:
         nodes = self.operations.nodes

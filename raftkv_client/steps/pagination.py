@@ -103,7 +103,7 @@ class Pages:
     def _read_page(self, answer: Response) -> Any:
         epoch = answer.headers.get("raftkv-epoch", "")
         if epoch and self.epoch and epoch != self.epoch:
-            raise Compacted("the store was replaced between two pages; read the range again", code="compacted")
+            raise Compacted("the store was replaced during pagination; read the range again", code="compacted")
         self.epoch = epoch or self.epoch
         return document(answer)
 

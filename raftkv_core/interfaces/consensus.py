@@ -292,7 +292,7 @@ def _no_clients() -> Callable[[bytes, float], Awaitable[Outcome]]:
     """Return a default `ConsensusContext.propose` that rejects every command, for older tests that omit it."""
 
     async def refuse(command: bytes, timeout_s: float) -> Outcome:  # noqa: ARG001
-        raise Unavailable("this consensus engine does not serve clients")
+        raise Unavailable("cannot propose: this ConsensusContext was created without `propose`")
 
     return refuse
 

@@ -42,14 +42,14 @@ def begin(
     resolved = load_config(config, registry=Registry.discover()).config
     own, layout = resolved.node, Layout(resolved.node.data_dir)
     if not own.auto_join and config is None:
-        raise ConfigError("the environment does not set node.auto_join; pass the node's file with --config")
+        raise ConfigError("the environment does not set node.auto_join; pass the node's config file with --config")
     if not own.auto_join:
-        raise ConfigError("this command needs node.auto_join; other nodes bootstrap with node.bootstrap = true")
+        raise ConfigError("`raftkv begin` needs node.auto_join; without it, bootstrap with node.bootstrap = true")
     if node not in (None, own.id):
-        raise ConfigError(f"this node's id is not {node}, which was requested; nothing was changed")
+        raise ConfigError(f"this command was meant for node {node}, but ran on another node; nothing was changed")
     if layout.has_joined():
         raise ConfigError(
-            f"{own.id} has the data of a cluster; nothing was changed. If its majority is lost, use `raftkv recover`"
+            f"{own.id} already belongs to a cluster; nothing was changed. If quorum is lost, use `raftkv recover`"
         )
     if address := asyncio.run(find_member(own)):
         raise ConfigError(

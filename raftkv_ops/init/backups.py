@@ -141,7 +141,7 @@ def refuse_retired_keys(draft: Draft) -> None:
 def check_key(cluster: Cluster, key_file: Path | None) -> None:
     if key_file and cluster.choices.backup_recipient not in cli_operations.public_keys(key_file):
         raise ConfigError(
-            f"{cluster.folder} has another key for its backups than {key_file}; leave out --key-file, or use "
+            f"{cluster.folder} uses a different backup key than {key_file}; leave out --key-file, or use "
             "--rotate-backup-key"
         )
 

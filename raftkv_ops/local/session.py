@@ -51,7 +51,7 @@ class Session:
                 while self._sock.recv(4096):
                     pass
             except TimeoutError:
-                logging.getLogger("raftkv").warning("the store's server does not answer; the store may still be open")
+                logging.getLogger("raftkv").warning("timed out closing the local store; it may still be open")
 
     def leave_to_parent(self) -> None:
         """In a forked child, close the inherited socket without ending the parent's session."""

@@ -39,7 +39,7 @@ class StoreFolder:
     def check_may_open(self) -> None:
         """Raise OSError if a client's background task, such as a view's watch, would recreate a removed store."""
         if not may_open(str(self.path)):
-            raise OSError("the store's directory was removed, and background requests do not recreate it; restore it")
+            raise OSError("the store's directory was removed while a background task was using it; restore it")
 
     def create(self) -> None:
         """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.

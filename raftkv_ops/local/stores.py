@@ -157,7 +157,9 @@ class FileStore:
         if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
-            raise OSError(f"the store belongs to user {owner.uid}; run a frozen program as that user, not as root")
+            raise OSError(
+                f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
+            )
         if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
@@ -168,7 +170,9 @@ class FileStore:
                 self._is_opening = False
         if python is None:
             holder = folder.host.lock_holder()
-            raise cannot_share(folder, f"process {holder} has the store open; a frozen program cannot start a server")
+            raise cannot_share(
+                folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
+            )
         if boottime() < until:
             try:
                 self._launch_server(python, _left_s(until))

@@ -66,7 +66,7 @@ async def exchange(store: Store, users: UserCache, credential: bytes, identity: 
     require_unexpired(identity)
     if sum(not 0 < each.expires_s <= time() for each in caller.tokens) >= TOKENS_MAX:
         raise Refused(
-            f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten exchange_s",
+            f"{caller.name} has {TOKENS_MAX} tokens already; ask an admin to shorten their lifetime (exchange_s)",
             code="too_many_tokens",
         )
     now_s, status = int(time()), await store.status()

@@ -132,9 +132,7 @@ class OfflineLeaseClock:
                     await self._wait_for_expiries()
                 await self._wait_for_expiries()
         except RequestError as error:
-            self._env.logger.warning(
-                "lease TTLs count only part of the time that the store was closed", reason=str(error)
-            )
+            self._env.logger.warning("cannot deduct the store's full downtime from lease TTLs", reason=str(error))
         self._closing = None
         self.note()
 

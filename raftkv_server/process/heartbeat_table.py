@@ -100,7 +100,7 @@ class HeartbeatTable:
         """Open the table described by `variable`, the value of RAFTKV_HEARTBEATS. Raises OSError."""
         path, inode, timeout_s = variable.split(",")
         if os.stat(path).st_ino != int(inode):  # noqa: PTH116
-            raise OSError(f"heartbeat file {path} does not belong to this node's supervisor")
+            raise OSError(f"{path} is not the heartbeat file that the supervisor created: its inode differs")
         return cls(os.open(path, os.O_RDWR), float(timeout_s))
 
     @property

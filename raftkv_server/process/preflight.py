@@ -155,7 +155,7 @@ def _check(file: str) -> Verdict:
             registry = Registry.discover(config.disabled)
         check_start(config, registry)
         if address := next(missing_addresses(config, registry), None):
-            raise ConfigError(f"the node would wait for a bind address that this machine does not have: {address}")
+            raise ConfigError(f"startup would block on a bind address that this machine does not have: {address}")
     except RaftkvError as error:
         return Verdict(config, str(error))
     return Verdict(config)

@@ -167,7 +167,7 @@ def _fields_of(kind: type) -> dict[str, _Field]:
     fields = {}
     for name, hint in get_type_hints(kind, include_extras=True).items():
         if not hasattr(hint, "__metadata__"):
-            raise TypeError(f"status field {name!r} needs an annotation of who may see it")
+            raise TypeError(f"status field {name!r} needs a visibility annotation: Annotated[TYPE, VISIBILITY]")
         (shown,) = hint.__metadata__
         fields[name] = _Field(shown, _fields_of(hint.__origin__) if is_typeddict(hint.__origin__) else None)
     return fields

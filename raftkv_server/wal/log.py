@@ -194,7 +194,7 @@ class DurableLog(Contents):
         if self.failure is not None:
             raise DataDirectoryError(self.failure)
         if self._resets:
-            raise RuntimeError("a reset is in progress: pass the epoch id to `reset`, or wait until it is flushed")
+            raise RuntimeError("cannot set the epoch id during a log reset: pass it to `reset`, or flush first")
         try:
             # The entry that begins the epoch must survive if its id does, with or without `sync`.
             for indexed in self._frames.segments:

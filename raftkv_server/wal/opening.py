@@ -61,7 +61,7 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
     for number in segment_numbers(disk.names(directory)):
         if number != _FIRST or _was_used(disk, directory / segment_name(number)):
             raise LogDamaged(
-                f"{directory / POINTER_NAME} is missing, but {segment_name(number)} beside it was in use; "
+                f"{directory / POINTER_NAME} is missing, but log segment {segment_name(number)} was in use; "
                 f"put the file back, or {REPLACE}"
             )
     log_id = random_bytes(ID_BYTES)

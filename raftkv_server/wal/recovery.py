@@ -117,8 +117,7 @@ class _Reader:
         opening = next(_frames(first), None)
         if opening is None or opening.content.base is None or opening.content.state is None:
             raise LogDamaged(
-                f"{first.path} at offset 0: the log's first segment does not begin with a frame of this log; "
-                f"{REPLACE}"
+                f"{first.path} at offset 0: the log's first segment is damaged or belongs to another log; {REPLACE}"
             )
         self.index = FrameIndex()
         self.terms = Terms(opening.content.base)

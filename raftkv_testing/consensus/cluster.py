@@ -65,7 +65,7 @@ async def within(work: Awaitable[T], sentence: str, limit_s: float = LIMIT_S) ->
     try:
         return await asyncio.wait_for(work, limit_s)
     except asyncio.TimeoutError:
-        raise AssertionError(f"{sentence} (nothing after {limit_s:.0f} s)") from None
+        raise AssertionError(f"{sentence} (timed out after {limit_s:.0f} s)") from None
 
 
 class ClusterMember:
@@ -352,7 +352,7 @@ class ClusterMember:
                     return submission
             await asyncio.sleep(0.02)
             self._cluster.referee.check()
-        raise AssertionError(f"entries submitted on {self} are no longer applied there: {self.where()}")
+        raise AssertionError(f"{self} did not apply the entries submitted to it in time: {self.where()}")
 
     async def read(self, level: Level = "linearizable", *, timeout_s: float = TIMEOUT_S) -> int:
         """Read at this level, as the core does, and check that the read sees everything acknowledged before.

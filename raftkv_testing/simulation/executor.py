@@ -192,7 +192,7 @@ class SimulatedThread(_SimulatedWorker, Executor):
     """
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:  # noqa: ARG002
-        raise AssertionError("a simulated thread takes work from the loop's run_in_executor only")
+        raise AssertionError("the simulated executor does not support submit(); use loop.run_in_executor()")
 
     def run(self, future: asyncio.Future[Any], job: Callable[[], Any]) -> None:
         """Run a job like `run_in_executor`: `future` receives its result or exception."""

@@ -240,7 +240,7 @@ def _for_each_origin(check: Callable[[Origin], None]) -> None:
         try:
             check(origin)
         except AssertionError as error:
-            raise AssertionError(f"in a {origin} store: {error}") from error
+            raise AssertionError(f"the storage contract is violated in a {origin} store: {error}") from error
 
 
 def _when(report: dict[str, Any]) -> str:

@@ -108,7 +108,7 @@ class SyncedFiles:
         call_id, thread, call, descriptor = _NOTIFICATION.unpack(notification)
         scope = scope_of_sync(call)
         if scope == "unknown":
-            raise Unobservable("the engine uses O_DSYNC, pwritev2 or io_uring")
+            raise Unobservable("cannot trace disk syncs: the engine uses O_DSYNC, pwritev2 or io_uring")
         paths = [Path(f"/proc/{thread}/fd/{descriptor}")] if scope == "file" else list(self._list_inodes())
         for path in filter(Path.is_file, paths):
             with suppress(FileNotFoundError):  # a thread of the engine has just removed it

@@ -70,7 +70,7 @@ class LifecycleContract(TransportKit):
                 host.start()
             except Refused as refusal:
                 return refusal
-        raise AssertionError(f"a port in use must prevent the start: {taken} is already bound")
+        raise AssertionError(f"a port in use must prevent the start, but the transport started on busy {taken}")
 
     def test_a_stop_finishes_what_is_under_way(self, tmp_path: Path) -> None:
         """During shutdown, a pending request still completes, while new clients are refused."""

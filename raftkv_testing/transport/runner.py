@@ -178,7 +178,7 @@ class OnlyStore:
         if name in self._METHODS:
             return getattr(self.__store, name)
         self.__misused.append(name)
-        raise AttributeError(f"a transport must not use {name!r} of its store")
+        raise AttributeError(f"a transport must not use {name!r}: it is not part of the Store interface")
 
 
 class InProcessHost(Host):

@@ -98,7 +98,7 @@ def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
     lost[0].wait_for_output("A change needs a majority")
     assert survivor.members().keys() == members
     assert "a member of a cluster answers" in begin(lost[0]).stderr
-    assert "has the data of a cluster" in begin(survivor).stderr
+    assert "already belongs to a cluster" in begin(survivor).stderr
     survivor.stop()
     assert raftkv("recover", "--config", survivor.config, "--force-new-cluster", "--yes").returncode == 0
     start_all(*three)
@@ -279,7 +279,7 @@ def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) ->
     assert "does not exist" in begin(node).stderr
     (target / ("ab" * 16)).mkdir(parents=True)
     assert "backups of an earlier cluster (epoch abababab)" in begin(node).stderr
-    assert "this node's id is not" in begin(node, "--anew", "--node", "another").stderr
+    assert "was meant for node" in begin(node, "--anew", "--node", "another").stderr
     assert not node.data.exists()
     assert begin(node, "--anew").returncode == 0
     assert (node.data / "beginning").exists()
@@ -287,7 +287,7 @@ def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) ->
 
 def test_begin_without_the_file_asks_for_it() -> None:
     """A waiting node's log names the command without `--config`."""
-    assert "pass the node's file with --config" in raftkv("begin", "--yes").stderr
+    assert "pass the node's config file with --config" in raftkv("begin", "--yes").stderr
 
 
 @pytest.mark.long

@@ -176,7 +176,7 @@ async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host
     await start(member)
     assert LOSS in failure(member)
     await forget_witness(member)
-    assert "cannot be overridden" in failure(member)
+    assert "detected the data loss itself" in failure(member)
 
 
 @on_three

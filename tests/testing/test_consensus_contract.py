@@ -308,7 +308,7 @@ BROKEN = [
         broken.NeverStepsDown,
         SEVERAL,
         "test_a_link_that_works_one_way_only",
-        "are no longer applied there",
+        "did not apply the entries",
     ),
     Broken(
         broken.LeavesStragglersBehind,

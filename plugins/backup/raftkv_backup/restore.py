@@ -196,6 +196,6 @@ def check_position(found: BackupPosition, recorded: BackupPosition) -> None:
     has, had = (f"{each.keys:,} keys with the digest {each.keys_digest}" for each in (found, recorded))
     if has != had or found.revision != recorded.revision:
         raise Damaged(
-            f"the backup has {has} at revision {found.revision}, but the cluster had {had} at revision "
+            f"the restored backup has {has} at revision {found.revision}, but the cluster had {had} at revision "
             f"{recorded.revision}; try an earlier time with --at"
         )

@@ -119,7 +119,9 @@ class RollbackDetector:
         self._engine.dial_addresses.meetings = saved.meetings
         self._refusal = Refusal(saved.refusal, saved.witness, saved.address)
         if loss := self._check_own(self._marks.get(self._me)):
-            raise DataDirectoryError(f"{loss}. The node's own records show this, so it cannot be overridden")
+            raise DataDirectoryError(
+                f"{loss}. This node detected the data loss itself, so `raftkv forget-witness` cannot help"
+            )
 
     async def forget_witness(self, confirm: Callable[[Refusal], None]) -> Refusal | None:
         """Dismiss a peer's stored report that this node lost entries; see `Consensus.forget_witness`."""
@@ -303,7 +305,7 @@ class RollbackDetector:
         """
         if (node_id, process) not in self.suspects:
             self.suspects.add((node_id, process))
-            self._context.logger.warning("peer conflicts with the local Raft log and may be a clone", peer=node_id)
+            self._context.logger.warning("peer's Raft log conflicts with ours; it may be a clone", peer=node_id)
             self._engine.reconnect_peer(node_id)
 
     def refuse_divergence(self, leader: str, index: int) -> None:

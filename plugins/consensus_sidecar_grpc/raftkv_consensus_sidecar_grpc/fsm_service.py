@@ -106,7 +106,7 @@ class FsmService(StateMachineServicer):
     async def Handshake(self, request: pb.HandshakeRequest, context: Context) -> pb.NodeState:
         async def handshake(machine: Machine) -> pb.NodeState:
             if request.protocol != PROTOCOL:
-                raise _Refused(f"sidecar protocol {request.protocol} is not {PROTOCOL}; run `make sidecar`")
+                raise _Refused(f"sidecar uses protocol {request.protocol}, expected {PROTOCOL}; run `make sidecar`")
             return node_state(machine)
 
         return await self._serve(context, handshake)

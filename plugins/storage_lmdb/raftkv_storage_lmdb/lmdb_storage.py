@@ -227,5 +227,5 @@ class _LmdbRestore(Restore):
 
     def _require_database(self) -> Database:
         if self._database is None:
-            raise StorageError("lmdb: this restore was activated or discarded; begin a new one")
+            raise StorageError("lmdb: this snapshot restore was already activated or discarded; begin a new one")
         return self._database

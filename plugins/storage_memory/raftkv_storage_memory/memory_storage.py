@@ -108,7 +108,7 @@ class _MemoryRestore(Restore):
 
     def _filling(self) -> MemoryTables:
         if self._activated:
-            raise StorageError("memory: this restore is already activated; use the storage object instead")
+            raise StorageError("memory: this snapshot restore is already activated; write to the storage directly")
         self._tables.check_open()
         return self._tables
 

@@ -46,7 +46,7 @@ class HttpRoute:
     def __post_init__(self) -> None:
         """Raises ValueError for an invalid path or permission."""
         if self.right not in ("admin", "metrics", "any"):
-            raise ValueError(f"a route's `right` must be admin, metrics or any, not {self.right!r}")
+            raise ValueError(f"a route's `right` (permission) must be admin, metrics or any, not {self.right!r}")
         if not _PATH.fullmatch(self.path) or self.path.startswith("/v1/"):
             raise ValueError(
                 f"expected a route like /name/… or /name/{{parameter}}, not {self.path!r}; /v1/ is reserved"

@@ -82,7 +82,7 @@ def ask_node(connect: Connect, context: typer.Context, config: Path | None, requ
     if not config:
         return _send(connect, request)
     if context.obj is None:
-        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+        raise InvalidRequest("--config needs the server package (0.1.3+) on the node's machine; otherwise use --url")
     return cast(Local, context.obj)(config, call)
 
 

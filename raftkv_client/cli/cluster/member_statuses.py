@@ -30,7 +30,7 @@ NO_LEADER: Final = "names_unconfirmed"
 def ask_locally(context: typer.Context, config: Path, **options: bool) -> Survey:
     """Fetch all members' statuses through the local node's socket. Raises Unavailable if that node is not running."""
     if context.obj is None:
-        raise InvalidRequest("--config needs the server, 0.1.3 or newer, on the node's machine; use --url here")
+        raise InvalidRequest("--config needs the server package (0.1.3+) on the node's machine; otherwise use --url")
     return Survey(*cast(Local, context.obj)(config, **options))
 
 

@@ -136,7 +136,7 @@ def _prefixes(prefix: str | None, team: str | None) -> list[bytes]:
             raise InvalidRequest("no prefix given; pass one such as red/, or --team red")
         return [os.fsencode(prefix)]
     if prefix not in (None, f"{team}/"):
-        raise InvalidRequest(f"--team stands for the prefix {team + '/'!r}; leave out {prefix!r}, or the option")
+        raise InvalidRequest(f"--team stands for the prefix {team + '/'!r}; leave out {prefix!r} or --team")
     return [rule.removesuffix("*").encode() for rule in team_rules([team])]
 
 

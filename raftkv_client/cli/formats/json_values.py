@@ -29,7 +29,7 @@ def json_values(text: str, number: Callable[[str], Any] | None = None) -> Iterat
         except json.JSONDecodeError as error:
             raise BadFile(f"not valid JSON: {_cause(error)}", error.lineno) from error
         except ValueError as error:
-            raise BadFile(f"in the JSON that begins here, {error}", line) from error
+            raise BadFile(f"invalid JSON value starting on this line: {error}", line) from error
         yield line, value
 
 

@@ -23,7 +23,7 @@ def read(text: str) -> Contents:
     ended_rows, last = 0, dict[str, Any]()
     for line, value in json_values(text):
         if isinstance(value, dict) and "error" in value:
-            raise BadFile("the export is truncated here; export again", line)
+            raise BadFile("the export is truncated at this line; export again", line)
         if isinstance(value, dict) and "end" in value:
             found, ended_rows, last = len(contents.rows) - ended_rows, len(contents.rows), value
             if value.get("rows", found) != found:

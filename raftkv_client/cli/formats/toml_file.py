@@ -24,7 +24,7 @@ def read(text: str, *, typed: bool) -> Contents:
     except ParseError as error:
         raise BadFile(f"not valid TOML: {str(error).rpartition(' at line ')[0]}", error.line) from error
     except TOMLKitError as error:
-        raise BadFile(f"not valid TOML, here or above: {error}", parser.parse_error().line) from error
+        raise BadFile(f"not valid TOML, on or before this line: {error}", parser.parse_error().line) from error
 
 
 def _tree(item: Any) -> Any:

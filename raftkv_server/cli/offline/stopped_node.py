@@ -99,7 +99,7 @@ async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begin
         base = opened.parts.machine.applied if begins_log else Position(0, 0)
         await opened.parts.engine.bootstrap(members, base)
         if opened.failure:
-            raise DataDirectoryError(f"the new engine did not start; run this again: {opened.failure}")
+            raise DataDirectoryError(f"the new consensus engine did not start; run this again: {opened.failure}")
     finally:
         await opened.close(durable=False)
 

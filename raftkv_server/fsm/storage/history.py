@@ -122,12 +122,12 @@ def revision_at(txn: ReadTransaction, time_ms: int, now_ms: int, *, strict: bool
     found = find_point_in_time(read_times(txn), time_ms, now_ms if time_ms < now_ms else inf)
     if found is None or found.position < state.compacted:
         raise _compacted(
-            "that time is before the oldest retained revision time; give a later time, or a revision from "
+            "the requested time is older than the retained history; give a later time, or a revision from "
             f"{state.compacted} on. Older data is only in backups",
             state.compacted,
         )
     if strict and found.is_ambiguous:
-        raise Refused("a leader's clock was wrong around that time; use a revision", code="ambiguous_time")
+        raise Refused("a leader's clock was wrong around the requested time; use a revision", code="ambiguous_time")
     return found.position
 
 

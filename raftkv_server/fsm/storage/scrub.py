@@ -104,7 +104,7 @@ class Scrub:
                 if table in COUNTED_TABLES:
                     self._recount.add(table, rows)
                 if (check := _ROW_CHECKS.get(table)) and not all(check(txn, state, table, *row) for row in rows):
-                    raise StorageDamaged(f"a row of table {table} contradicts the other rows")
+                    raise StorageDamaged(f"a row of table {table} is inconsistent with the rest of the store")
             elif table == _ORDER[-1]:
                 self._finish(txn)
             else:

@@ -76,7 +76,7 @@ class DirectoryLock:
             layout.path if len(descriptors) > 1 else layout.lock_file
         )  # a supervisor of 0.1.5 passes only the file
         if not os.path.samestat(os.fstat(descriptors[0]), first.stat()):
-            raise DataDirectoryError(f"variable {LOCK_FD} does not refer to the lock of {layout.path}; unset it")
+            raise DataDirectoryError(f"${LOCK_FD} is not a descriptor of the lock on {layout.path}; unset it")
         return cls(descriptors)
 
     def close(self, *, for_children: bool = False) -> None:

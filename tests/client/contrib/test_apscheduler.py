@@ -405,7 +405,7 @@ def test_scheduler_does_not_recreate_a_removed_directory(tmp_path: Path, caplog:
         assert list(store.get_due_jobs(now() + 2 * HOUR)) == []
         store._runs.give_back(job)
         scheduler.shutdown()
-    assert "do not recreate it" in caplog.text
+    assert "task was using it" in caplog.text
     assert not folder.exists()
 
 

@@ -270,7 +270,7 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
         db.close()
         away = folder.rename(tmp_path / "away")
         hosts.tick(61, beat)
-        assert "do not recreate it" in caplog.text
+        assert "task was using it" in caplog.text
         assert (hosts.sent, folder.exists()) == ([], False)
         away.rename(folder)
         hosts.tick(62, beat)

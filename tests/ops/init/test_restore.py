@@ -125,7 +125,7 @@ def test_a_refusal_changes_nothing(tmp_path: Path) -> None:
         ((old, "--restore", BACKUP), "give one of --hosts"),
         ((old, "--add", "kv4", "--restore", BACKUP), "not with --add"),
         ((old, "--backup", "/mnt/elsewhere"), "backs up to /mnt/backups already"),
-        ((old, "--backup", "/mnt/backups", "--key-file", tmp_path / "other/backup.key"), "has another key"),
+        ((old, "--backup", "/mnt/backups", "--key-file", tmp_path / "other/backup.key"), "different backup key"),
     ]:
         done = said_here("init", *words)
         assert (done.returncode != 0, done.stdout, "hush" in done.stderr) == (True, "", False), done

@@ -61,8 +61,8 @@ def test_background_work_leaves_a_removed_folder_away(tmp_path):
     with db.view("flags/", interval=0.05) as flags, closing(db.watch("b")) as watch, db.lock("a", ttl=600):
         folder.rename(tmp_path / "away")
         db.close()
-        wait_for(lambda: "do not recreate it" in str(flags.last_error), "the view's error")
-        with pytest.raises(Unavailable, match="do not recreate it"):
+        wait_for(lambda: "task was using it" in str(flags.last_error), "the view's error")
+        with pytest.raises(Unavailable, match="task was using it"):
             watch.wait(DEADLINE_S)
     assert (dict(flags), folder.exists()) == ({"a": "on"}, False)
 
@@ -77,7 +77,7 @@ def test_an_async_view_leaves_a_removed_folder_away(tmp_path):
             away = folder.rename(tmp_path / "away")
             await db.close()
             await asyncio.to_thread(
-                wait_for, lambda: "do not recreate it" in str(flags.last_error), "the view's error"
+                wait_for, lambda: "task was using it" in str(flags.last_error), "the view's error"
             )
             assert not folder.exists()
             away.rename(folder)

@@ -259,7 +259,7 @@ def test_holders_that_cannot_share_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
-    [("frozen", True, "a frozen program cannot start a server"), ("executable", "/none/python", "cannot start its")],
+    [("frozen", True, "cannot share it"), ("executable", "/none/python", "cannot start its")],
 )
 def test_a_program_that_cannot_start_a_server(
     name: str, value: object, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -388,7 +388,7 @@ def test_root_opens_a_store_in_its_owners_place_only_without_links(
         with pytest.raises(Unavailable, match=f"as user {NOBODY}.*chown -R root"):
             db.add("count")
         monkeypatch.setattr(sys, "frozen", True, raising=False)
-        with pytest.raises(Unavailable, match="run a frozen program as that user"):
+        with pytest.raises(Unavailable, match=r"run a frozen program .* as that user"):
             db.add("count")
         assert not roots.read_bytes()
         (folder / "lock").unlink()

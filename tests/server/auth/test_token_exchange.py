@@ -78,7 +78,7 @@ async def test_one_user_cannot_fill_the_list_of_tokens(teams, monkeypatch):
     """The error names the setting."""
     monkeypatch.setattr(token_exchange, "TOKENS_MAX", 1)
     async with access_with(teams, mine=jobs()) as access:
-        with pytest.raises(Refused, match="shorten exchange_s"):
+        with pytest.raises(Refused, match="shorten their lifetime"):
             await access.door(names=True).exchange(b"job")
 
 

@@ -354,7 +354,7 @@ def test_a_history_is_not_set_in_the_middle_of_a_reset() -> None:
     sim = SimulatedLog()
     sim.log.reset(Position(5, 1), b"h" * 16)
     sim.log.set_history(b"h" * 16)
-    with pytest.raises(RuntimeError, match="reset is in progress"):
+    with pytest.raises(RuntimeError, match="during a log reset"):
         sim.log.set_history(b"i" * 16)
     sim.executor.run()
     sim.log.set_history(b"i" * 16)

@@ -48,7 +48,7 @@ def compare(etcd: Server, raftkv: Server, follower: Follower) -> None:
         for ours, theirs in zip_longest(map(moved_key, here.kvs), map(moved_key, there.kvs)):
             if ours != theirs:
                 key = min(each.key for each in (ours, theirs) if each)
-                raise RaftkvError(f"the stores differ at {quoted(key)}, at revision {page['revision']}. {_REMEDY}")
+                raise RaftkvError(f"etcd and RaftKV differ at {quoted(key)}, revision {page['revision']}. {_REMEDY}")
         count += len(there.kvs)
         if not there.more:
             say(f"compared {count:,} keys: both stores agree")

@@ -80,7 +80,7 @@ class Findings:
         if not (self.obstacles or self.differences) or accept:
             return
         if not (sys.stdin.isatty() and typer.confirm("Accept these differences?", err=True)):
-            raise ConfigError(f"the differences from etcd were not accepted, so nothing was changed. {remedy}")
+            raise ConfigError(f"the etcd incompatibilities were not accepted, so nothing was changed. {remedy}")
 
 
 def check_snapshot(

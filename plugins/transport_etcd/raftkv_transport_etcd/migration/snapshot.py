@@ -95,7 +95,7 @@ class Snapshot:
                 if not row.value:  # from `etcdutl snapshot restore --bump-revision`; no compaction removes it
                     continue
                 if not record.key or (is_put and not 0 < record.create_revision <= record.mod_revision == changed_at):
-                    raise self._bolt.damaged(f"the key at byte {row.offset} has wrong revisions")
+                    raise self._bolt.damaged(f"the key at byte {row.offset} is empty or has inconsistent revisions")
                 yield record.key, row.offset, len(row.value) * is_put
 
         self._index.executescript(

@@ -40,7 +40,7 @@ class Auth:
         except Unauthorized as error:
             raise InvalidRequest(str(error), code="bad_password") from None
         if name not in ("", request.name):
-            raise InvalidRequest("the password is not a token of this user", code="bad_password")
+            raise InvalidRequest("the token given as password belongs to another user", code="bad_password")
         return pb.AuthenticateResponse(header=self._node.header(self._node.newest_sent), token=token.decode())
 
     async def _sign_in_with_newest_users(self, name: str, password: bytes, address: str) -> tuple[str, bytes]:
@@ -64,7 +64,9 @@ class Auth:
             if exchanged := await self._authenticator.exchange(password, address):
                 return exchanged.name, exchanged.token
         except Refused as error:
-            _logger.warning("token exchange failed, so the login expires with the token given as password: %s", error)
+            _logger.warning(
+                "cannot issue a session token, so this login ends when the client's JWT expires: %s", error
+            )
         return self._authenticator.enter(password, "", address).name, password
 
     async def enable(self, store: LimitedStore, _request: pb.AuthEmptyRequest) -> pb.AuthChangeResponse:

@@ -127,7 +127,7 @@ class _Call:
         handler, self.parameters = await self._find_route(req)
         if handler.changes and self._original_method in SAFE:
             # The connection serves a read even if its client gave up long ago, and proxies repeat reads.
-            raise Problem(400, "rewritten_read", "middleware cannot turn a read into a write; send it as POST")
+            raise Problem(400, "rewritten_read", "middleware rewrote a read request into a write; use POST")
         is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
         if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.

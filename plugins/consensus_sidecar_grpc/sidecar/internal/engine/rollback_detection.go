@@ -79,7 +79,7 @@ func (d *rollbackDetector) start(applied *pb.Position) error {
 
 func (d *rollbackDetector) checkOwnMark() error {
 	if loss := d.describeOwnLoss(d.copyMarks()[d.engine.config.NodeID]); loss != "" {
-		return refused("%s. The node's own records show this, so it cannot be overridden", loss)
+		return refused("%s. This node detected the data loss itself, so `raftkv forget-witness` cannot help", loss)
 	}
 	return nil
 }

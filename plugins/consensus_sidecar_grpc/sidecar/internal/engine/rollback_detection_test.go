@@ -105,7 +105,7 @@ func TestRollbackIsDetectedAfterARestart(t *testing.T) {
 	}
 	putMarks()
 	cut.refusesToStart(loss)
-	if _, err := cut.forgetWitness(); err == nil || !strings.Contains(err.Error(), "cannot be overridden") {
+	if _, err := cut.forgetWitness(); err == nil || !strings.Contains(err.Error(), "detected the data loss itself") {
 		t.Fatal(err)
 	}
 	marks[len(marks)-1] ^= 1

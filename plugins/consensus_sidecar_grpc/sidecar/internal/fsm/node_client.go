@@ -88,7 +88,7 @@ func target(address string) string {
 func CheckSession(ctx context.Context, session string) error {
 	values := metadata.ValueFromIncomingContext(ctx, sessionKey)
 	if len(values) != 1 || subtle.ConstantTimeCompare([]byte(values[0]), []byte(session)) != 1 {
-		return status.Error(codes.Unauthenticated, "wrong session id: the caller is not this sidecar's node")
+		return status.Error(codes.Unauthenticated, "wrong session id: only the node that started this sidecar may call it")
 	}
 	return nil
 }

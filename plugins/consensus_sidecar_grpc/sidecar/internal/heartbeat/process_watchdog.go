@@ -69,7 +69,7 @@ func open(path, inode string) (*os.File, error) {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
 	if strconv.FormatUint(stat.Ino, 10) != inode {
-		return nil, fmt.Errorf("heartbeat file %s does not belong to this node's supervisor", path)
+		return nil, fmt.Errorf("%s is not the heartbeat file that the supervisor created: its inode differs", path)
 	}
 	return os.OpenFile(path, os.O_RDWR, 0)
 }

@@ -104,7 +104,7 @@ func (m *Mux) checkClone(peer Address, process string, began time.Time) (Process
 }
 
 func cloneError(original Process) error {
-	return fmt.Errorf("%s runs at %s, and the other process is a clone of it; stop the clone", original.NodeID, original.HostPort)
+	return fmt.Errorf("%s runs at %s, and a second process with its id is a clone of it; stop the clone", original.NodeID, original.HostPort)
 }
 
 func (m *Mux) dialBackError(peer Address, listed string) error {

@@ -243,7 +243,7 @@ def _put(line: bytes) -> Operation | _Leased | Problem | None:
         row = decode_json(line)
         fields = row if isinstance(row, dict) else {}
         if "error" in fields:
-            raise Problem(400, "malformed_body", "the export is truncated here; export again")
+            raise Problem(400, "malformed_body", "the export is truncated at this line; export again")
         if "end" in fields:
             return None
         _check_text(fields)

@@ -75,7 +75,7 @@ class RevertResource(Resource):
         start, end = _prefix_range(req)
         req.store.require_range("write", start, end)
         if "revision" not in query:
-            raise Problem(400, "bad_parameter", "missing parameter `revision`: use the one in the diff from GET")
+            raise Problem(400, "bad_parameter", "missing parameter `revision`: copy it from the preview (GET)")
         timeout_s, idempotency_key = query.seconds("timeout_s"), req.fields.get(b"idempotency-key")
         try:
             part = await _read_part(req)
