@@ -3,8 +3,8 @@
 A commit that fails after its commands were acknowledged stops the node, so space must be checked in advance. A member
 reports through the log when it crosses its threshold. While any member is low on space, every node refuses writes
 that grow the store. `compact` is still accepted, and so are deletes within the budget that each voter reports
-(`delete_space_estimate.py`). The leader then compacts all history but that of the last seconds, because deleted records
-are kept as history, and free their space only then.
+(`delete_space_estimate.py`). The leader then compacts all history but that of the last seconds, because deleted
+records are kept as history, and free their space only then.
 
 A member that is down cannot withdraw its report of low space, so the leader does that after a while. The same report
 lists the data format versions and the key and value sizes that a member supports; the leader leaves those unchanged.
