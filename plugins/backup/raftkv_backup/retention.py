@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import methodcaller
@@ -45,15 +46,18 @@ class Retention:
     def now_s(self, catalog: Catalog) -> float:
         """Return the time against which backups expire, damped so that a clock jump cannot expire them at once.
 
-        A jump before this term is visible only as a long interval between two backups. A jump that was
-        corrected does not count, as the later backups fill that interval.
+        A jump before this term is visible only as a long interval between two backups. Dates that are out of order
+        do not count. A clock that is behind all backups, or was never set, is no starting point for the term.
         """
-        recorded = [cut.time_ms / 1_000 for cut in catalog.cuts if _is_plausible(cut, time.time())]
-        times = sorted(each for each in recorded if each >= recorded[0]) or [self._trusted_s or time.time()]
-        limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
-        if self._trusted_s:
-            limit_s = max(limit_s, self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s))
-        now_s = min(limit_s, time.time())
+        clock_s = time.time()
+        if self._trusted_s and not self._trusted_s < UNSET_CLOCK_S <= clock_s:
+            limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
+        elif clock_s < min(_ordered_times(catalog.cuts), default=0):
+            return clock_s
+        else:
+            times = _ordered_times([cut for cut in catalog.cuts if _is_plausible(cut, clock_s)]) or [clock_s]
+            limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
+        now_s = min(limit_s, clock_s)
         self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
         return now_s
 
@@ -98,6 +102,17 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
         *(name for cut in cuts for name in cut.part_names),
         *(name for name, upload in uploads.items() if upload not in known and upload < before),
     ]
+
+
+def _ordered_times(cuts: Sequence[Cut]) -> list[float]:
+    """Return the longest non-decreasing subsequence of the backups' times."""
+    starts: list[Cut] = []  # for each length, the latest start of such a subsequence
+    following: dict[Cut, int] = {}
+    for cut in reversed(cuts):
+        count = following[cut] = bisect_right(starts, -cut.time_ms, key=lambda each: -each.time_ms)
+        starts[count : count + 1] = [cut]
+    rest = iter(cuts)
+    return [next(cut.time_ms / 1_000 for cut in rest if following[cut] == left) for left in range(len(starts))[::-1]]
 
 
 def _is_plausible(cut: Cut, now_s: float) -> bool:

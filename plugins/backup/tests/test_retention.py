@@ -114,3 +114,17 @@ def test_backup_of_1970_hides_no_earlier_restore_point() -> None:
     epoch = Epoch("e", "cluster", early, early, 0, catalog_of(cuts))
     assert epoch.cuts_until(requested) == (cuts[:1], False)
     assert epoch.cuts_until(early) == ([], False)
+
+
+@pytest.mark.parametrize(("second_day", "keeps_leader"), [(6, True), (8, True), (8, False), (20, True), (20, False)])
+def test_second_clock_jump_deletes_no_good_backup(monkeypatch, second_day, keeps_leader) -> None:
+    """The backup that remains from the first jump must not confirm the wrong date."""
+    keep, catalog = "all for 3 days", catalog_of([])
+    monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s, monotonic=lambda: day * DAY))
+    for day in range(second_day + 1):
+        now_s = START + (day + {5: 365, second_day: 400}.get(day, 0)) * DAY
+        if day == 0 or not keeps_leader:
+            term = retention.Retention(None, keep)
+        catalog = catalog_of([*catalog.cuts, cut(day, now_s)])
+        catalog = without(catalog, expired(catalog, parse_rules(keep), term.now_s(catalog), 0))
+    assert {each.log_index for each in catalog.cuts} >= {*range(second_day - 2, second_day + 1)}
