@@ -54,8 +54,8 @@ def check_current(db: CliClient, fetched: Fetched, due: datetime) -> None:
             f"{status['history_id'][:8]}, revision {revision}); `raftkv doctor` may say why. Pass --epoch to verify "
             "it anyway"
         )
-    is_recent = due <= fetched.time <= datetime.now(timezone.utc)  # a date in the future proves nothing
-    if not is_recent and fetched.revision < revision:
+    now = datetime.now(timezone.utc)
+    if abs(now - fetched.time) > now - due and fetched.revision < revision:  # a date far ahead proves nothing
         with suppress(Compacted):  # then no change is known to be recent
             revision = db.revision_at(due)
         if fetched.revision < revision:

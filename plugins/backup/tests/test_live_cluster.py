@@ -129,9 +129,9 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
     assert "backup_key" not in site.command("doctor", "--json")[1]
 
 
-@pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (-120, False), (120, False)])
+@pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (1, True), (-120, False), (120, False)])
 def test_backup_dated_in_the_future_is_checked_by_revision(monkeypatch, minutes_ahead, is_current):
-    """Its date must not hide that backups have stopped."""
+    """Its date must not hide that backups have stopped, but clocks may differ a little."""
     now = datetime.now(timezone.utc)
     db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})
     fetched = Mock(position=Mock(epoch=EPOCH), revision=7, time=now + timedelta(minutes=minutes_ahead))
