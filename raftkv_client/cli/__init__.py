@@ -25,14 +25,18 @@ _BY_GROUP: Final = {
     "History and files": (
         ("history", "keyspace.history:history", "List the kept versions of a key, or the changes of many."),
         ("revert", "keyspace.revert:revert", "Bring keys back to an older state."),
-        ("import", "keyspace.bulk:import_keys", "Set many keys from a file."),
-        ("export", "keyspace.bulk:export_keys", "Print keys and values as NDJSON, or in another format."),
+        ("import", "keyspace.import_export:import_keys", "Set many keys from a file."),
+        ("export", "keyspace.import_export:export_keys", "Print keys and values as NDJSON, or in another format."),
     ),
     "Locks and leases": (
         ("lock", "locks.hold:lock", "Run a command on one machine at a time."),
         ("elect", "locks.hold:elect", "Run a command on one machine, with others standing by."),
         ("lease", "locks.lease:lease", "Keep a key while a command runs."),
-        ("jobs", "locks.jobs:jobs", "List scheduled jobs, with their last and next run and their leader."),
+        (
+            "jobs",
+            "locks.list_scheduled_jobs:jobs",
+            "List scheduled jobs, with their last and next run and their leader.",
+        ),
     ),
     "Cluster": (
         ("status", "cluster.status:status", "Show the cluster: members, lag, releases, alarms."),

@@ -17,8 +17,8 @@ from raftkv_client import values
 from raftkv_client.client import Client, Lock
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
-from raftkv_client.contrib.future_runs import FutureRuns
-from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.future_date_warning import FutureRuns
+from raftkv_client.contrib.job_record_parsing import read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, Forbidden, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unauthorized
 from raftkv_client.transactions import put
@@ -104,7 +104,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
     def _is_usable(self, name: object, fields: Any) -> bool:
         try:
             if not isinstance(name, str):
-                raise TypeError("the task's name must be text")
+                raise TypeError("a Celery task's name must be text")
             entry = self.Entry(**dict(fields, name=name, app=self.app))
             for each in (entry, next(entry)):
                 self._describe(each)
@@ -203,13 +203,13 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]  # Celery has no types
             last, count = datetime.fromisoformat(record["last_run_at"]), int(record["total_run_count"])
             is_restored = "removed_s" in record and record["removed_s"] < self._started_s
         except (KeyError, TypeError, ValueError) as error:
-            log.error("%s is not a valid run record (%r); resetting it", stored.key, error)
+            log.error("key %s holds no valid last run time (%r); resetting it", stored.key, error)
             return False
         local = last.astimezone(now.tzinfo) if now.tzinfo else last
         # A record of 0.1.4 shows its zone only by the offset.
         is_same_zone = record["zone"] == self._zone() if "zone" in record else local.utcoffset() == last.utcoffset()
         if not is_same_zone:
-            log.warning("the time zone has changed, so the run record %s is reset", stored.key)
+            log.warning("the time zone has changed, so the last run time stored in %s is reset", stored.key)
             return False
         if is_restored:  # the runs before this process started are not made up for
             local, count = datetime.fromtimestamp(max(last.timestamp(), self._started_s), now.tzinfo), 0

@@ -28,7 +28,7 @@ from pydantic_settings.sources.types import EnvNoneType
 from pydantic_settings.sources.utils import parse_env_vars
 
 from raftkv_client.client import Client
-from raftkv_client.contrib.typed_document import TypedDocument, input_type
+from raftkv_client.contrib.nested_settings import TypedDocument, input_type
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.view_sync import log
 from raftkv_client.view import View
@@ -125,7 +125,7 @@ def _warn_once(model: str, prefix: str, unused: tuple[str, ...]) -> None:
     remedy = "A key is the prefix and a field's name, nested by / and without `env_prefix`"
     if any(name.startswith("/") for name in unused) and not prefix.endswith("/"):
         remedy = f"Did you mean the prefix {prefix + '/'!r}?"
-    log.warning("%s has no field for %d of its keys: %s. %s", model, len(unused), keys, remedy)
+    log.warning("settings model %s has no field for %d stored keys: %s. %s", model, len(unused), keys, remedy)
 
 
 def _read(client: Client | None, prefix: str) -> Mapping[str, bytes]:
@@ -214,7 +214,7 @@ class LiveSettings(Generic[S]):
         finally:
             _READER.reset(reset)
         if self._view is None:
-            raise TypeError(f"{self._build!r} reads no SettingsSource; add one in its `settings_customise_sources`")
+            raise TypeError(f"{self._build!r} has no SettingsSource; add one in its `settings_customise_sources`")
         return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:

@@ -23,7 +23,7 @@ import msgpack
 from msgspec.structs import astuple
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import check_idempotency_key, check_key, check_range
+from raftkv_core.commands.argument_validation import check_idempotency_key, check_key, check_range
 from raftkv_core.commands.cluster_settings import SETTINGS
 from raftkv_core.commands.entries import check_entry
 from raftkv_core.commands.key_permissions import ROOT_ROLE, RULES_MAX, Permission, Rules, rule_for
@@ -500,7 +500,7 @@ def name_remove(
 
 
 def name_limit(name: str, limits: Mapping[str, int | None]) -> bytes:
-    """Build a command that changes a user's rate and resource limits (`permissions.LIMITS`). None removes a limit."""
+    """Build a command that changes a user's limits (`key_permissions.LIMITS`). None removes a limit."""
     return _command(users.NameLimit(name, dict(limits)))
 
 

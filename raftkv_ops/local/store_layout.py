@@ -16,7 +16,7 @@ from pathlib import Path
 
 from raftkv_core import system
 from raftkv_core._util.files import make_folder
-from raftkv_ops.local.client_compat import may_open
+from raftkv_ops.local.client_import_fallbacks import may_open
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.file_ownership import Owner, other_owner
 
@@ -39,7 +39,7 @@ class StoreFolder:
     def check_may_open(self) -> None:
         """Raise OSError if a client's background task, such as a view's watch, would recreate a removed store."""
         if not may_open(str(self.path)):
-            raise OSError("the store's directory was removed, and background requests do not recreate it; restore it")
+            raise OSError("the store's directory was removed while a background task was using it; restore it")
 
     def create(self) -> None:
         """Create the store's directory and its `raftkv-sharing` subdirectory, both private, if missing.

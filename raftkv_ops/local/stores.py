@@ -21,12 +21,12 @@ from raftkv_core.config import Config, load_config
 from raftkv_core.errors import DirectoryLocked, RaftkvError
 from raftkv_core.registry import Registry
 from raftkv_core.system import IS_LINUX, boottime
-from raftkv_ops.local.host import Host, cannot_share
+from raftkv_ops.local.in_process_host import Host, cannot_share
+from raftkv_ops.local.keepalive_session import Session
 from raftkv_ops.local.launch import find_python, is_closed_to_owner, launch_server
-from raftkv_ops.local.memory_lock import MemoryLock
+from raftkv_ops.local.memory_store_lock import MemoryLock
 from raftkv_ops.local.node import NodeThread
 from raftkv_ops.local.server_connection import Purpose, dial, is_outdated, is_served, remove_dead_address
-from raftkv_ops.local.session import Session
 from raftkv_ops.local.store_layout import FolderId, StoreFolder
 from raftkv_server.process.datadir import Layout
 
@@ -157,7 +157,9 @@ class FileStore:
         if owner and (python is None or is_closed_to_owner(python, folder)) and not folder.has_links():
             owner = None  # as in a container whose Python lies below /root
         if owner and python is None:
-            raise OSError(f"the store belongs to user {owner.uid}; run a frozen program as that user, not as root")
+            raise OSError(
+                f"the store belongs to user {owner.uid}; run a frozen program (PyInstaller) as that user, not as root"
+            )
         if self._may_host and not owner and not (self._is_shared and python):
             self._is_opening = True
             try:
@@ -168,7 +170,9 @@ class FileStore:
                 self._is_opening = False
         if python is None:
             holder = folder.host.lock_holder()
-            raise cannot_share(folder, f"process {holder} has the store open; a frozen program cannot start a server")
+            raise cannot_share(
+                folder, f"process {holder} has the store open; a frozen program (PyInstaller) cannot share it"
+            )
         if boottime() < until:
             try:
                 self._launch_server(python, _left_s(until))

@@ -16,7 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_server.process.structured_logging import configure_logging, get_logger
@@ -79,7 +79,9 @@ async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
         audit.write({"event": "forget_witness", **refusal._asdict()})
         if audit.lines_lost:
             raise ConfigError("security.audit_file cannot be written; nothing was changed. Free disk space for it")
-        env.logger.warning("discarded a peer's report of data loss", witness=refusal.witness, address=refusal.address)
+        env.logger.warning(
+            "discarded a peer's report that this node lost data", witness=refusal.witness, address=refusal.address
+        )
 
     try:
         return await opened.parts.engine.forget_witness(confirm)

@@ -39,7 +39,7 @@ from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.consensus import EngineFactory
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.node.storage.disk_full_engine import DiskFullEngine
@@ -486,7 +486,7 @@ class NodeRuntime:
         def ended(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                self._logger.error("a task failed", task=name, exc_info=error)
+                self._logger.error("a background task failed", task=name, exc_info=error)
                 self._fatal(f"{name} failed: {self._describe_fault(error, name)}", error)
 
         task.add_done_callback(ended)

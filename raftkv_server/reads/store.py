@@ -1,7 +1,8 @@
 """The reading half of a `Store`: keys, ranges, transactions without writes, leases, history and watches.
 
-Subclasses add commands and everything else that the node must do: the node's own store (`raftkv_server.node.in_process_store`),
-and that of a worker that reads storage itself (`raftkv_server.frontend.worker`).
+Subclasses add commands and everything else that the node must do: the node's own store
+(`raftkv_server.node.in_process_store`), and that of a worker that reads storage itself
+(`raftkv_server.frontend.worker`).
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar, cast
 
-from raftkv_core.commands.arguments import check_bound, check_key
+from raftkv_core.commands.argument_validation import check_bound, check_key
 from raftkv_core.errors import InvalidRequest, Unavailable
 from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction

@@ -13,7 +13,7 @@ from raftkv_core.errors import DataDirectoryError, DirectoryFull, LogDamaged
 from raftkv_core.values import Position
 from raftkv_server.wal.disk import Disk
 from raftkv_server.wal.format import FRAME_ALIGN, MAGIC, Ballot, encode_frame, segment_seed
-from raftkv_server.wal.pointer import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
+from raftkv_server.wal.pointer_file import ID_BYTES, POINTER_NAME, REPLACE, Pointer, PointerFile
 from raftkv_server.wal.recovery import Recovered, recover
 from raftkv_server.wal.reserve import Reserve
 from raftkv_server.wal.segments import SegmentFiles, is_full, segment_name, segment_numbers
@@ -61,7 +61,7 @@ def _create(disk: Disk, directory: Path, segment_bytes: int, random_bytes: Calla
     for number in segment_numbers(disk.names(directory)):
         if number != _FIRST or _was_used(disk, directory / segment_name(number)):
             raise LogDamaged(
-                f"{directory / POINTER_NAME} is missing, but {segment_name(number)} beside it was in use; "
+                f"{directory / POINTER_NAME} is missing, but log segment {segment_name(number)} was in use; "
                 f"put the file back, or {REPLACE}"
             )
     log_id = random_bytes(ID_BYTES)

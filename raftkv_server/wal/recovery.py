@@ -28,7 +28,7 @@ from raftkv_server.wal.format import (
     segment_seed,
 )
 from raftkv_server.wal.memory_index import FrameIndex, Terms
-from raftkv_server.wal.pointer import REPLACE, Pointer
+from raftkv_server.wal.pointer_file import REPLACE, Pointer
 from raftkv_server.wal.segments import Segment, SegmentFiles, segment_name, segment_numbers
 from raftkv_server.wal.writer import WriterState
 
@@ -117,8 +117,7 @@ class _Reader:
         opening = next(_frames(first), None)
         if opening is None or opening.content.base is None or opening.content.state is None:
             raise LogDamaged(
-                f"{first.path} at offset 0: the log's first segment does not begin with a frame of this log; "
-                f"{REPLACE}"
+                f"{first.path} at offset 0: the log's first segment is damaged or belongs to another log; {REPLACE}"
             )
         self.index = FrameIndex()
         self.terms = Terms(opening.content.base)

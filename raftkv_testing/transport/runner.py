@@ -178,7 +178,7 @@ class OnlyStore:
         if name in self._METHODS:
             return getattr(self.__store, name)
         self.__misused.append(name)
-        raise AttributeError(f"a transport must not use {name!r} of its store")
+        raise AttributeError(f"a transport must not use {name!r}: it is not part of the Store interface")
 
 
 class InProcessHost(Host):
@@ -283,7 +283,7 @@ class ProcessHost(Host):
         try:
             status = self._process.wait(DEADLINE_S)
         except subprocess.TimeoutExpired:
-            raise TimeoutError(f"it still runs {DEADLINE_S:g} s after SIGTERM") from None
+            raise TimeoutError(f"the transport still runs {DEADLINE_S:g} s after SIGTERM") from None
         assert status == 0, f"after SIGTERM the process must exit with status 0, not {status}:\n{self.output()}"
 
     def finds_store(self) -> bool:

@@ -178,7 +178,7 @@ BROKEN = [
         broken.SoloConsensus,
         ("linearizable_reads", "simulatable"),
         "test_levels_that_are_not_claimed_are_unavailable",
-        "lease reads are not claimed: expected Unavailable",
+        "lease reads are not a declared capability: expected Unavailable",
     ),
     Broken(
         broken.HasNoCode,
@@ -308,7 +308,7 @@ BROKEN = [
         broken.NeverStepsDown,
         SEVERAL,
         "test_a_link_that_works_one_way_only",
-        "are no longer applied there",
+        "did not apply the entries",
     ),
     Broken(
         broken.LeavesStragglersBehind,

@@ -17,9 +17,8 @@ from raftkv_core.errors import NoSpace, OutcomeUnknown
 from raftkv_core.hookspecs import Listener
 from raftkv_core.interfaces.transport import InProcessTransport
 from raftkv_testing import transport_client
-from raftkv_testing.transport import Operation, TransportContract
+from raftkv_testing.transport import Operation, TransportContract, runner
 from raftkv_testing.transport import kit as transport_kit
-from raftkv_testing.transport import runner as transport_host
 from raftkv_testing.transport.lifecycle import REFUSAL_ROUNDS_MAX
 from tests.testing import broken_transports as broken
 from tests.testing.reference_contract import ReferenceContract
@@ -149,7 +148,12 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     ),
     (broken.IgnoresItsDeadline, "test_a_stop_does_not_wait_for_ever", {}, "must end at its deadline"),
     (broken.LeavesATaskBehind, "test_a_stop_finishes_what_is_under_way", {}, "nothing must be left running"),
-    (broken.StartsTooEarly, "test_clients_are_served_when_it_has_started", {}, "must return only once it serves"),
+    (
+        broken.StartsTooEarly,
+        "test_clients_are_served_when_it_has_started",
+        {},
+        "must wait until the transport serves",
+    ),
     (broken.StartsWithoutItsPort, "test_a_port_in_use_is_a_clear_error", {}, "must prevent the start"),
     (broken.ServesStrangers, "test_protection_keeps_strangers_out", {}, "credential; get was served"),
     (broken.LooksIntoTheStore, "test_it_opens_no_storage", {}, "nothing of its store but Store"),
@@ -168,7 +172,7 @@ def test_a_broken_transport_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The test that states the broken sentence fails, and its message says what the contract asks."""
-    for module in (transport_host, transport_kit):
+    for module in (runner, transport_kit):
         monkeypatch.setattr(module, "DEADLINE_S", 2.0)
     monkeypatch.setattr(transport_client, "ANSWER_S", 2.0)
     with pytest.raises(AssertionError, match=asked):

@@ -24,7 +24,7 @@ def read(text: str, *, typed: bool) -> Contents:
     except ParseError as error:
         raise BadFile(f"not valid TOML: {str(error).rpartition(' at line ')[0]}", error.line) from error
     except TOMLKitError as error:
-        raise BadFile(f"not valid TOML, here or above: {error}", parser.parse_error().line) from error
+        raise BadFile(f"not valid TOML, on or before this line: {error}", parser.parse_error().line) from error
 
 
 def _tree(item: Any) -> Any:
@@ -48,5 +48,5 @@ def _items(value: Any, key: str) -> Any:
     if isinstance(value, list):
         return [_items(each, key) for each in value]
     if value is None:
-        raise Unfit(key[1:].encode(), "TOML has no null")
+        raise Unfit(key[1:].encode(), "TOML has no null, so it cannot represent this value")
     return tomlkit.value(str(value)) if isinstance(value, Number) else value

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raftkv_client import transactions
+from raftkv_client.cli.confirm_changes import Difference
 from raftkv_client.cli.connection_options import CliClient
-from raftkv_client.cli.diff import Difference
 from raftkv_client.cli.formats.shared_types import BadFile, Contents, Format, Row, check_prefix, key_name
 from raftkv_client.cli.keyspace.dry_run import ask_checks, operation_of
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown, QuotaExceeded, RequestError
@@ -109,7 +109,7 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
     for row in contents.rows:
         key = prefix + row.key
         if not key or (not row.key and not contents.format.is_relative):
-            raise BadFile("a value has an empty key; give it one", row.line)
+            raise BadFile("the file has a value with an empty key; give it a key", row.line)
         if len(key) > LONG_KEY_BYTES_MAX:
             raise BadFile(f"the key {key_name(key)} has more than {LONG_KEY_BYTES_MAX} bytes; shorten it", row.line)
         if len(row.value) > LARGE_VALUE_BYTES_MAX:

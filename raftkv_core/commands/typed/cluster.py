@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from raftkv_core import limits
-from raftkv_core.commands.arguments import check_digests, check_flag, check_id, check_node_id, check_number
+from raftkv_core.commands.argument_validation import check_digests, check_flag, check_id, check_node_id, check_number
 from raftkv_core.commands.cluster_settings import SETTINGS, check_settings
 from raftkv_core.commands.opcodes import Base, Op
 from raftkv_core.commands.safe_repr import safe_repr
@@ -295,7 +295,7 @@ class Report(NodeOperation, frozen=True):
     def check(self) -> None:
         check_node_id(self.node_id)
         if type(self.formats) not in (list, tuple) or not 1 <= len(self.formats) <= 64:
-            raise InvalidRequest("a member must report 1 to 64 data formats", code="bad_formats")
+            raise InvalidRequest("a member must report 1 to 64 supported data format versions", code="bad_formats")
         for format_version in self.formats:
             check_number("a format", format_version, "bad_formats")
         check_flag("low_space", self.low_space)

@@ -15,7 +15,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
-from raftkv_server.node.corruption.triage import Triage
+from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.storage.non_durable_storage import make_storage
 from raftkv_server.process.datadir import DataDirectory
 
@@ -99,7 +99,7 @@ async def begin_engine(env: NodeEnvironment, members: Sequence[Member], *, begin
         base = opened.parts.machine.applied if begins_log else Position(0, 0)
         await opened.parts.engine.bootstrap(members, base)
         if opened.failure:
-            raise DataDirectoryError(f"the new engine did not start; run this again: {opened.failure}")
+            raise DataDirectoryError(f"the new consensus engine did not start; run this again: {opened.failure}")
     finally:
         await opened.close(durable=False)
 

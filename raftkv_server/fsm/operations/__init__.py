@@ -9,8 +9,8 @@ from __future__ import annotations
 from raftkv_core.commands.opcodes import Op
 from raftkv_core.commands.typed import TYPES
 from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
+    bootstrap_and_seal,
     cluster,
-    epochs,
     keys,
     leases,
     migrated_users,
@@ -19,11 +19,11 @@ from raftkv_server.fsm.operations import (  # noqa: F401 - fill `HANDLERS`
     transactions,
     users,
 )
-from raftkv_server.fsm.operations.handlers import HANDLERS, PAUSING
+from raftkv_server.fsm.operations.handler_registry import HANDLERS, PAUSING
 
 __all__ = ["HANDLERS", "PAUSING"]
 
 if _missing := TYPES.keys() - HANDLERS.keys() - {Op.RANGE, Op.DELETE_RANGE}:  # `keys/range_txn.py` executes these two
     raise TypeError(
-        f"nothing applies {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
+        f"no handler for {TYPES[min(_missing)].__name__}; mark a function in fsm/operations with @applies"
     )

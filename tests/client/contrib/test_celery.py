@@ -15,7 +15,7 @@ from celery.schedules import crontab
 
 from raftkv_client import Client, Forbidden, Unavailable
 from raftkv_client.contrib.celery import Scheduler
-from raftkv_client.contrib.job_records import read_summary
+from raftkv_client.contrib.job_record_parsing import read_summary
 from raftkv_client.errors import error_of
 from raftkv_testing.waiting import DEADLINE_S
 from tests.support.commands import said_here
@@ -270,7 +270,7 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
         db.close()
         away = folder.rename(tmp_path / "away")
         hosts.tick(61, beat)
-        assert "do not recreate it" in caplog.text
+        assert "task was using it" in caplog.text
         assert (hosts.sent, folder.exists()) == ([], False)
         away.rename(folder)
         hosts.tick(62, beat)

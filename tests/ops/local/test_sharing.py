@@ -127,9 +127,9 @@ def test_a_fork_during_the_opening_keeps_no_lock(tmp_path: Path, step: str) -> N
     """The child uses the store after its parent has ended without a close, however far the opening had come."""
     code = """if True:
         import os, sys, threading, types, raftkv_client
-        from raftkv_ops.local import host
-        host.threading = types.SimpleNamespace(**vars(threading))
-        owner = host.threading if "." in sys.argv[2] else host
+        from raftkv_ops.local import in_process_host
+        in_process_host.threading = types.SimpleNamespace(**vars(threading))
+        owner = in_process_host.threading if "." in sys.argv[2] else in_process_host
         real = getattr(owner, name := sys.argv[2].rpartition(".")[2])
         is_there, forked, (is_over, over) = threading.Event(), threading.Event(), os.pipe()
         setattr(owner, name, lambda *words, **options: (is_there.set(), forked.wait(), real(*words, **options))[2])
@@ -259,7 +259,7 @@ def test_holders_that_cannot_share_are_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "value", "reason"),
-    [("frozen", True, "a frozen program cannot start a server"), ("executable", "/none/python", "cannot start its")],
+    [("frozen", True, "cannot share it"), ("executable", "/none/python", "cannot start its")],
 )
 def test_a_program_that_cannot_start_a_server(
     name: str, value: object, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -388,7 +388,7 @@ def test_root_opens_a_store_in_its_owners_place_only_without_links(
         with pytest.raises(Unavailable, match=f"as user {NOBODY}.*chown -R root"):
             db.add("count")
         monkeypatch.setattr(sys, "frozen", True, raising=False)
-        with pytest.raises(Unavailable, match="run a frozen program as that user"):
+        with pytest.raises(Unavailable, match=r"run a frozen program .* as that user"):
             db.add("count")
         assert not roots.read_bytes()
         (folder / "lock").unlink()

@@ -28,8 +28,8 @@ from raftkv_transport_http_falcon.connections.streamed_body import STREAMED_BODY
 from raftkv_transport_http_falcon.problems import Problem, from_error
 from raftkv_transport_http_falcon.serving.asgi import FREE_BODY, Message
 from raftkv_transport_http_falcon.serving.errors import add_unknown_outcome, answer_errors, set_problem, to_problem
+from raftkv_transport_http_falcon.serving.plugin_write_outcome import CURRENT_SCOPE, track_writes
 from raftkv_transport_http_falcon.serving.routes import Handler, Router
-from raftkv_transport_http_falcon.serving.write_tracking import CURRENT_SCOPE, track_writes
 
 __all__ = ["FalconLoop"]
 
@@ -127,7 +127,7 @@ class _Call:
         handler, self.parameters = await self._find_route(req)
         if handler.changes and self._original_method in SAFE:
             # The connection serves a read even if its client gave up long ago, and proxies repeat reads.
-            raise Problem(400, "rewritten_read", "middleware cannot turn a read into a write; send it as POST")
+            raise Problem(400, "rewritten_read", "middleware rewrote a read request into a write; use POST")
         is_import = isinstance(handler.resource, ImportResource) and self._original_path == handler.template
         if STREAMED_BODY in scope and handler.right != "open" and not is_import:
             # The connection has not kept the body, so a write would store an empty value.

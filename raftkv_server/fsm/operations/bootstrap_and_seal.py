@@ -11,7 +11,7 @@ from raftkv_core.errors import MachineFault, StreamNeeded
 from raftkv_core.values import Status
 from raftkv_server.fsm.context import ApplyContext
 from raftkv_server.fsm.operations.cluster import change_settings
-from raftkv_server.fsm.operations.handlers import applies
+from raftkv_server.fsm.operations.handler_registry import applies
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.storage.buffer import CommandRefused
 from raftkv_server.fsm.storage.compaction import HistoryBound
@@ -78,7 +78,7 @@ def _seal(context: ApplyContext, seal: cluster.Seal) -> None:
     entries up to here, so no later command may change anything.
     """
     if seal.next_history_id == context.history_id:
-        raise CommandRefused(Status.INVALID, "the next epoch id must differ from the current one")
+        raise CommandRefused(Status.INVALID, "sealing the log needs a new history id, not the current one")
     context.state.sealed_index, context.state.sealed_term = context.at
     context.next_history_id = seal.next_history_id
     context.buffer.put("meta", SEAL_KEY, encode_seal(seal.next_history_id))

@@ -16,9 +16,9 @@ from apscheduler.job import Job
 from raftkv_client.client import Client
 from raftkv_client.connections.local import background_work
 from raftkv_client.connections.request_log import OutageLog
-from raftkv_client.contrib.future_runs import FutureRuns
-from raftkv_client.contrib.job_records import read_next_run_s, read_summary
-from raftkv_client.contrib.job_timetable import Timetable
+from raftkv_client.contrib.apscheduler_queue import Timetable
+from raftkv_client.contrib.future_date_warning import FutureRuns
+from raftkv_client.contrib.job_record_parsing import read_next_run_s, read_summary
 from raftkv_client.contrib.leadership import POLL_INTERVAL_S, Leadership, log
 from raftkv_client.errors import ClientError, InvalidRequest, OutcomeUnknown
 from raftkv_client.transactions import compare, delete, put
@@ -160,7 +160,7 @@ class Runs:
                     self._leadership.write([put(self._prefix, listing) if listing else delete(self._prefix)])
                 self._offered = names
             except ClientError as error:
-                log.error("jobs of %r cannot be offered to other processes: %s", self._prefix, error)
+                log.error("jobs of %r cannot be handed over to other processes: %s", self._prefix, error)
 
     def _take_offers(self, now: datetime) -> Iterator[DueJob]:
         listing = self._client.get(self._prefix)
@@ -188,7 +188,9 @@ class Runs:
         except InvalidRequest as error:
             log.error("the store refuses to record the run of the job %r, so it does not start: %s", key, error)
         except OutcomeUnknown as error:
-            log.error("a run of the job %r may be recorded without starting, and so be lost: %s", key, error)
+            log.error(
+                "a run of the job %r may be lost: it did not start, but may be recorded as started: %s", key, error
+            )
             if error.retryable or error.code != "foreign_answer":  # otherwise a proxy may fail only this job's record
                 raise
         except ClientError:
@@ -228,7 +230,7 @@ def next_run_s(job: Job) -> float:
 
 
 def encode(job: Job, last_run: datetime | None = None) -> bytes:
-    """Serialize a job for the store: its next run time, the pickled job and a JSON summary (job_records.py).
+    """Serialize a job for the store: its next run time, the pickled job and a JSON summary (job_record_parsing.py).
 
     The summary leaves out the job's arguments, which may be secrets.
     """
