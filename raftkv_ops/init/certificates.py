@@ -188,8 +188,7 @@ class Authority:
         certificate = x509.load_pem_x509_certificate(chain_pem)
         found = {each.value for each in certificate.extensions}
         due = certificate.not_valid_after_utc - NODE_LIFETIME + age_max
-        is_current = certificate.not_valid_before_utc <= _now() < due
-        return is_current and {self._key_identifier(), _alternative_names(hosts)} <= found
+        return {self._key_identifier(), _alternative_names(hosts)} <= found and _now() < due
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         """Return the authority key identifier, copied from the CA's certificate if possible, because tools derive

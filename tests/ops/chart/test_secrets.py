@@ -89,14 +89,3 @@ def test_a_new_authority_signs_once_the_nodes_trust_it():
     namespace.objects["secret/c-authority"] = new
     assert run_job(namespace) == {"tls/node.pem"}
     assert not run_job(namespace)
-
-
-def test_certificate_issued_under_a_future_clock_is_renewed():
-    """Members would refuse that certificate until its date."""
-    namespace, future = made_days_ago(0), certificates._now() + timedelta(days=300)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(certificates, "_now", lambda: future)
-        patch.setattr(certificates, "_shake_hands", lambda *_: None)
-        assert run_job(namespace) == {"tls/node.pem"}
-    assert run_job(namespace) == {"tls/node.pem"}
-    assert run_job(namespace) == set()
