@@ -402,12 +402,12 @@ def test_the_async_client_reverts_to_a_time(served: Any, db: Client) -> None:
     [
         ("GET /v1/revision?time=2024-05-06T12:00:00", 400, "with a zone"),
         ("GET /v1/revision?time=2024-05-06T12:00:00Z", 409, "raftkv finish-upgrade"),
-        ("GET /v1/revert?to=1", 400, "prefix="),
-        ("GET /v1/revert?prefix=a", 400, "to="),
+        ("GET /v1/revert?to=1", 400, "missing parameter `prefix`"),
+        ("GET /v1/revert?prefix=a", 400, "missing parameter `to`"),
         ("GET /v1/revert?prefix=a&to=3", 400, "revision 3 is in the future"),
         ("GET /v1/revert?prefix=a&to=1", 410, "only in backups"),
         ("GET /v1/revert?prefix=a&to=2&start=b", 400, "begin with `prefix`"),
-        ("POST /v1/revert?prefix=a&to=2", 400, "revision="),
+        ("POST /v1/revert?prefix=a&to=2", 400, "missing parameter `revision`"),
     ],
 )
 def test_a_bad_request_names_its_remedy(served: Any, request_line: str, status: int, words: str) -> None:

@@ -75,5 +75,5 @@ def test_the_dead_write_nothing() -> None:
         put(storage, b"a")
     assert keys(medium) == []
     medium.kill()
-    with pytest.raises(RuntimeError, match="dead"):
+    with pytest.raises(RuntimeError, match="before the simulated crash"):
         put(storage, b"a")

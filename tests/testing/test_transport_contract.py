@@ -279,7 +279,7 @@ def test_operations_of_its_own_are_tested_too() -> None:
 
 def test_a_claim_that_is_none_is_refused() -> None:
     """A misspelt claim would leave tests out in silence."""
-    with pytest.raises(TypeError, match=r"claims .*'wach'.*; known: delete"):
+    with pytest.raises(TypeError, match=r"unknown capabilities .*'wach'.*; known: delete"):
         type("Misspelt", (ReferenceContract,), {"claims": frozenset({"wach"})})
 
 

@@ -227,7 +227,7 @@ def test_mistakes_name_their_remedy(rig: Rig) -> None:
     ):
         ended, text = rig.command("backups", "verify", *map(str, words))
         assert (ended, remedy in text, "hunter2" in text) == (code, True, False), text
-    assert b"give --target" in run_here("backups", "list", environ={}).stderr
+    assert b"--target is missing" in run_here("backups", "list", environ={}).stderr
 
 
 @pytest.mark.long

@@ -83,6 +83,6 @@ def test_validators_are_named_as_unchecked() -> None:
 def test_types_that_a_schema_checks_in_part_are_named(kind: object) -> None:
     """The store takes values for them that would stop the next start."""
     assert unchecked(create_model("Model", x=(kind, ...), __config__={"populate_by_name": True}))[1:] == [
-        "keys that use a field's name instead of its alias in the model",
         "Python validators in x",
+        "keys that use a field's name instead of its alias in the model",
     ]

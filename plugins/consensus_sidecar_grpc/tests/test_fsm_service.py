@@ -47,7 +47,7 @@ def test_entries_after_a_gap_are_refused(place: OneNode) -> None:
             await place.write()
             await place.says("refused", 2)  # the sidecar's log lines arrive asynchronously
             codes = {(line["code"], line["details"].partition(":")[0]) for line in place.said("refused")}
-            assert ("FAILED_PRECONDITION", "Raft log gap: got entry 2,") in codes
+            assert ("FAILED_PRECONDITION", "Raft log gap") in codes
             assert ("UNAUTHENTICATED", "wrong session id") in codes
             assert not place.said("got away with it")
 

@@ -133,7 +133,7 @@ def test_guesses_about_a_file_are_reported() -> None:
         ("a.yaml", "a:\n\tb: 1", "line 2: .*tab"),
         ("a.yaml", "a:\xa01\nb: 2", "Line 1 has a no-break space"),
         ("a.yaml", "a: 1\na: 2", "line 2: 'a' occurs twice"),
-        ("a.yaml", "a: 1\n---\nb: 2", "line 3: a second document"),
+        ("a.yaml", "a: 1\n---\nb: 2", "line 3: the file has several YAML documents"),
         ("a.yaml", "a: 1\nb: !Ref x", "line 2: the tag '!Ref'"),
         ("a.yaml", "a: {{ x }}", "line 1: .*quotes"),
         ("a.yaml", "a: &a [*a]", "contains itself"),

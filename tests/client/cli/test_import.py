@@ -111,7 +111,7 @@ def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
         (("import", "--prune"), b"a=1\n", "needs --prefix"),
         (("import", "--prefix", "app"), b"a=1\n", "as in 'app/'"),
         (("import",), b"a=1\nb=2\na=3\n", "line 3: 'a' already has another value on line 1"),
-        (("import",), b"key,value\na,1\n,2\n", "line 3: a value has an empty key"),
+        (("import",), b"key,value\na,1\n,2\n", "line 3: the file has a value with an empty key"),
         (("import",), variables(2_000) + b"z" * 4_097 + b"=1", "line 2001: the key"),
         (PRUNE, b"{}", "no keys"),
         (PRUNE, b'{"end":true,"rows":0}', "no keys"),

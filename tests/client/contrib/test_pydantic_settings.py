@@ -173,7 +173,7 @@ def test_keys_without_a_field_are_reported(db: Client, caplog: pytest.LogCapture
     name = f"typed-{typed}"
     db.put_many({f"{name}/pool-size": "ask us", f"{name}/database/prot": "a b", f"{name}/DATABASE/PORT": "1"})
     assert settings_of(db, f"{name}/", typed=typed)().database.port == 1
-    assert f"2 of its keys: '{name}/database/prot', '{name}/pool-size'" in caplog.text
+    assert f"2 stored keys: '{name}/database/prot', '{name}/pool-size'" in caplog.text
     settings_of(db, name, typed=typed)()
     assert f"Did you mean the prefix '{name}/'" in caplog.text
 

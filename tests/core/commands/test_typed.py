@@ -61,7 +61,7 @@ def test_incomplete_operation_class_is_refused(monkeypatch, base, unsaid):
 
 def test_two_operation_classes_cannot_share_an_opcode():
     """The error names both."""
-    with pytest.raises(TypeError, match=r"both Add and Put describe Op\.ADD"):
+    with pytest.raises(TypeError, match=r"both Add and Put use the opcode Op\.ADD"):
         describes(Op.ADD)(Put)
 
 

@@ -232,7 +232,7 @@ async def test_a_merge_names_what_is_wrong_and_writes_nothing(node, store, tmp_p
     for given, said in [
         ((full, one, three), "increment 2: .* an increment is missing"),
         ((full, two, three), "missing between the full backup"),
-        ((full, one, two, one), "increment 3: it is older"),
+        ((full, one, two, one), "increment 3: the incremental backup is older"),
         ((full, one, two[:-1]), "increment 2: the file is truncated"),
         ((full, one + two), "increment 1: .* more bytes follow"),
         ((full, one[:-1] + bytes([one[-1] ^ 1])), "increment 1: .* checksum"),

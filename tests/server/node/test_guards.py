@@ -284,7 +284,7 @@ def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch
 def test_an_operation_that_nothing_applies_fails_at_import(monkeypatch):
     """The error names the class."""
     monkeypatch.setitem(TYPES, 127, Add)
-    with pytest.raises(TypeError, match="nothing applies Add; mark a function"):
+    with pytest.raises(TypeError, match="no handler for Add; mark a function"):
         runpy.run_path(operations.__file__)
 
 

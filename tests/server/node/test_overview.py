@@ -14,7 +14,7 @@ def test_every_module_is_on_the_way() -> None:
     """The docstring of `raftkv_server.node` lists each of its modules once, and none that no longer exists."""
     assert node.__doc__ is not None
     listed = re.findall(
-        r"^    ([a-z_]+(?:, [a-z_]+)*)/?   +\S", node.__doc__.partition("in this order")[2], re.MULTILINE
+        r"^    ([a-z_]+(?:, [a-z_]+)*)/?  +\S", node.__doc__.partition("in this order")[2], re.MULTILINE
     )
     names = [name for line in listed for name in line.split(", ")]
     modules = {path.stem for path in Path(node.__path__[0]).iterdir()}

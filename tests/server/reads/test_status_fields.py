@@ -38,5 +38,5 @@ def test_a_field_without_an_audience_is_refused():
     class More(TypedDict):
         secret: str
 
-    with pytest.raises(TypeError, match="status field 'secret' needs an annotation"):
+    with pytest.raises(TypeError, match="status field 'secret' needs a visibility annotation"):
         status_fields._fields_of(More)

@@ -180,5 +180,5 @@ class TestSimDisk:
         disk = self.disk()
         file = disk.open(self.path, create=True)
         disk.kill()
-        with pytest.raises(RuntimeError, match="dead"):
+        with pytest.raises(RuntimeError, match="before the simulated crash"):
             file.write(0, b"a", sync=False)
