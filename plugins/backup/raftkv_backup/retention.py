@@ -6,8 +6,8 @@ import logging
 import time
 from bisect import bisect_right
 from collections.abc import Sequence
-from itertools import pairwise
-from operator import methodcaller
+from itertools import groupby, pairwise
+from operator import methodcaller, neg
 from typing import Final
 
 from raftkv_backup.async_target import Connection
@@ -52,11 +52,13 @@ class Retention:
         clock_s = time.time()
         if self._trusted_s and not self._trusted_s < UNSET_CLOCK_S <= clock_s:
             limit_s = self._trusted_s + CATCH_UP * (time.monotonic() - self._monotonic_s)
-        elif clock_s < min(_ordered_times(catalog.cuts), default=0):
-            return clock_s
         else:
             times = _ordered_times([cut for cut in catalog.cuts if _is_plausible(cut, clock_s)]) or [clock_s]
-            limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in pairwise([*times, times[-1]]))
+            horizon_s = times[-1] - max(age_s for _, age_s in self._rules)  # an earlier jump endangers no backup
+            intervals = pairwise([*times, times[-1]])
+            limit_s = min(start + CATCH_UP * (times[-1] - end) for start, end in intervals if end >= horizon_s)
+            if clock_s < min(_ordered_times(catalog.cuts), default=0):
+                return limit_s
         now_s = min(limit_s, clock_s)
         self._trusted_s, self._monotonic_s = max(self._trusted_s, now_s), time.monotonic()
         return now_s
@@ -105,14 +107,17 @@ def expired(catalog: Catalog, rules: Sequence[Rule], now_s: float, abandoned_s: 
 
 
 def _ordered_times(cuts: Sequence[Cut]) -> list[float]:
-    """Return the longest non-decreasing subsequence of the backups' times."""
-    starts: list[Cut] = []  # for each length, the latest start of such a subsequence
-    following: dict[Cut, int] = {}
-    for cut in reversed(cuts):
-        count = following[cut] = bisect_right(starts, -cut.time_ms, key=lambda each: -each.time_ms)
-        starts[count : count + 1] = [cut]
-    rest = iter(cuts)
-    return [next(cut.time_ms / 1_000 for cut in rest if following[cut] == left) for left in range(len(starts))[::-1]]
+    """Return the backups' times in the longest ordered sequence of hours, so that a burst of backups counts once."""
+    hours = [hour for hour, _ in groupby(cut.time_ms // 3_600_000 for cut in cuts)]
+    starts: list[int] = []  # for each length, the latest start of such a sequence
+    following: list[tuple[int, int]] = []
+    for hour in reversed(hours):
+        count = bisect_right(starts, -hour, key=neg)
+        starts[count : count + 1] = [hour]
+        following.append((hour, count))
+    rest = reversed(following)
+    ordered = {next(hour for hour, count in rest if count == left) for left in reversed(range(len(starts)))}
+    return sorted(cut.time_ms / 1_000 for cut in cuts if cut.time_ms // 3_600_000 in ordered)
 
 
 def _is_plausible(cut: Cut, now_s: float) -> bool:
@@ -130,9 +135,9 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
     for period_s, age_s in rules:
         start_ms = (now_s - age_s) * 1_000
         if period_s:  # the first of each period, which no later backup displaces
-            young = (cut for cut in reversed(fulls) if cut.time_ms >= start_ms)
+            young = (cut for cut in fulls if cut.time_ms >= start_ms)
             period = {cut: cut.time_ms // (period_s * 1_000) for cut in fulls}
-            wanted += {period[cut]: cut for cut in young}.values()
+            wanted += [next(group) for _, group in groupby(young, period.get)]
             wanted += [  # a period without a backup has the state of the last one before it
                 cut for cut, later in pairwise(fulls) if later.time_ms >= start_ms and period[later] > period[cut] + 1
             ]

@@ -128,3 +128,39 @@ def test_second_clock_jump_deletes_no_good_backup(monkeypatch, second_day, keeps
         catalog = catalog_of([*catalog.cuts, cut(day, now_s)])
         catalog = without(catalog, expired(catalog, parse_rules(keep), term.now_s(catalog), 0))
     assert {each.log_index for each in catalog.cuts} >= {*range(second_day - 2, second_day + 1)}
+
+
+@pytest.mark.parametrize("keeps_leader", [True, False])
+def test_clock_jump_is_damped_if_most_backups_are_dated_in_the_future(monkeypatch, keeps_leader) -> None:
+    """They remain from an earlier, larger jump, so the clock seems to be behind."""
+    future = [cut(index, START + 365 * DAY + index * HOUR) for index in range(9)]
+    good = [cut(10 + day, START + day * DAY) for day in range(3)]
+    keep, catalog, now_s = "all for 3 days", catalog_of([*future, *good]), START + 2 * DAY
+    monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s, monotonic=lambda: 0))
+    term = retention.Retention(None, keep)
+    if keeps_leader:
+        term.now_s(catalog)
+    now_s += 30 * DAY
+    assert expired(catalog, parse_rules(keep), term.now_s(catalog), 0) == []
+
+
+@pytest.mark.parametrize(("wrong_days", "count"), [(365, 1), (16, 1), (-365, 1), (-365, 30)])
+def test_daily_backups_recover_from_wrong_dates(monkeypatch, wrong_days, count) -> None:
+    """They neither hold back later leaders nor displace the real backup of their day."""
+    keep, catalog = "all for a day, daily for 7 days", catalog_of([])
+    monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s + count, monotonic=lambda: 0))
+    for day in range(31):
+        now_s = START + (day + (wrong_days if day == 10 else 0)) * DAY
+        added = [cut(100 * day + each, now_s + each) for each in range(count if day == 10 else 1)]
+        catalog = catalog_of([*catalog.cuts, *added])
+        term = retention.Retention(None, keep)
+        catalog = without(catalog, expired(catalog, parse_rules(keep), term.now_s(catalog), 0))
+    assert {*range(23, 31)} <= {each.log_index // 100 for each in catalog.cuts} <= {9, 10, *range(21, 31)}
+
+
+def test_burst_of_backups_dated_in_the_past_does_not_delay_retention(monkeypatch) -> None:
+    """It outnumbers the earlier backups of a quiet store."""
+    good = [cut(100 * day, START + day * DAY) for day in range(5)]
+    burst = [cut(201 + each, START - 365 * DAY + 10 * each) for each in range(9)]
+    monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: START + 4 * DAY, monotonic=lambda: 0))
+    assert retention.Retention(None, "all for 3 days").now_s(catalog_of([*good, *burst])) == START + 3 * DAY
