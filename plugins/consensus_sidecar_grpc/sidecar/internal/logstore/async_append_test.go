@@ -48,7 +48,7 @@ func TestLeadersEntriesAreReadableBeforeTheirSync(t *testing.T) {
 		default:
 		}
 		found := string(stacks[:runtime.Stack(stacks, true)])
-		if strings.Count(found, "logstore.(*Store).Await(") == len(waiting)+len(logs) {
+		if strings.Count(found, "logstore.(*Store).WaitSynced(") == len(waiting)+len(logs) {
 			break
 		}
 	}
