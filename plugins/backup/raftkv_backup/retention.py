@@ -138,9 +138,9 @@ def _kept(catalog: Catalog, rules: Sequence[Rule], now_s: float) -> set[Cut]:
             young = (cut for cut in fulls if cut.time_ms >= start_ms)
             period = {cut: cut.time_ms // (period_s * 1_000) for cut in fulls}
             wanted += [next(group) for _, group in groupby(young, period.get)]
-            wanted += [  # a period without a backup has the state of the last one before it
-                cut for cut, later in pairwise(fulls) if later.time_ms >= start_ms and period[later] > period[cut] + 1
-            ]
+            # A period without a backup has the state of the last one before it, by position or by date.
+            pairs = [*pairwise(fulls), *pairwise(sorted(fulls, key=lambda cut: cut.time_ms))]
+            wanted += [cut for cut, later in pairs if later.time_ms >= start_ms and period[later] > period[cut] + 1]
         else:  # the last older cut has the state at the start
             wanted += [cut for cut in catalog.cuts if cut.time_ms >= start_ms]
             dated = ((cut.log_index, cut.time_ms) for cut in links if _is_plausible(cut, now_s))

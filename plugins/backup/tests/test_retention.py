@@ -164,3 +164,12 @@ def test_burst_of_backups_dated_in_the_past_does_not_delay_retention(monkeypatch
     burst = [cut(201 + each, START - 365 * DAY + 10 * each) for each in range(9)]
     monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: START + 4 * DAY, monotonic=lambda: 0))
     assert retention.Retention(None, "all for 3 days").now_s(catalog_of([*good, *burst])) == START + 3 * DAY
+
+
+@pytest.mark.parametrize("wrong_s", [100, START - 365 * DAY])
+def test_state_of_quiet_days_stays_if_the_next_backup_is_dated_in_the_past(wrong_s) -> None:
+    quiet = cut(1, START)
+    catalog = catalog_of([quiet, cut(2, wrong_s), cut(3, START + 40 * DAY)])
+    rules = parse_rules("all for 2 days, daily for a month")
+    assert quiet.name not in expired(catalog, rules, START + 43 * DAY, 0)
+    assert quiet.name in expired(catalog, rules, START + 72 * DAY, 0)
