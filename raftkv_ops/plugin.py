@@ -9,12 +9,12 @@ from raftkv_core.hookspecs import CommandPlugin, Register, hookimpl
 __all__ = ["COMMANDS"]
 
 COMMANDS: Final = tuple(
-    CommandPlugin(name, f"raftkv_ops.{name}.command:{attribute}", summary, group="Nodes")
-    for name, attribute, summary in (
-        ("up", "app", "Run a cluster on this machine, to try things out."),
-        ("init", "init", "Write the files of a secure cluster, for its hosts."),
-        ("deploy", "deploy", "Roll out a cluster's directory, without an outage."),
-        ("begin", "begin", "Bootstrap a cluster of nodes that join by themselves."),
+    CommandPlugin(name, f"raftkv_ops.{target}", summary, group="Nodes")
+    for name, target, summary in (
+        ("up", "up.command:app", "Run a cluster on this machine, to try things out."),
+        ("init", "init.command:init", "Write the files of a secure cluster, for its hosts."),
+        ("deploy", "deploy.command:deploy", "Roll out a cluster's directory, without an outage."),
+        ("begin", "bootstrap.command:begin", "Bootstrap a cluster of nodes that join by themselves."),
     )
 )
 

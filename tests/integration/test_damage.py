@@ -26,7 +26,7 @@ PLANTED = """
 import os, signal
 from pathlib import Path
 from raftkv_server.fsm.snapshots.snapshot import SnapshotInstaller
-from raftkv_server.node.corruption import files
+from raftkv_server.node.corruption import repair_files as files
 
 def crashing(real):
     def step(*arguments):
