@@ -275,12 +275,12 @@ class Rollout:
             raise RaftkvError(f"the deployment is incomplete; not deployed to {'. '.join(left)}")
         for node in others:
             if not (node.status.get("ready") or self._await_ready(node)):
-                raise RaftkvError(f"{node.id} is up to date, but {node.describe_trouble()}; see `raftkv doctor`")
+                raise RaftkvError(f"{node.id} is deployed, but {node.describe_trouble()}; see `raftkv doctor`")
         for node in observers:
             if node.obstacle:
                 say(f"the observer {node.id} keeps its files and secrets until a later deployment: {node.obstacle}")
             elif not (node.status.get("ready") or (node.id in self._begun and self._await_ready(node))):
-                say(f"the observer {node.id} is up to date, but {node.describe_trouble()}")
+                say(f"the observer {node.id} is deployed, but {node.describe_trouble()}")
         behind = ", ".join(node.id for node in observers if node.obstacle)
         say(f"{self._name} is up to date{f', except for {behind}' if behind else ''}")
 

@@ -179,7 +179,7 @@ class Leadership:
         try:
             self._transfer_file.touch(0o600)
         except OSError as error:  # a bad disk may be the reason for the transfer
-            self._logger.warning("cannot save the manual leadership transfer to disk", reason=str(error))
+            self._logger.warning("cannot save the leadership transfer; a restart will forget it", reason=str(error))
 
     def held_s(self) -> int:
         """Return the seconds for which the last manual leadership transfer remains in force."""

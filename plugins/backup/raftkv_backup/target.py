@@ -66,7 +66,8 @@ class Target:
         with self._translate_errors("write to"):
             if self._folder and (free := shutil.disk_usage(self._folder).free) < len(data) + self.reserve_bytes:
                 raise TargetError(
-                    f"{self.address} has only {size(free)} left, too little for backups; free some space"
+                    f"{self.address} has only {size(free)} left, too little for backups, which must leave "
+                    f"{size(self.reserve_bytes)} free; free some space"
                 )
             try:
                 self._store.put(name, data, use_multipart=False)

@@ -566,7 +566,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         return next((f"{link.node_id} is unreachable: {link.refusal}" for link in links if link.refusal), "")
 
     def refuse_to_lead(self, reason: str) -> None:
-        self.context.logger.warning("this node will not campaign for leadership until it restarts", reason=reason)
+        self.context.logger.warning("this node will not campaign for leadership: its data is faulty", reason=reason)
         if self.started:  # during `raftkv recover` the log is only read, and there is no leader
             self.replicator.may_lead = False
             self.wake()

@@ -89,7 +89,8 @@ class Move(AdminOperation, frozen=True):
     def check(self) -> None:
         if type(self.source) is not str or not _SOURCE.fullmatch(self.source):
             raise InvalidRequest(
-                f"etcd's cluster id must have 1 to 64 characters, not {safe_repr(self.source)}", code="bad_type"
+                f"a migration's source must be 1 to 64 printable ASCII characters, not {safe_repr(self.source)}",
+                code="bad_type",
             )
 
     def audit_facts(self) -> Mapping[str, Any]:

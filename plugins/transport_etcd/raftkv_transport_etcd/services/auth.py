@@ -65,7 +65,7 @@ class Auth:
                 return exchanged.name, exchanged.token
         except Refused as error:
             _logger.warning(
-                "cannot issue a session token, so this login ends when the client's JWT expires: %s", error
+                "token exchange failed, so this login expires with the token given as password: %s", error
             )
         return self._authenticator.enter(password, "", address).name, password
 

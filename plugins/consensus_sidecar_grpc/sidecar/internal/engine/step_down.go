@@ -15,7 +15,7 @@ import (
 // (peers.Transport), and a current leader transfers leadership.
 func (e *Engine) RefuseToLead(reason string) {
 	e.mustNotLeadOnce.Do(func() {
-		e.logger.Error("this node will not campaign for leadership until it restarts", "reason", reason)
+		e.logger.Error("this node will not campaign for leadership: its data is faulty", "reason", reason)
 		close(e.mustNotLead)
 	})
 }
