@@ -100,7 +100,7 @@ class SignIns:
         if boottime() >= self._quiet_until:
             self._quiet_until = boottime() + FAULT_LOG_INTERVAL_S
             _logger.exception("sign-in plugin %s failed", name)
-        return f"sign-in plugin {name} failed; the node's log has the cause"
+        return f"the sign-in {name} failed; the node's log has the cause"
 
     def questions(self) -> list[asyncio.Task[None]]:
         """Return the running tasks that verify credentials with an external issuer."""
@@ -108,7 +108,7 @@ class SignIns:
 
     def unknown(self) -> Unauthorized:
         """Build the error for a credential that no plugin recognizes."""
-        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to sign-in plugin {name}" for name in self._sign_ins))
+        return Unauthorized(UNKNOWN_TOKEN + "".join(f", also to the sign-in {name}" for name in self._sign_ins))
 
     async def report_untrusted_issuers(self, issuers: Set[str]) -> None:
         """Report to `raftkv doctor` the issuers with stored tokens that this node no longer trusts."""

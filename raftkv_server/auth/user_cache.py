@@ -160,8 +160,8 @@ class UserCache:
         self._require_confirmed(name)
         if name not in self._users:
             raise Unauthorized(
-                f"the token maps to the user {safe_repr(name)}, which does not exist; an admin adds it with `raftkv "
-                "token add NAME --no-token`"
+                f"the token stands for the user {safe_repr(name)}, which does not exist; an admin adds it with "
+                "`raftkv token add NAME --no-token`"
             )
         return self._make_caller(name, identity.expires_s, keep_s=SIGN_IN_KEEP_S, person=identity.person)
 

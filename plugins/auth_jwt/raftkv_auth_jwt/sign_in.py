@@ -64,7 +64,7 @@ class JwtSignIn(SignIn):
         for issuer in self._issuers:
             if issuer.rstrip("/") == given.rstrip("/"):
                 raise InvalidRequest(
-                    f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; ask an admin to correct issuer in "
+                    f"the token's iss is {given!r:.{SHOWN_MAX}}, not {issuer!r}; an admin corrects issuer in "
                     "[sign_in.jwt]"
                 )
         return None
@@ -95,7 +95,7 @@ class _Issuer:
             raise InvalidRequest("the token's email is not verified; verify the address with its issuer")
         shown = " with ".join(f"{claim}, {_find_claim(claims, claim)!r:.{SHOWN_MAX}}," for claim in asked)
         where = "match" if settings.match else "names"
-        raise InvalidRequest(f"the token's {shown} maps to no user; ask an admin to add it in sign_in.jwt.{where}")
+        raise InvalidRequest(f"the token's {shown} maps to no user; an admin lists it in sign_in.jwt.{where}")
 
     def _verify(self, token: bytes, header: dict[str, Any]) -> dict[str, Any]:
         settings, algorithm = self._settings, header.get("alg")

@@ -282,7 +282,7 @@ class RollbackDetector:
                 f"{_describe_loss(self._me, mark)}. If the member has a newer data directory elsewhere, run only "
                 "that one. Otherwise, if the other members have a leader, start a node with a new id and an empty "
                 f"data directory, then `raftkv members replace {self._me} NEW_ID ADDRESS`. If no majority is left, "
-                f"{_RECOVER_ADVICE} on the node with the newest data"
+                f"{_RECOVER_ADVICE} on the newest"
             )
         self._context.logger.warning("acknowledged entries were lost, as log.sync was false", index=mark.index)
         self._lost_at = self._context.clock.monotonic()
@@ -316,7 +316,7 @@ class RollbackDetector:
             leader,
             f"entry {index} of the leader is not the one that was committed here: logs have diverged. Other members "
             f"have lost data, and {self._me} may have the only copy of acknowledged writes, so keep its data "
-            f"directory. To continue from its data, {_RECOVER_ADVICE} here",
+            f"directory. To go on from its data, {_RECOVER_ADVICE} here",
         )
 
     def _stop_on_report(self, witness: str, reason: str) -> None:
@@ -351,7 +351,7 @@ class RollbackDetector:
 
 def _describe_loss(node_id: str, mark: Mark) -> str:
     return (
-        f"{node_id} lacks committed entry {mark.index}, which it had synced: its disk was rolled back to an earlier "
+        f"{node_id} lacks committed entry {mark.index}, which it had synced: its disk was put back to an earlier "
         "state, it is an old clone, or the end of its log is damaged"
     )
 

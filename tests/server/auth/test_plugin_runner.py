@@ -107,11 +107,11 @@ async def test_no_sign_in_has_to_parse_megabytes(teams):
 @pytest.mark.parametrize(
     ("answer", "error", "text"),
     [
-        (None, Unauthorized, "unknown token, also to sign-in plugin mine"),
+        (None, Unauthorized, "unknown token, also to the sign-in mine"),
         (InvalidRequest("wrong audience"), Unauthorized, "wrong audience"),
         (Unavailable("no keys yet"), Unavailable, "no keys yet"),
-        (KeyError("secret"), Unauthorized, "^sign-in plugin mine failed; the node's log has the cause$"),
-        ("red", Unauthorized, "sign-in plugin mine failed"),
+        (KeyError("secret"), Unauthorized, "^the sign-in mine failed; the node's log has the cause$"),
+        ("red", Unauthorized, "the sign-in mine failed"),
         (SignedIn("red", 0), Unauthorized, "expired"),
         (SignedIn("red", float("nan")), Unauthorized, "expired"),
         (later(""), Unauthorized, "does not exist"),

@@ -216,7 +216,7 @@ func (d *rollbackDetector) describeOwnLoss(mark *peerpb.Mark) string {
 	}
 	return fmt.Sprintf("%s. If the member has a newer data directory elsewhere, run only that one. Otherwise, if the "+
 		"other members have a leader, start a node with a new id and an empty data directory, then `raftkv members "+
-		"replace %s NEW_ID ADDRESS`. If no majority is left, %s on the node with the newest data",
+		"replace %s NEW_ID ADDRESS`. If no majority is left, %s on the newest",
 		describeLoss(e.config.NodeID, mark), e.config.NodeID, recoverAdvice)
 }
 
@@ -235,7 +235,7 @@ func (d *rollbackDetector) checkLeader(leader []byte, leaderTerm, index, term ui
 	}
 	return d.stopOnReport(e.mux.AcceptedProcess(string(leader)), fmt.Sprintf("entry %d of the leader is not the one "+
 		"that was committed here: logs have diverged. Other members have lost data, and %s may have the only copy of "+
-		"acknowledged writes, so keep its data directory. To continue from its data, %s here",
+		"acknowledged writes, so keep its data directory. To go on from its data, %s here",
 		index, e.config.NodeID, recoverAdvice))
 }
 
@@ -291,6 +291,6 @@ func (d *rollbackDetector) findings() (found []*pb.Finding) {
 }
 
 func describeLoss(nodeID string, mark *peerpb.Mark) string {
-	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was rolled back to an earlier "+
+	return fmt.Sprintf("%s lacks committed entry %d, which it had synced: its disk was put back to an earlier "+
 		"state, it is an old clone, or the end of its log is damaged", nodeID, mark.GetIndex())
 }
