@@ -20,7 +20,7 @@ from stat import S_IFREG
 from struct import Struct
 from typing import Final
 
-LIBC: Final = ctypes.CDLL(None, use_errno=True)
+from raftkv_server._util.memory_files import create_memory_file
 
 IMAGE_BYTES: Final = 16 << 30
 WRITE_BYTES_MAX: Final = 1 << 20
@@ -51,10 +51,11 @@ class Opcode(IntEnum):
 class ImageServer:
     """Handles the kernel's requests for one file. Only the response to a write is delayed, so writes overlap."""
 
-    def __init__(self, image: int, device: int, write_s: float) -> None:
+    def __init__(self, device: int, write_s: float) -> None:
         self._device = device
         self._write_s = write_s
-        self._image = image
+        self._image = create_memory_file(b"image")
+        os.ftruncate(self._image, IMAGE_BYTES)
         self._buffer = memoryview(bytearray(WRITE_BYTES_MAX + mmap.PAGESIZE))
         self._writes: deque[tuple[float, int, int]] = deque()
 
@@ -99,23 +100,14 @@ class ImageServer:
         os.write(self._device, RESPONSE.pack(RESPONSE.size + len(result), -error, request_id) + result)
 
 
-def create_image() -> int:
-    """Return the descriptor of a sparse file in memory. conda-forge's Python lacks `os.memfd_create`."""
-    image: int = LIBC.memfd_create(b"image", 0)
-    if image < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    os.ftruncate(image, IMAGE_BYTES)
-    return image
-
-
 def mount(file: str) -> int:
     """Mount a FUSE file system on an existing file, and return the descriptor of its requests. Needs root."""
     device = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={device},rootmode={S_IFREG:o},user_id=0,group_id=0".encode()
-    if LIBC.mount(b"raftkv-bench", os.fsencode(file), b"fuse", 0, options):
+    if ctypes.CDLL(None, use_errno=True).mount(b"raftkv-bench", os.fsencode(file), b"fuse", 0, options):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), file)
     return device
 
 
 if __name__ == "__main__":
-    ImageServer(create_image(), mount(sys.argv[1]), float(sys.argv[2]) / 1_000).serve()
+    ImageServer(mount(sys.argv[1]), float(sys.argv[2]) / 1_000).serve()
