@@ -1,0 +1,34 @@
+"""What a starting node concludes from the crash traces of its earlier processes."""
+
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from raftkv_server.node.corruption import command_precheck, failure_triage, scrubber
+from raftkv_server.process.datadir import Layout
+
+
+@pytest.mark.parametrize(
+    ("reader", "is_quarantined"),
+    [
+        (Path(scrubber.__file__).name, False),
+        (Path(command_precheck.__file__).name, False),
+        ("bad_rows.py", False),  # the name of command_precheck.py in 0.1.8
+        ("reads.py", True),
+    ],
+)
+def test_two_crashes_quarantine_the_store_unless_the_reader_is_optional(tmp_path, reader, is_quarantined):
+    data = Layout(tmp_path)
+    data.crashes_file.parent.mkdir()
+    frames = "".join(f'  File "{file}", line 1 in read\n' for file in ("/storage/store.py", f"/server/{reader}"))
+    data.crashes_file.write_text(f"Fatal Python error: Bus error\n\n{frames}" * 2)
+    with (
+        mock.patch.object(failure_triage, "capabilities", return_value={"durable"}),
+        mock.patch.object(failure_triage.Blame, "of", return_value=mock.Mock(package="storage")),
+        mock.patch.object(failure_triage.Triage, "_quarantine_store") as quarantine,
+    ):
+        triage = failure_triage.Triage(mock.Mock(), mock.Mock(), data, mock.Mock())
+        triage.before_start()
+    assert triage.scans_crash
+    assert quarantine.called is is_quarantined
