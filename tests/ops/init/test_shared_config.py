@@ -80,7 +80,7 @@ def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
     assert "node2 keeps its own raftkv.service" in said
     assert [options(folder / node)[LEVEL] for node in ("node1", "node2")] == ["error", "debug"]
     before = contents(folder / "node1")
-    for text, cause in [("[", "not valid TOML"), (SIGN_IN, "names issuer.pem"), ('node.id = "x"', "cannot share")]:
+    for text, cause in [("[", "not valid TOML"), (SIGN_IN, "file issuer.pem"), ('node.id = "x"', "cannot share")]:
         (folder / "raftkv.toml").write_text(text)
         assert cause in said_here("init", folder, "--update").stderr
     assert contents(folder / "node1") == before
