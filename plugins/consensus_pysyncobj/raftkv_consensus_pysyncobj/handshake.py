@@ -235,7 +235,7 @@ class Handshaker:
         elif hello.cluster_id and me.cluster_id and hello.cluster_id != me.cluster_id:
             refused = f"cluster mismatch: this is cluster {me.cluster_id}"
         elif hello.to != me.node_id:
-            refused = f"node id mismatch: this is node {me.node_id}"
+            refused = f"this is node {me.node_id}"  # released peers match this text
         elif hello.kind != "ask":
             refused = self._refusal_reason(hello)
             if not refused and self.check_clone:

@@ -72,7 +72,7 @@ async def test_another_node_at_the_address_is_refused(rig: Rig) -> None:
     """A member does not connect to another node that now has its peer's address."""
     link = rig.wires[1].link("node3", rig.address)
     await asyncio.sleep(0.2)
-    assert "this is node node1" in link.refusal
+    assert "refused: this is node node1" in link.refusal
 
 
 @on_rig(SECRET, SECRET)

@@ -278,7 +278,7 @@ func (h *Handshaker) refusalReason(greeting *peerpb.Greeting, proved bool) strin
 	case greeting.GetClusterId() != "" && clusterID != "" && greeting.GetClusterId() != clusterID:
 		return "cluster mismatch: this is cluster " + clusterID
 	case greeting.GetTo() != h.config.NodeID:
-		return "node id mismatch: this is node " + h.config.NodeID
+		return "this is node " + h.config.NodeID // released peers match this text
 	case greeting.GetKind() == peerpb.Kind_KIND_ASK:
 		return ""
 	case h.local.ClosedReason() != "":

@@ -117,7 +117,7 @@ func TestStartingNodeAcceptsBootstrapQueries(t *testing.T) {
 		t.Fatal(here, there)
 	}
 	if here, _ := meet(t, caller, called, "n3", peerpb.Kind_KIND_ASK); here == nil ||
-		!strings.Contains(here.Error(), "this is node n2") {
+		!strings.Contains(here.Error(), "refused: this is node n2") {
 		t.Fatal(here)
 	}
 }
