@@ -109,7 +109,7 @@ def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
 
 def test_every_kind_of_frame_is_recorded() -> None:
     """Those of the protocol that is spoken today."""
-    assert import_module(f"{PACKAGE}.greeting").PROTOCOL == PROTOCOL
+    assert import_module(f"{PACKAGE}.handshake").PROTOCOL == PROTOCOL
     assert {line.partition(" ")[2].partition("(")[0] for line in RECORDED} == set(kinds())
 
 
@@ -168,14 +168,14 @@ class Noted:
 
 def test_members_greet_as_then() -> None:
     """The same bytes from both, so also the proof that they know the secret."""
-    connection, greeting = (import_module(f"{PACKAGE}.{name}") for name in ("peer_connection", "greeting"))
+    connection, handshake = (import_module(f"{PACKAGE}.{name}") for name in ("peer_connection", "handshake"))
 
     def member(number: int) -> object:
         identity = Identity(f"n{number}", "raftkv", "c" * 32, "h" * 32, f"d{number}")
         context = SimpleNamespace(
             identity=identity, advertise=f"a:{number}", random=random.Random(number), clock=time
         )
-        return greeting.Handshaker(context, b"secret", history_id=lambda: b"history")
+        return handshake.Handshaker(context, b"secret", history_id=lambda: b"history")
 
     async def meet() -> list[str]:
         ends = [asyncio.StreamReader(), asyncio.StreamReader()]
