@@ -267,7 +267,7 @@ def _host_of(choice: Choice, reached: Sequence[Host]) -> Host:
         if host.id == choice.node_id:
             return host
     raise ConfigError(
-        f"an earlier --take-over chose node {choice.node_id}, which is unreachable and may already run a new "
+        f"an earlier --take-over chose {choice.node_id}, which is unreachable and may already run a new "
         f"cluster. If it is lost for good, delete {_RECORDS} on the zone's hosts, and repeat this with the cluster "
         "directory from before that attempt"
     )
