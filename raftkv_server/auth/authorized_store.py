@@ -501,7 +501,7 @@ class LimitedStore:
         if only_reads(command) or command.startswith(SEQUENCED_HEAD):
             return outcome
         raise self._refusal(
-            caller.lacks("write", f"{caller.name} may not write any key, so it cannot cancel a write")
+            caller.lacks("write", f"{caller.name} may not write any key, so it cannot give up a write")
         )
 
     # ---------------------------------------------------------------- the node and the cluster

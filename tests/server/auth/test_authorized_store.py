@@ -145,7 +145,7 @@ async def test_revoked_writer_gets_no_false_not_applied(teams):
     """That is what the success of an empty transaction with the write's idempotency key means."""
     await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
     await teams.names.remove("red", write=["red/*", "locks/red*"])
-    with pytest.raises(Forbidden, match="cannot cancel a write"):
+    with pytest.raises(Forbidden, match="cannot give up a write"):
         await teams.red.propose(c.txn([], [], idempotency_key=b"once"))
 
 
