@@ -168,7 +168,7 @@ _BY_PACKAGE = {
         users=user_distribution""",
     ("raftkv_server.node.assembly", "raftkv_server.node.assembly"): "environment=dependencies",
     ("raftkv_server.node.damage", "raftkv_server.node.corruption"): """
-        bad_rows=command_precheck copies=peer_rpc crashes=crash_detection files=repair_files repair scrubber
+        bad_rows copies=peer_rpc crashes=crash_detection files=repair_files repair scrubber
         stand_in=placeholder_fsm triage=failure_triage write_gate""",
     ("raftkv_server.node.reads", "raftkv_server.node.reads"): "lag=catch_up_check",
     ("raftkv_server.node.storage", "raftkv_server.node.storage"): """

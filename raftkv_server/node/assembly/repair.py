@@ -12,7 +12,7 @@ from raftkv_server.node.assembly.consensus import ConsensusParts, Spawn
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.assembly.writes import WriteParts
-from raftkv_server.node.corruption.command_precheck import NamedRows, can_read
+from raftkv_server.node.corruption.bad_rows import NamedRows, can_read
 from raftkv_server.node.corruption.peer_rpc import MemberService, query_rows
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.corruption.scrubber import Scrubber

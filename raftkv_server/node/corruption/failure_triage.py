@@ -27,10 +27,10 @@ REPLACE: Final = (
 )
 _RESTORE: Final = "restore a backup into an empty directory (`raftkv restore`)"
 CRASHED: Final = "reading it has crashed the node twice"
-_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "command_precheck.py", "bad_rows.py"))
+_OPTIONAL_READERS: Final = frozenset(("scrubber.py", "snapshot_sender.py", "bad_rows.py"))
 """Modules that read the store but are not needed to serve. A node whose store crashes only these can still serve.
 
-Crash traces outlive an upgrade, and those of 0.1.8 have `bad_rows.py` for `command_precheck.py`.
+Do not rename them: after an upgrade or a rollback, another release looks for these names in the crash traces.
 """
 FAILURES_MAX: Final = 2
 """The number of failures after which the store counts as unusable.

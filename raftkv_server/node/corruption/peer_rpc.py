@@ -16,7 +16,7 @@ import msgspec
 
 from raftkv_core.errors import RaftkvError, Unavailable
 from raftkv_core.interfaces.consensus import Consensus, Position, Snapshot
-from raftkv_server.node.corruption.command_precheck import NamedRows
+from raftkv_server.node.corruption.bad_rows import NamedRows
 from raftkv_server.node.health.peer_report import HealthReport
 from raftkv_server.node.storage.digest_check import Digests
 

@@ -15,7 +15,7 @@ from raftkv_core.commands.typed.base import TypedOperation
 from raftkv_core.errors import Overloaded, Unavailable, damaged_store, node_stopping
 from raftkv_core.interfaces.consensus import Clock
 from raftkv_server.fsm.state import StateMachine
-from raftkv_server.node.corruption.command_precheck import NamedRows, rows_of
+from raftkv_server.node.corruption.bad_rows import NamedRows, rows_of
 from raftkv_server.node.corruption.peer_rpc import TIMEOUT_S, Readability
 from raftkv_server.node.writes.batches import Batch
 

@@ -5,7 +5,8 @@ from unittest import mock
 
 import pytest
 
-from raftkv_server.node.corruption import command_precheck, failure_triage, scrubber
+from raftkv_server.node.corruption import bad_rows, failure_triage, scrubber
+from raftkv_server.node.storage import snapshot_sender
 from raftkv_server.process.datadir import Layout
 
 
@@ -13,8 +14,8 @@ from raftkv_server.process.datadir import Layout
     ("reader", "is_quarantined"),
     [
         (Path(scrubber.__file__).name, False),
-        (Path(command_precheck.__file__).name, False),
-        ("bad_rows.py", False),  # the name of command_precheck.py in 0.1.8
+        (Path(bad_rows.__file__).name, False),
+        (Path(snapshot_sender.__file__).name, False),
         ("reads.py", True),
     ],
 )

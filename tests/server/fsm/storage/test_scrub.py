@@ -20,7 +20,7 @@ from raftkv_server.fsm.storage.corruption_report import Census
 from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.range_counts import keys_added
 from raftkv_server.fsm.storage.scrub import Scrub, find_damage
-from raftkv_server.node.corruption.command_precheck import can_read, rows_of
+from raftkv_server.node.corruption.bad_rows import can_read, rows_of
 from tests.server.fsm.harness import Node
 
 
