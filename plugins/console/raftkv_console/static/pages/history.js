@@ -174,7 +174,9 @@ async function folderHistory(root, { prefix = ownFolders()[0] ?? "", time, revis
   if (mayUsePrefix("read", prefix)) root.append(...revertCard(prefix, at, signal));
   const title = date ? `As it was on ${moment(date)}` : "As it was";
   const caveat = found.ambiguous ? "; that time is ambiguous, as a clock was wrong" : "";
-  root.append(card(title, muted(`revision ${at}${caveat}`), listing ?? empty("folder", "The folder had no keys then")));
+  root.append(
+    card(title, muted(`revision ${at}${caveat}`), listing ?? empty("folder", "The folder had no keys then")),
+  );
 }
 
 export function historyPage(root, parameters, signal) {
