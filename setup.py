@@ -75,7 +75,8 @@ class Wheel(bdist_wheel):
         built = Path(self.get_finalized_command("build").build_lib)
         shutil.rmtree(built, ignore_errors=True)
         self._add_client(built)
-        shutil.copytree(ROOT / "constraints", built / "raftkv_ops" / "constraints")  # for install.sh
+        pins = built / "raftkv_ops" / "constraints"  # for install.sh
+        shutil.copytree(ROOT / "constraints", pins, ignore=shutil.ignore_patterns("*.in"))
         self._add_examples(built / "raftkv_server" / "cli" / "examples")
         (built / "raftkv_core").mkdir()
         shutil.copy(ROOT / VERSION, built / "raftkv_core")
