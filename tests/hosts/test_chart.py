@@ -81,8 +81,13 @@ def status(lab: Lab, pod: str = "store-0") -> dict:
 
 def check(lab: Lab, count: int = 3) -> None:
     """So many members are well, and there are no other pods or volumes."""
-    doctor = "kubectl exec store-0 -- raftkv doctor || true"
-    wait_for(lambda: f"{count} of {count} members: nothing needs" in lab.run(doctor), "the doctor", PATIENCE_S)
+
+    def is_healthy() -> bool:
+        report = lab.run("kubectl exec store-0 -- raftkv doctor || true")
+        print(report, flush=True)  # pytest shows it if the test fails
+        return f"{count} of {count} members: nothing needs" in report
+
+    wait_for(is_healthy, "a report without findings", PATIENCE_S, interval_s=1)
     wait_for(lambda: lab.read("kubectl get pvc -o name").count("data-store") == count, "the volumes", PATIENCE_S)
     assert len(pods(lab)) == count
     assert lab.read("kubectl exec store-0 -- raftkv get hello").strip() == "world"
