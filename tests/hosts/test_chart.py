@@ -42,6 +42,7 @@ RELEASED_CHART = shlex.quote(str(HERE / "chart-0.1.8.tgz"))
 """From `git archive --format=tgz v0.1.8:charts raftkv`."""
 UPGRADE = "helm upgrade store charts/raftkv --reuse-values --wait --timeout 15m"
 ROLLBACK = "helm rollback store --wait --timeout 15m"
+STEPPED_DOWN = "recently stepped down, for this reason: the other members cannot connect"
 
 
 @pytest.fixture
@@ -79,12 +80,18 @@ def status(lab: Lab, pod: str = "store-0") -> dict:
     return json.loads(lab.read(f"kubectl exec {pod} -- raftkv status --json --config /etc/raftkv/raftkv.toml"))
 
 
-def check(lab: Lab, count: int = 3) -> None:
-    """So many members are well, and there are no other pods or volumes."""
+def check(lab: Lab, count: int = 3, *, may_have_stepped_down: bool = False) -> None:
+    """So many members are well, and there are no other pods or volumes.
+
+    A leader steps down if DNS caches still give the others its old address. The warning stays for ten minutes.
+    """
 
     def is_healthy() -> bool:
         report = lab.run("kubectl exec store-0 -- raftkv doctor || true")
         print(report, flush=True)  # pytest shows it if the test fails
+        findings = re.findall(r"(?m)^(?:warning|critical) .*", report)
+        if may_have_stepped_down and findings and all(STEPPED_DOWN in each for each in findings):
+            return f"{count} of {count} members:" in report
         return f"{count} of {count} members: nothing needs" in report
 
     wait_for(is_healthy, "a report without findings", PATIENCE_S, interval_s=1)
@@ -324,7 +331,7 @@ def test_nothing_begins_or_is_lost_in_silence(site: Lab) -> None:
     for step in (reinstall, two_lost_volumes, all_lost, restart_after_restore):
         print(step.__name__, flush=True)
         step(site)
-        check(site)
+        check(site, may_have_stepped_down=step is not restart_after_restore)
 
 
 def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
