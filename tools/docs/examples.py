@@ -254,7 +254,8 @@ class Reader:
     def _typed(self, text: str) -> str:
         """Adapt a command to this machine."""
         text = re.sub(r"^make up\b", "raftkv up", self.ports.real(text))
-        if text.startswith("raftkv ") and any(map(self._names_ports, text.split())):
+        has_own_ports = text.startswith("raftkv ") and any(map(self._names_ports, text.split()))
+        if has_own_ports or text.startswith("pytest "):  # tests choose free ports for their nodes
             text = " ".join(["env", *(f"-u {name}" for name in BINDS), text])
         return re.sub(r"^((?:env \S+ )?(?:\S+/)?raftkv up\b)(?! --help)", rf"\1 --http-port {self.ports.http}", text)
 
