@@ -37,25 +37,28 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
-    """Memory storage whose commits fail once `disk.free` is 0."""
+    """Memory storage whose commits fail once `disk.free` is 0.
+
+    Only new engines are affected, because in-process stores of earlier tests may still be running.
+    """
     disk = Disk()
-    write = MemoryStorage.write
 
-    def full(storage: MemoryStorage) -> WriteTransaction:
-        if not disk.free and not (disk.released and disk.reserve_helps):
-            raise StorageFull("memory: no room is left")
-        return write(storage)
+    class StorageOnDisk(MemoryStorage):
+        def write(self) -> WriteTransaction:
+            if not disk.free and not (disk.released and disk.reserve_helps):
+                raise StorageFull("memory: no room is left")
+            return super().write()
 
-    def release(_storage: MemoryStorage) -> None:
-        disk.released += 1
+        def space(self) -> Space:
+            return Space(1, disk.free)
 
-    def restore(_storage: MemoryStorage) -> None:
-        disk.restored += 1
+        def release_reserve(self) -> None:
+            disk.released += 1
 
-    monkeypatch.setattr(MemoryStorage, "write", full)
-    monkeypatch.setattr(MemoryStorage, "space", lambda _storage: Space(1, disk.free))
-    monkeypatch.setattr(MemoryStorage, "release_reserve", release)
-    monkeypatch.setattr(MemoryStorage, "restore_reserve", restore)
+        def restore_reserve(self) -> None:
+            disk.restored += 1
+
+    monkeypatch.setattr("raftkv_storage_memory.memory_storage.MemoryStorage", StorageOnDisk)
     monkeypatch.setattr(runtime_module, "HOUSEKEEPING_S", 0.01)
     return disk
 
