@@ -8,6 +8,7 @@ import pytest
 
 from tests.hosts.lab import Lab, open_lab
 from tests.hosts.wheels import build_released, build_wheel, copy_sources, prepare_image
+from tests.released.versions import LATEST
 
 
 @pytest.fixture(scope="session")
@@ -20,9 +21,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def pod_image(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Puts the image example.org/raftkv on the hosts: today's with the tag `test`, and 0.1.8 as `released`."""
+    """Puts the image example.org/raftkv on the hosts: this code tagged `test`, the last release tagged `released`."""
     folder = tmp_path_factory.mktemp("released")
-    build_released(folder / "source", folder, "code-10")
+    build_released(folder / "source", folder, LATEST)
     prepare_image("kube.sh", wheel, *folder.glob("*.whl"))
 
 

@@ -13,7 +13,7 @@ pytestmark = MARKS
 
 def test_an_old_host_gets_the_release_backups_and_certificates(lab: Lab) -> None:
     """It keeps its data and its edit, and gets an audit log."""
-    old = shlex.join(build_released(lab.home / "then", lab.home / "old", "code-5", "pysyncobj"))
+    old = shlex.join(build_released(lab.home / "then", lab.home / "old", "0.1.3", "pysyncobj"))
     lab.hosts("up 1")
     lab.run(f"{old} python -m raftkv_server.cli init mycluster --hosts kv1.example.org --consensus pysyncobj")
     lab.copy(1, "mycluster/node1 old/*")

@@ -35,7 +35,7 @@ def awaits_witness(node: ClusterNode) -> bool:
 def clusters(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Clusters]:
     """A stopped cluster of release 0.1.5, its stopped copy that has taken writes, and the prefix for that release.
     Fails if the copy has called an address of the original."""
-    then = released("code-7", tmp_path / "released", request.param)
+    then = released("0.1.5", tmp_path / "released", request.param)
     with closing(Nodes(tmp_path / "a", request.param)) as real, closing(Nodes(tmp_path / "b", request.param)) as test:
         originals, copies = (each.make("node1", "node2", "node3") for each in (real, test))
         for node in originals:

@@ -59,7 +59,7 @@ def test_a_node_moves_as_documented(nodes: Nodes) -> None:
 def test_an_unlisted_move_survives_the_upgrade(nodes: Nodes, engine: str, tmp_path: Path, order: str) -> None:
     """The others keep the address and report it, also after all have restarted; and release 0.1.6 starts again."""
     moved, other, _ = cluster = nodes.make("node1", "node2", "node3")
-    listed, then = nodes.addresses(), released("code-8", tmp_path / "released", engine)
+    listed, then = nodes.addresses(), released("0.1.6", tmp_path / "released", engine)
     for node in cluster:
         node.configure(listed, bootstrap=node is other)
         node.enter = then

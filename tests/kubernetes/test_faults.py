@@ -76,7 +76,7 @@ def released_cluster(folder: Path, engine: str) -> Iterator[list[SecureNode]]:
         (folder / f"{holder}.pem").write_bytes(authority.issue(holder, ["127.0.0.1"], key))
     nodes = [SecureNode(folder / name, engine) for name in ("node1", "node2", "node3")]
     form_cluster(*nodes)
-    enter = released("code-4", folder / "released", engine)
+    enter = released("0.1.2", folder / "released", engine)
     with ExitStack() as stack:
         for node in nodes:
             stack.callback(node.clean_up)

@@ -1,7 +1,7 @@
 """Records this commit as a release, so that later code is tested against it: `make freeze`.
 
-For the release's format N it writes `code-N.tar.xz`, `modules-N.txt`, and `format-N/` with data directories, backups,
-answers and signatures. It never replaces the files of a release.
+It writes code, modules, signatures and responses into a folder named after the version. The first release of format N
+also writes data directories and backups into `format-N/`. It never replaces the files of a release.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ import sys
 import tempfile
 from pathlib import Path
 
+from raftkv_core import __version__
 from raftkv_core.commands.opcodes import Op, format_of
-from tests.released.release import record
+from tests.released.release import record_data, record_responses
 from tests.released.signatures import list_signatures, public_modules
 from tools.packaging.distributions import product
 
@@ -45,19 +46,21 @@ def list_modules() -> list[str]:
 
 
 def freeze(into: Path) -> None:
-    names = (f"code-{FORMAT}.tar.xz", f"modules-{FORMAT}.txt", f"format-{FORMAT}")
-    if taken := [name for name in names if (into / name).exists()]:
-        sys.exit(f"error: {into} already has {', '.join(taken)}; name another folder: make freeze ARGS=FOLDER")
+    if (into / __version__).exists():
+        sys.exit(f"error: {into} already has {__version__}; name another folder: make freeze ARGS=FOLDER")
     if git("status", "--porcelain", "--", "pyproject.toml", "raftkv_*", "plugins"):
         sys.exit("error: the product differs from the last commit; commit or stash the changes first")
     with tempfile.TemporaryDirectory() as folder:  # so that a failure leaves no half of a release
-        code, modules, data = (Path(folder, name) for name in names)
-        code.write_bytes(lzma.compress(git("archive", "HEAD", *CODE)))
-        modules.write_text("\n".join(list_modules()) + "\n")
-        record(data)
-        (data / "signatures.txt").write_text("\n".join(list_signatures(ROOT)) + "\n")
+        release, data = Path(folder, __version__), Path(folder, f"format-{FORMAT}")
+        release.mkdir()
+        (release / "code.tar.xz").write_bytes(lzma.compress(git("archive", "HEAD", *CODE)))
+        (release / "modules.txt").write_text("\n".join(list_modules()) + "\n")
+        (release / "signatures.txt").write_text("\n".join(list_signatures(ROOT)) + "\n")
+        record_responses(release)
+        if not (into / data.name).exists():
+            record_data(data)
         into.mkdir(parents=True, exist_ok=True)
-        for made in (code, modules, data):
+        for made in sorted(Path(folder).iterdir()):
             print(shutil.move(made, into))
 
 

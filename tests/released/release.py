@@ -780,7 +780,8 @@ sys.exit(main())
 """`raftkv`, on a machine that crashes in the middle of a change of engine."""
 
 
-def record(into: Path) -> None:
+def record_data(into: Path) -> None:
+    """Write data directories and backups, with the responses that each of them gives."""
     into.mkdir(exist_ok=True)
     told: dict[str, Any] = {}
     with tempfile.TemporaryDirectory() as name:
@@ -822,12 +823,17 @@ def record(into: Path) -> None:
         raftkv(*migrate, check=True)
         with node.started():
             told["lmdb-pysyncobj-migrating"] = answers(node, ["one"])
+    save(told, into / "answers.json.xz")
+
+
+def record_responses(into: Path) -> None:
+    """Write the responses of a new node to fixed requests."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
         with Deployment(folder / "talk", storage="memory").started() as node:
-            conversation = talk(node)
+            save(talk(node), into / "conversation.json")
         with ReleaseNode(folder / "etcd", storage="lmdb").started() as node:
             save(talk_etcd(node), into / "etcd-conversation.json")
-    save(told, into / "answers.json.xz")
-    save(conversation, into / "conversation.json")
 
 
 def save(notes: dict[str, Any], file: Path) -> None:

@@ -17,6 +17,7 @@ from raftkv_core.commands.sequence_numbers import SEQUENCED_HEAD as TURN_HEAD
 from raftkv_core.commands.typed import COMMANDS, TYPES
 from raftkv_core.commands.typed.base import Sender
 from raftkv_core.commands.typed.transactions import LeasedTxn, StrictTxn, Transaction, Txn, WideTxn
+from tests.released.versions import FORMATS
 from tests.server.fsm.harness import HISTORY
 from tests.support.operations import example_of
 
@@ -109,9 +110,9 @@ NEWEST = max(RELEASED)
 
 
 def test_every_released_format_is_listed() -> None:
-    """A release that adds its code to this folder also lists its operations here."""
-    archives = {archive.name for archive in Path(__file__).parent.glob("code-*")}
-    assert archives == {f"code-{form}.tar.xz" for form in RELEASED}
+    """A release that adds its code to this folder is listed in `versions.py`, and its operations are listed here."""
+    assert {file.parent.name for file in Path(__file__).parent.glob("*/signatures.txt")} == FORMATS.keys()
+    assert set(FORMATS.values()) == {1, *RELEASED}
 
 
 @pytest.mark.parametrize("form", RELEASED)

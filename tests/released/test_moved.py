@@ -1,4 +1,4 @@
-"""Every module that `modules-*.txt` lists for a release is still importable, through `_moved.py`."""
+"""Every module that `*/modules.txt` lists for a release is still importable, through `_moved.py`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import raftkv_core
 from raftkv_core._moved import MOVED, RENAMED
 from tests.released.offered import OFFERED
 
-MODULES = sorted({name for file in Path(__file__).parent.glob("modules-*.txt") for name in file.read_text().split()})
+MODULES = sorted({name for file in Path(__file__).parent.glob("*/modules.txt") for name in file.read_text().split()})
 
 
 def python(*words: str, cwd: Path) -> str:

@@ -21,6 +21,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.auth import Authenticator
 from tests.released.offered import HERE, OFFERED, sections
 from tests.released.release import ReleaseNode, talk, talk_etcd, within
+from tests.released.versions import VERSIONS, versions_from
 
 REGISTRY = Registry.discover([])
 
@@ -102,13 +103,13 @@ LOST = {
 private objects. Nothing is added here."""
 
 
-@pytest.mark.parametrize("release", sorted(folder.name for folder in HERE.glob("format-*")))
+@pytest.mark.parametrize("release", VERSIONS)
 def test_public_classes_methods_and_arguments_remain(release: str) -> None:
     """Every call that a release allowed is allowed today."""
     offered = sections(HERE / release / "signatures.txt")
     assert len(offered) > 10
     lost = [line for section, lines in offered.items() for line in broken(section.partition(" ")[2], lines)]
-    known = LOST if int(release.removeprefix("format-")) < 5 else set()
+    known = set() if release in versions_from("0.1.3") else LOST
     assert [line for line in lost if re.split(r"[ (]", line)[1] not in known] == []
 
 
@@ -167,7 +168,7 @@ def test_configurations_are_accepted(line: str) -> None:
         assert found.origins[key] == (f"environment {variable}" if value else "default")
 
 
-@pytest.mark.parametrize("release", ["format-6", "format-7"])
+@pytest.mark.parametrize("release", ["0.1.4", "0.1.5"])
 def test_configurations_of_extensions_are_accepted(release: str) -> None:
     """The service `backup` and the sign-in `jwt`, with all their options."""
     found = load_config(HERE / release / "extensions.toml", environ={}, options={}, registry=REGISTRY)
@@ -186,16 +187,7 @@ def test_short_variables_are_read(variable: str, value: str, key: str) -> None:
 VERSION = "31 GET /version"
 """Each release answers this with its own."""
 CORRECTED = {
-    "format-1": {"22 GET /v1/changes?after=99": "no changes after a revision that nobody had reached"},
-    "format-2": {},
-    "format-3": {},
-    "format-4": {},
-    "format-5": {},
-    "format-6": {},
-    "format-7": {},
-    "format-8": {},
-    "format-9": {},
-    "format-10": {},
+    "0.0.0": {"22 GET /v1/changes?after=99": "no changes after a revision that nobody had reached"},
 }
 """What was wrong and is another now, by release."""
 
@@ -204,7 +196,8 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
     """Status, headers and body of each, in a conversation with a new node; there may be more in them."""
     with Deployment(tmp_path, storage="memory").started() as node:
         now = talk(node)
-    for release, corrected in CORRECTED.items():
+    for release in VERSIONS:
+        corrected = CORRECTED.get(release, {})
         then = json.loads((HERE / release / "conversation.json").read_text())
         del then[VERSION]
         assert {asked for asked, told in then.items() if not within(told, now[asked])} == corrected.keys(), release
@@ -219,11 +212,11 @@ def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
     assert int(quota) > 0
     new_calls = {"57 auth/user/add": now["57 auth/user/add"]}  # these releases refused it as unimplemented
     assert [status for status, *_rest in new_calls.values()] == [200]
-    for release in ("format-10", "format-9", "format-8", "format-7", "format-6", "format-5"):
+    for release in versions_from("0.1.3"):
         then = json.loads((HERE / release / "etcd-conversation.json").read_text())
         then["49 maintenance/status"][-1][0].update(dbSizeQuota=quota)
         assert now == then | new_calls, release
-    then = json.loads((HERE / "format-4/etcd-conversation.json").read_text())
+    then = json.loads((HERE / "0.1.2/etcd-conversation.json").read_text())
     then["49 maintenance/status"][-1][0].update(
         version="3.6.11", storageVersion="3.6.0", dbSizeQuota=quota, downgradeInfo={}
     )

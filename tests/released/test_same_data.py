@@ -16,14 +16,15 @@ from raftkv_core.commands.typed.migration import MovedKey, MovedName
 from raftkv_core.values import Status
 from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack
+from tests.released.versions import FORMATS, LATEST, code_of, versions_from
 
 
 @pytest.fixture(scope="module")
 def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, int]:
-    """The code that knows entries up to that format, which is in its name."""
+    """The folder with the code of a release, and its newest format."""
     folder = tmp_path_factory.mktemp("released")
-    unpack(Path(__file__).with_name(f"code-{request.param}.tar.xz"), folder)
-    return folder, request.param
+    unpack(code_of(request.param), folder)
+    return folder, FORMATS[request.param]
 
 
 ODD = [None, True, 0, -1, 1 << 63, b"", b"a", "a", [], {}, [1], 1.0, b"x" * 16, b"k" * 481, {"t": "x"}, {1: 2}]
@@ -210,7 +211,7 @@ class Sender:
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 9))])
 @pytest.mark.parametrize(
     "released",
-    [*(pytest.param(form, marks=pytest.mark.long) for form in (2, 3, 4, 5, 6, 7, 8, 9)), 10],
+    [*(pytest.param(version, marks=pytest.mark.long) for version in versions_from("0.1.0")[:-1]), LATEST],
     indirect=True,
 )
 def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
@@ -223,7 +224,7 @@ def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: i
     assert applied_by(None, entries) == applied_by(code, entries)
 
 
-@pytest.mark.parametrize("released", [8, 9, 10], indirect=True)
+@pytest.mark.parametrize("released", versions_from("0.1.6"), indirect=True)
 @pytest.mark.long
 def test_both_releases_apply_a_move_alike(released: tuple[Path, int]) -> None:
     """Each step of a move from etcd has the same result in both, also when it is repeated."""
@@ -251,7 +252,7 @@ def lease_with_keys(lease: int, count: int) -> list[bytes]:
     ]
 
 
-@pytest.mark.parametrize("released", [4], indirect=True)
+@pytest.mark.parametrize("released", ["0.1.2"], indirect=True)
 @pytest.mark.long
 def test_what_format_5_corrects_keeps_its_result_until_then(released: tuple[Path, int]) -> None:
     """Leases with more keys than one command deleted, a transaction beyond 16 MiB, and a name that ends the key of an

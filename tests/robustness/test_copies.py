@@ -94,7 +94,7 @@ def start(tmp_path: Path, engine: str) -> Iterator[Start]:
                 options={"limits.pin_max_s": 0.5, **(options or {})},
             )
             if is_released:
-                node.enter = released("code-5", tmp_path / f"released-{name}", engine)
+                node.enter = released("0.1.3", tmp_path / f"released-{name}", engine)
             if rate_bytes:
                 node.link = running.enter_context(closing(SlowLink(node.raft, rate_bytes)))
                 set_options(node, {"node.raft_advertise": node.link.address})

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """They are checked through their URLs, or named as unchecked; being asked does not disturb them."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
-    then = released("code-4", tmp_path / "released", engine)
+    then = released("0.1.2", tmp_path / "released", engine)
     one_worker = {"RAFTKV_TRANSPORT__HTTP__WORKERS": "1"}
     with Cluster(tmp_path / "cluster", engine=engine, enter=then, environ=one_worker).started() as cluster:
         first, *others = cluster.nodes.values()

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import cycle, product
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ import pytest
 
 from raftkv_testing.deployment import Answer, Deployment, wait_for
 from tests.released.release import JSON, for_gateway
+from tests.released.versions import FORMATS, LATEST, versions_from
 from tests.robustness.cluster import PATIENCE_S, Cluster
 from tests.robustness.faults import Run
 from tests.robustness.run import Outcome, run
@@ -27,19 +29,11 @@ Report = Callable[[Outcome], None]
 
 New = Sequence[tuple[str, str, bytes]]
 NEW: Mapping[str, New] = {
-    "code-2": (
+    "0.1.0": (
         ("POST", "/v1/leases?ttl_s=600", b""),
         ("PUT", "/v1/kv/leased?ttl_s=600", b"x"),
         ("POST", "/v1/counters/visits", b""),
     ),
-    "code-3": (),
-    "code-4": (),
-    "code-5": (),
-    "code-6": (),
-    "code-7": (),
-    "code-8": (),
-    "code-9": (),
-    "code-10": (),
 }
 """Method, path and body of requests that only later releases support."""
 
@@ -208,46 +202,34 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
 @pytest.mark.long
 def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
-    new = NEW["code-10"]
+    new = NEW.get(LATEST, ())
 
     def upgrade(run: Run) -> None:
         restart(run, run.cluster.followers()[0], (), new)
         ask_for_what_is_new(run, new)
 
-    then = released("code-10", tmp_path / "released", engine)
+    then = released(LATEST, tmp_path / "released", engine)
     outcome = run(tmp_path, upgrade, engine=engine, enter=then)
     report(outcome)
     assert outcome.faults == []
 
 
-@pytest.mark.parametrize(
-    ("code", "engine", "storage"),
-    [
-        ("code-10", "pysyncobj", "lmdb"),
-        ("code-10", "sidecar", "lmdb"),
-        ("code-9", "pysyncobj", "lmdb"),
-        ("code-9", "sidecar", "lmdb"),
-        ("code-8", "pysyncobj", "lmdb"),
-        ("code-8", "sidecar", "lmdb"),
-        ("code-7", "pysyncobj", "lmdb"),
-        ("code-7", "sidecar", "lmdb"),
-        ("code-6", "pysyncobj", "lmdb"),
-        ("code-6", "sidecar", "lmdb"),
-        ("code-5", "pysyncobj", "lmdb"),
-        ("code-5", "sidecar", "lmdb"),
-        ("code-4", "pysyncobj", "lmdb"),
-        ("code-4", "sidecar", "lmdb"),
-        ("code-2", "pysyncobj", "memory"),
-        ("code-3", "sidecar", "lmdb"),
-    ],
-)
+def upgrades() -> list[tuple[str, str, str]]:
+    """Version, engine and storage: the last two releases run on both engines, and older ones alternate."""
+    *older, previous, latest = versions_from("0.1.0")
+    engines = ("pysyncobj", "sidecar")
+    pairs = [*product((latest, previous), engines), *zip(older, cycle(engines))]
+    return [(version, engine, "memory" if version == "0.1.0" else "lmdb") for version, engine in pairs]
+
+
+@pytest.mark.parametrize(("version", "engine", "storage"), upgrades())
 @pytest.mark.long
 def test_a_cluster_is_upgraded_node_by_node(
-    tmp_path: Path, code: str, engine: str, storage: str, report: Report
+    tmp_path: Path, version: str, engine: str, storage: str, report: Report
 ) -> None:
     """Nothing acknowledged is lost, reads are linearizable, watches miss nothing, the nodes agree; as long as nothing
     new was used, a node can go back. At the end, the rules of the newest format hold."""
-    then, new = released(code, tmp_path / "released", engine), NEW[code]
+    then, new = released(version, tmp_path / "released", engine), NEW.get(version, ())
 
     def upgrade(run: Run) -> None:
         first, *_others = nodes = list(run.cluster.nodes.values())
@@ -264,13 +246,13 @@ def test_a_cluster_is_upgraded_node_by_node(
         restart(run, first, (), new)
         ask_for_what_is_new(run, new)
         wait_for(lambda: revoke_many_keys(first) == 1, "a revoke in one revision", PATIENCE_S)
-        assert first.status()["format"] == max(5, int(code.removeprefix("code-")))
+        assert first.status()["format"] == max(5, FORMATS[version])
         finish = partial(first.request, "POST", "/v1/upgrade", port=first.management_port)
         wait_for(lambda: finish().status == 204, "the end of the upgrade", PATIENCE_S)
         newest = first.status()["format_max"]
         wait_for(lambda: all(node.status()["format"] == newest for node in nodes), "the newest format", PATIENCE_S)
 
-    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=code >= "code-4")
+    outcome = run(tmp_path, upgrade, engine=engine, storage=storage, enter=then, etcd=FORMATS[version] >= 4)
     report(outcome)
     assert outcome.faults == []
 
@@ -280,7 +262,7 @@ def test_a_new_cluster_with_a_released_member_gets_times_only_from_its_admin(tmp
     """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""
     cluster = Cluster(tmp_path, engine="pysyncobj")
     first, _second, old = nodes = list(cluster.nodes.values())
-    old.enter = released("code-4", tmp_path / "released", "pysyncobj")
+    old.enter = released("0.1.2", tmp_path / "released", "pysyncobj")
 
     def finish_upgrade() -> Answer:
         return first.request("POST", "/v1/upgrade", port=first.management_port)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from tests.released.archives import unpack
+from tests.released.versions import code_of
 from tools.go.programs import build
 from tools.sidecar import PROGRAM
 
@@ -16,14 +17,13 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-RELEASED = Path(__file__).parent.parent / "released"
 THEN = "then"
 """The version that the released code reports here, because its real version may equal today's."""
 
 
-def released(code: str, folder: Path, engine: str) -> tuple[str, ...]:
-    """Return the command prefix that makes a node run the released code."""
-    unpack(RELEASED / f"{code}.tar.xz", folder)
+def released(release: str, folder: Path, engine: str) -> tuple[str, ...]:
+    """Return the command prefix that makes a node run the code of `release`, such as "0.1.9"."""
+    unpack(code_of(release), folder)
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     version = project.get("version") or (folder / "raftkv_client/VERSION").read_text().strip()
     with (folder / "raftkv_core/__init__.py").open("a") as package:

@@ -11,8 +11,8 @@ import pytest
 from raftkv_ops.init.toml_editing import Options, dump, edit, parse
 from tests.ops.init.folders import BACKUP, contents, init, mounted, objects
 from tests.released.archives import unpack
+from tests.released.versions import code_of
 from tests.support.commands import said_here
-from tests.support.old_code import RELEASED
 
 pytestmark = pytest.mark.sidecar
 
@@ -86,13 +86,13 @@ def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
     assert contents(folder / "node1") == before
 
 
-@pytest.mark.parametrize("code", ["code-6", pytest.param("code-5", marks=pytest.mark.long)])
+@pytest.mark.parametrize("version", ["0.1.4", pytest.param("0.1.3", marks=pytest.mark.long)])
 @pytest.mark.long
-def test_an_older_folder_is_adopted(tmp_path: Path, code: str) -> None:
+def test_an_older_folder_is_adopted(tmp_path: Path, version: str) -> None:
     """Its nodes count as begun and get today's unit and installer, and their common edits become shared."""
     init(folder := tmp_path / "c", "--hosts", "kv1")
     today = contents(folder / "node1")
-    unpack(RELEASED / f"{code}.tar.xz", tmp_path)
+    unpack(code_of(version), tmp_path)
     for name in ("raftkv.toml", "hosts/node1.toml", "node1/.written"):
         (folder / name).unlink()
     for name in ("install.sh", "raftkv.service"):

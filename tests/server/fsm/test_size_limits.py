@@ -32,6 +32,7 @@ from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_state
 from tests.released.applying import applied_by, entries_of
 from tests.released.archives import unpack
+from tests.released.versions import code_of
 from tests.server.fsm.harness import Node, Storages
 
 LONG = b"k" * LONG_KEY_BYTES_MAX
@@ -122,7 +123,7 @@ def test_one_byte_more_needs_raised_limits(begun: Node, sizes: int, makers: Any,
 @pytest.mark.long
 def test_until_then_a_released_member_comes_to_the_same_data(tmp_path: Path) -> None:
     """Whatever reaches the log, both refuse the same commands. The entry that raises the limits is not for it."""
-    unpack(Path(__file__).parents[2] / "released" / "code-4.tar.xz", tmp_path)
+    unpack(code_of("0.1.2"), tmp_path)
     steps = [make(LONG[:length]) for length in (479, 480, 481, 482, 4_096) for make in WITH_KEY]
     steps += [make(LARGE[: VALUE_BYTES_MAX + more]) for more in (0, 1) for make in WITH_VALUE]
     entries = entries_of([[step] for step in steps])
