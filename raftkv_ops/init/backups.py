@@ -63,7 +63,7 @@ def set_target(draft: Draft, address: str, key_file: Path | None, credentials_fi
         raise ConfigError(f"{own_key} links to a missing file; nothing was changed. Provide it, or remove the link")
     if not recipient and (file := own_key if own_key.exists() else key_file):
         held, written[BACKUP_KEY] = cli_operations.public_keys(file), cli_operations.read_secret(file)
-        recipient = ([each for each in held if each not in _retired_keys(draft)] or held)[-1]
+        recipient = _choose_key(held, _retired_keys(draft))
     elif not recipient:
         private_key, recipient = cli_operations.make_key()
         written[BACKUP_KEY] = private_key.encode()
@@ -94,15 +94,27 @@ def recover_retired_keys(draft: Draft, source: BackupSource) -> Files:
     """Rebuild the file of retired backup keys for a cluster that is restored from `source`.
 
     The folder and the key file may be from before a rotation, and a former key may have been appended to read older
-    backups.
+    backups. Warns if archived backups hide a part of that history.
     """
     if not (source.address and source.key_file):
         return {}
     known = [*cli_operations.public_keys(source.key_file), *filter(None, [draft.cluster.choices.backup_recipient])]
     with suppress(ConfigError):  # the key file may be unreadable on purpose
         known += _keys_in(draft.cluster.folder / BACKUP_KEY)
-    keys = cli_operations.find_replaced_keys(source.address, known, source.credentials_file)
-    return _retire(draft, keys) if keys else {}
+    history = cli_operations.find_key_history(source.address, known, source.credentials_file)
+    if not history.is_complete:
+        warn("some backups are archived, so the history of the backup keys is incomplete")
+        recipient = draft.cluster.choices.backup_recipient or _choose_key(known, history.replaced)
+        if recipient not in history.current:
+            warn(
+                f"the newest backup is not encrypted for {recipient}, so that key may have been replaced. Before a "
+                f"restored cluster makes backups, run `raftkv init {draft.cluster.argument('')} --rotate-backup-key`"
+            )
+    return _retire(draft, history.replaced) if history.replaced else {}
+
+
+def _choose_key(held: list[str], retired: Collection[str]) -> str:
+    return ([each for each in held if each not in retired] or held)[-1]
 
 
 def replace_key(draft: Draft, new: str, retired: Collection[str]) -> Files:

@@ -136,7 +136,8 @@ def begin_cluster(
         key_file = _or_own(key_file, cluster.folder / BACKUP_KEY)
         credentials_file = _or_own(options.credentials_file, cluster.folder / CREDENTIALS)
         source = BackupSource.parse(options.restore, options.at, options.epoch, key_file, credentials_file)
-        written |= {} if options.is_drill else recover_retired_keys(Draft(cluster, written), source)
+        retired = recover_retired_keys(Draft(cluster, written), source)  # a drill must make the same reads
+        written |= {} if options.is_drill else retired
     if options.backup is not None:
         written |= set_target(Draft(cluster, written), options.backup, options.key_file, options.credentials_file)
     if source is None:

@@ -12,12 +12,12 @@ from operator import methodcaller
 from typing import Final
 
 from raftkv_backup.async_target import Backoff, Connection
-from raftkv_backup.catalog import Catalog, newest_cuts
+from raftkv_backup.catalog import Catalog, is_archived, newest_cuts, path_to
 from raftkv_backup.encryption import parse_recipients
-from raftkv_backup.errors import Damaged, TargetError
+from raftkv_backup.errors import Archived, Damaged, TargetError
 from raftkv_backup.manifest import Cut, Manifest, chain_id, fingerprint, new_upload, newest_chain, part_name
 from raftkv_backup.plugin import REQUEST_KEY
-from raftkv_backup.retention import Retention, marker_of
+from raftkv_backup.retention import Retention, marker_of, read_marker
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
 from raftkv_backup.task_group import race
@@ -64,6 +64,8 @@ class Leader:
         """The id of the backup chain being written, which is its directory in the target."""
         self._has_new_key = False
         """Whether the encryption keys have changed since the newest backup, which forces a full one."""
+        self._archived: set[Cut] = set()
+        """The archived backups for which a new full backup was started."""
         self._inspect_at = inf
         """When to next check the target and apply retention. A new chain first attempts its full backup."""
         self._queue = UploadQueue(connection)
@@ -115,6 +117,9 @@ class Leader:
         activity = "listing earlier backups"
         self._chain = newest_chain(self._epoch, await self._connection.insist(activity, Target.folders))
         if not (found := await self._connection.insist(activity, self._find_newest)):
+            cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
+            if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
+                self._chain = chain_id(self._chain, 1)
             return
         full, last = found
         if await self._has_diverged(last.position):
@@ -136,8 +141,19 @@ class Leader:
                 return await self._follower.has_diverged(position)
             await asyncio.sleep(min(1.0, self._settings.interval_s))
 
+    async def _is_behind(self, cut: Cut) -> bool:
+        """Return whether the store lacks log entries of a backup. Unlike `_has_diverged`, this needs no manifest."""
+        while True:
+            with suppress(RequestError):
+                await self._store.get_many([])
+                return bool((await self._store.status())["applied_index"] < cut.log_index)
+            await asyncio.sleep(min(1.0, self._settings.interval_s))
+
     def _find_newest(self, target: Target) -> tuple[Manifest, Manifest] | None:
-        """Return the manifests of the newest full backup and the newest backup of any kind, skipping corrupt ones."""
+        """Return the manifests of the newest full backup and the newest backup of any kind, skipping corrupt ones.
+
+        Returns None if there is no backup, or if one of these manifests is archived.
+        """
         damaged: set[Cut] = set()
         while path := newest_cuts(target, self._chain, damaged):
             found = []
@@ -145,6 +161,8 @@ class Leader:
                 for cut in (path[0], path[-1]):
                     found.append(Manifest.decode(cut, target.get(cut.name)))
                 return found[0], found[1]
+            except Archived:
+                return None
             except Damaged as error:
                 _logger.warning("%s", error)
                 damaged.add(cut)
@@ -334,7 +352,7 @@ class Leader:
 
         def read(target: Target) -> tuple[Catalog, list[str]]:
             own = marker_of(self._settings.keep)
-            dissenters = [each for each in others if target.get(f"{self._epoch}/members/{each}") != own]
+            dissenters = [each for each in others if read_marker(target, f"{self._epoch}/members/{each}") != own]
             return Catalog.read(target, self._chain), dissenters
 
         catalog, dissenters = await self._connection.call(read)
@@ -342,4 +360,16 @@ class Leader:
         if not (is_whole or self._needs_full) and full is self.full:
             self._needs_full = True
             self._note_gap(f"backup objects have vanished from {self._settings.target}")
+        await self._replace_if_archived(catalog)
         await self.retention.delete_expired(catalog, dissenters, waiting_since_s - ABANDONED_S)
+
+    async def _replace_if_archived(self, catalog: Catalog) -> None:
+        """Start a full backup if a lifecycle rule has archived the newest one, as happens in an idle cluster."""
+        if self._needs_full or not (links := catalog.links()):
+            return
+        path = path_to(max(links), links)
+        for cut in {path[0], path[-1]} - self._archived:
+            if await self._connection.call(partial(is_archived, cut=cut)):
+                _logger.warning("the backup %s is archived, so a full backup is started", cut.name)
+                self._archived.add(cut)
+                self._needs_full = True

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from raftkv_backup.manifest import Cut
 from raftkv_backup.target import Target
 
-__all__ = ["Catalog", "full_cuts", "link", "newest_cuts", "path_to"]
+__all__ = ["Catalog", "full_cuts", "is_archived", "link", "newest_cuts", "path_to"]
 
 Links = Mapping[Cut, Cut | None]
 
@@ -66,6 +66,11 @@ def newest_cuts(target: Target, epoch: str, without: Collection[Cut] = ()) -> li
 def full_cuts(target: Target, epoch: str) -> list[Cut]:
     """Return the full backups, oldest first."""
     return _cuts(target.sizes(f"{epoch}/full"))
+
+
+def is_archived(target: Target, cut: Cut) -> bool:
+    """Return whether a backup is archived. Lifecycle rules may skip small objects, so its first part counts too."""
+    return any(map(target.is_archived, (cut.name, *cut.part_names[:1])))
 
 
 def _cuts(names: Iterable[str]) -> list[Cut]:

@@ -24,13 +24,15 @@ from raftkv_core.errors import ConfigError
 if TYPE_CHECKING:
     from raftkv_backup.restore import Fetched
     from raftkv_backup.series_listing import Epoch
+    from raftkv_backup.undecryptable import KeyHistory
 
 __all__ = [
     "ask_epoch",
     "check_address",
     "credentials_template",
     "fetch",
-    "find_replaced_keys",
+    "find_archived",
+    "find_key_history",
     "find_unreadable",
     "list_epoch_ids",
     "list_epochs",
@@ -94,12 +96,21 @@ def find_unreadable(
     return describe_unreadable(Target(address, credentials_file, silence_s=silence_s), cluster, key_file)
 
 
-def find_replaced_keys(address: str, keys: Sequence[str], credentials_file: Path | None) -> list[str]:
-    """Return those of the given public keys that have been rotated out of the backups."""
+def find_archived(address: str, epoch: Epoch, credentials_file: Path | None) -> list[str]:
+    """Return the manifest name of each full backup in `epoch` that is in an archive storage class."""
+    from raftkv_backup.catalog import is_archived
     from raftkv_backup.target import Target
-    from raftkv_backup.undecryptable import replaced_keys
 
-    return replaced_keys(Target(address, credentials_file), keys)
+    target = Target(address, credentials_file)
+    return [cut.name for cut in epoch.catalog.cuts if cut.is_full and is_archived(target, cut)]
+
+
+def find_key_history(address: str, keys: Sequence[str], credentials_file: Path | None) -> KeyHistory:
+    """Return which of the given public keys have been rotated out of the backups, and which are in use."""
+    from raftkv_backup.target import Target
+    from raftkv_backup.undecryptable import read_key_history
+
+    return read_key_history(Target(address, credentials_file), keys)
 
 
 def ask_epoch(epochs: Sequence[Epoch]) -> Epoch:

@@ -116,8 +116,8 @@ def verify(
 ) -> None:
     """Test-restore the newest backup in a temporary directory, and check the digest that the cluster recorded.
 
-    Exits with 1 if an object is corrupt or missing. Warns of retained backups that the key cannot decrypt. TMPDIR
-    needs space for about three times the data.
+    Exits with 1 if an object is corrupt or missing. Warns of retained backups that are archived, or that the key
+    cannot decrypt. TMPDIR needs space for about three times the data.
 
     With --url or RAFTKV_URL, it takes that cluster's backups, and fails if they lack a change that is older than
     --max-age, by default five minutes. Without a cluster, --max-age limits the age of the newest backup.
@@ -162,6 +162,8 @@ def verify(
     if facts.get("faults"):
         raise Damaged("this point in time can be restored, but other backup objects are damaged or missing")
     if target and key_file and not file:
+        for name in cli_operations.find_archived(target, fetched.epoch, credentials_file):
+            typer.echo(f"warning: the backup {name} is archived; retrieve it before a restore of its time", err=True)
         for summary in cli_operations.find_unreadable(
             target, fetched.epoch.cluster, key_file, credentials_file
         ).values():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftkv_core.errors import RaftkvError
 
-__all__ = ["BackupError", "Damaged", "TargetError"]
+__all__ = ["Archived", "BackupError", "Damaged", "TargetError"]
 
 
 class BackupError(RaftkvError):
@@ -13,6 +13,10 @@ class BackupError(RaftkvError):
 
 class TargetError(BackupError):
     """The target is unreachable, full, or rejects a request. Its backups may still be intact."""
+
+
+class Archived(TargetError):
+    """An object is in an archive storage class. It is intact, but cannot be read until it is retrieved."""
 
 
 class Damaged(BackupError):

@@ -12,12 +12,14 @@ from typing import Final
 
 from raftkv_backup.async_target import Connection
 from raftkv_backup.catalog import Catalog
+from raftkv_backup.errors import Archived
 from raftkv_backup.manifest import Cut, upload_prefix
 from raftkv_backup.settings import Rule, parse_rules
+from raftkv_backup.target import Target
 from raftkv_core.interfaces.transport import Finding
 from raftkv_server.backups import find_point_in_time
 
-__all__ = ["Retention", "expired", "marker_of"]
+__all__ = ["Retention", "expired", "marker_of", "read_marker"]
 
 CATCH_UP: Final = 2
 """After a jump of the clock, backups age this many times as fast as time passes."""
@@ -33,6 +35,14 @@ _logger = logging.getLogger("raftkv.backup")
 def marker_of(keep: str) -> bytes:
     """Return the retention rules `keep` in canonical form, which members publish in the backup target to compare."""
     return ", ".join(f"{period_s} {age_s}" for period_s, age_s in sorted({*parse_rules(keep)})).encode()
+
+
+def read_marker(target: Target, name: str) -> bytes | None:
+    """Return a member's marker; None if it has none. An archived marker confirms no rules, and so is empty."""
+    try:
+        return target.get(name)
+    except Archived:
+        return b""
 
 
 class Retention:

@@ -11,7 +11,7 @@ from datetime import datetime, timezone
 from typing import Any, Final
 
 from raftkv_backup.catalog import Catalog
-from raftkv_backup.errors import BackupError, Damaged
+from raftkv_backup.errors import Archived, BackupError, Damaged
 from raftkv_backup.manifest import Cut, Manifest
 from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time, printable
@@ -33,7 +33,7 @@ class Epoch:
 
     id: str
     cluster: str
-    """The cluster's name; "?" if the newest manifests are corrupt."""
+    """The cluster's name; "?" if the newest manifests are corrupt or archived."""
     oldest: datetime
     newest: datetime
     revision: int
@@ -51,10 +51,10 @@ class Epoch:
 
 
 def find_manifest(target: Target, cut: Cut) -> Manifest | None:
-    """Download a backup's manifest; None if it is corrupt or missing."""
+    """Download a backup's manifest; None if it is corrupt, missing or archived."""
     try:
         return Manifest.decode(cut, target.get(cut.name))
-    except Damaged:
+    except (Damaged, Archived):
         return None
 
 
@@ -106,7 +106,10 @@ def describe_fulls(target: Target, epoch: Epoch) -> tuple[list[dict[str, Any]], 
     with ThreadPoolExecutor(READERS) as pool:
         wanted = sorted({*ends, *ends.values()})
         manifests = dict(zip(wanted, pool.map(lambda cut: find_manifest(target, cut), wanted), strict=True))
-    faults = [*catalog.missing().values(), *(f"{cut.name} is damaged" for cut in wanted if not manifests[cut])]
+    faults = [*catalog.missing().values()]
+    for cut in wanted:
+        if not manifests[cut]:
+            faults.append(f"{cut.name} is {'archived' if cut.name in target.archived else 'damaged'}")
     if catalog.cuts[-1].log_index > max((cut.log_index for cut in links), default=-1):
         faults.append("the newest changes cannot be restored: an earlier backup is missing, or still uploading")
     rows = [

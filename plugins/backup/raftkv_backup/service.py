@@ -18,7 +18,7 @@ from raftkv_backup.backup_loop import Leader
 from raftkv_backup.manifest import fingerprint
 from raftkv_backup.outage_marker import Outage
 from raftkv_backup.plugin import BACKUP
-from raftkv_backup.retention import marker_of
+from raftkv_backup.retention import marker_of, read_marker
 from raftkv_backup.settings import BackupSettings
 from raftkv_backup.target import Target
 from raftkv_backup.target_address import is_folder
@@ -164,6 +164,6 @@ def _exchange_markers(own: str, content: bytes, leaders: str, target: Target) ->
 
     If it is, both members use the same directory or bucket.
     """
-    if target.get(own) != content:
+    if read_marker(target, own) != content:
         target.put(own, content)
-    return own == leaders or target.get(leaders) is not None
+    return own == leaders or read_marker(target, leaders) is not None

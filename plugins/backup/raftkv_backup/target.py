@@ -16,10 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from obstore.exceptions import GenericError
+from obstore.exceptions import AlreadyExistsError, BaseError, GenericError, PermissionDeniedError
 from obstore.store import LocalStore, ObjectStore
 
-from raftkv_backup.errors import TargetError
+from raftkv_backup.errors import Archived, TargetError
 from raftkv_backup.s3_options import open_bucket
 from raftkv_backup.target_address import check_address, is_folder, read_credentials, variable_prefix
 from raftkv_client.health import size
@@ -28,6 +28,7 @@ __all__ = ["Target"]
 
 _WANTS_CHECKSUM: Final = re.compile(r"content-?md5|x-amz-checksum", re.IGNORECASE)
 """Matches errors that demand an upload checksum. S3 Object Lock needs one, but some S3 clones reject it."""
+_IS_ARCHIVED: Final = re.compile(r"<Code>(InvalidObjectState|BlobArchived|BlobBeingRehydrated)<")
 _RESTART: Final = ", then restart the node if systemd runs it"
 """A hint for error messages: systemd's sandbox exposes only directories that existed when the unit started."""
 _PHRASES: Final = {
@@ -54,6 +55,8 @@ class Target:
         self.address = address = check_address(address)
         self.reserve_bytes = 0
         """Space that `put` leaves free in a directory target, which may share its disk with a node."""
+        self.archived: set[str] = set()
+        """The objects that reads have found to be archived."""
         self._folder = Path(address) if is_folder(address) else None
         self._variables = read_credentials(address, credentials_file)
         if silence_s and not self._folder:
@@ -71,6 +74,11 @@ class Target:
                 )
             try:
                 self._store.put(name, data, use_multipart=False)
+            except (AlreadyExistsError, PermissionDeniedError):
+                with suppress(TargetError):  # a write-once bucket refuses the retry of an upload that did arrive
+                    if self.get(name) == data:
+                        return
+                raise
             except GenericError as error:
                 if not _WANTS_CHECKSUM.search(str(error)):
                     raise
@@ -83,10 +91,33 @@ class Target:
             raise TargetError(f"{self.address} returns other data for {name} than was uploaded")
 
     def get(self, name: str) -> bytes | None:
-        """Return an object; None if it does not exist."""
-        with self._translate_errors("read from"), suppress(FileNotFoundError):
+        """Return an object; None if it does not exist. Raises Archived."""
+        with self._reading(name):
             return bytes(self._store.get(name).bytes())
         return None
+
+    def is_archived(self, name: str) -> bool:
+        """Return whether an object is archived, without downloading it."""
+        try:
+            with self._reading(name):
+                self._store.get(name)
+        except Archived:
+            return True
+        return False
+
+    @contextmanager
+    def _reading(self, name: str) -> Iterator[None]:
+        with self._translate_errors("read from"), suppress(FileNotFoundError):
+            try:
+                yield
+            except BaseError as error:
+                if not _IS_ARCHIVED.search(str(error)):
+                    raise
+                self.archived.add(name)
+                raise Archived(
+                    f"{name} in {self.address} is archived; retrieve that backup from the archive storage class, "
+                    "and exclude the backups from the bucket's lifecycle rule"
+                ) from None
 
     def sizes(self, folder: str, after: str = "") -> dict[str, int]:
         """Return the size of each object under `folder`, by name; with `after`, only names that sort after it."""

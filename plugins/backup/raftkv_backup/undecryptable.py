@@ -7,18 +7,29 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv_backup.catalog import full_cuts
 from raftkv_backup.encryption import decrypt, read_identities
-from raftkv_backup.errors import Damaged
+from raftkv_backup.errors import Archived, Damaged
 from raftkv_backup.manifest import Cut, fingerprint
 from raftkv_backup.series_listing import READERS, epoch_ids, find_manifest, time_of
 from raftkv_backup.target import Target
 from raftkv_client.cli.plugins import format_time
 from raftkv_core.errors import ConfigError
 
-__all__ = ["describe_unreadable", "replaced_keys"]
+__all__ = ["KeyHistory", "describe_unreadable", "read_key_history"]
+
+
+class KeyHistory(NamedTuple):
+    """What the full backups in a target record about some public keys."""
+
+    replaced: list[str]
+    """The keys that were rotated out of a cluster's backups, and not used again."""
+    current: list[str]
+    """The keys that are recipients of the newest backup."""
+    is_complete: bool
+    """False if some manifests are archived, so that `replaced` may lack a key."""
 
 
 def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[str, str]:
@@ -39,8 +50,8 @@ def describe_unreadable(target: Target, cluster: str, key_file: Path) -> dict[st
     return found
 
 
-def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
-    """Return those public keys that were rotated out of a cluster's backups and not used again.
+def read_key_history(target: Target, public_keys: Sequence[str]) -> KeyHistory:
+    """Find out which of these keys are still in use.
 
     A restore into a new directory renames the cluster, so the last backup under a former name proves nothing.
     """
@@ -53,7 +64,12 @@ def replaced_keys(target: Target, public_keys: Sequence[str]) -> list[str]:
         if each.recipients:
             given_up = given_up.union(newest.get(each.cluster, ())) - each.recipients
             newest[each.cluster] = each.recipients
-    return [key for key in public_keys if fingerprint(key) in given_up]
+    recipients = manifests[-1].recipients if manifests else frozenset()
+    return KeyHistory(
+        replaced=[key for key in public_keys if fingerprint(key) in given_up],
+        current=[key for key in public_keys if fingerprint(key) in recipients],
+        is_complete=not target.archived,
+    )
 
 
 def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut) -> bool:
@@ -62,7 +78,7 @@ def _lacks_key(target: Target, cluster: str, identities: Sequence[Any], cut: Cut
     if manifest.recipients:
         return manifest.recipients.isdisjoint(fingerprint(str(each.to_public())) for each in identities)
     try:
-        with suppress(Damaged):  # corruption is not a key problem
+        with suppress(Damaged, Archived):  # neither is a key problem
             decrypt(name := cut.part_names[-1], target.get(name) or b"", identities)
     except ConfigError:
         return True
