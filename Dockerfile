@@ -35,8 +35,8 @@ ENV PATH=/opt/raftkv/bin:$PATH \
 USER 10001
 VOLUME /data
 EXPOSE 8080 6000 8088
-# Uses TLS if the node does. The check needs no verified certificate, as it sends no secrets.
+# Uses no proxy, and TLS if the node does. The check needs no verified certificate, as it sends no secrets.
 HEALTHCHECK --interval=5s --timeout=5s --start-period=60s \
-    CMD ["python", "-c", "import ssl; from urllib.request import urlopen\ntry: urlopen('http://127.0.0.1:8080/readyz', timeout=2)\nexcept OSError: urlopen('https://127.0.0.1:8080/readyz', timeout=2, context=ssl._create_unverified_context())"]
+    CMD ["python", "-c", "import os, ssl; os.environ['no_proxy'] = '*'; from urllib.request import urlopen\ntry: urlopen('http://127.0.0.1:8080/readyz', timeout=2)\nexcept OSError: urlopen('https://127.0.0.1:8080/readyz', timeout=2, context=ssl._create_unverified_context())"]
 ENTRYPOINT ["raftkv"]
 CMD ["serve"]

@@ -192,7 +192,7 @@ def test_the_user_owns_what_it_writes_to(image: Path) -> None:
 
 @pytest.mark.parametrize(("speaks_tls", "status"), [(False, 200), (False, 503), (True, 200), (True, 503)])
 def test_the_health_check_asks_by_tls_too(speaks_tls: bool, status: int) -> None:
-    """A node with a certificate is as healthy as one without."""
+    """A node with a certificate is as healthy as one without, whatever proxy is set."""
 
     class Ready(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -209,7 +209,8 @@ def test_the_health_check_asks_by_tls_too(speaks_tls: bool, status: int) -> None
             server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever).start()
         check = [part.replace(":8080/", f":{server.server_port}/") for part in IMAGE.healthcheck]
-        done = subprocess.run([sys.executable, *check[1:]], capture_output=True, check=False)
+        proxies = dict.fromkeys(("http_proxy", "https_proxy"), "unusable://127.0.0.1")
+        done = subprocess.run([sys.executable, *check[1:]], env=proxies, capture_output=True, check=False)
         server.shutdown()
     assert (done.returncode == 0) == (status == 200), done.stderr
 
