@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from datetime import timedelta
@@ -270,7 +271,8 @@ def _releases(survey: Survey) -> Iterator[Finding]:
         elif node_id in older:
             running["0.1.2 or older"].append(node_id)
     if len(running) > 1:
-        summary = "; ".join(f"{release} on {listed(nodes)}" for release, nodes in sorted(running.items()))
+        releases = sorted(running, key=lambda release: [*map(int, re.findall(r"\d+", release))])
+        summary = "; ".join(f"{release} on {listed(running[release])}" for release in releases)
         remedy = "Upgrade the older nodes, one at a time; new features are refused until then"
         yield Finding("releases", "warning", None, f"members run different releases: {summary}", remedy)
     elif survey.own.get("history_id") == "":

@@ -41,6 +41,7 @@ from raftkv_server.auth.write_checks import checks_of
 from raftkv_server.fsm.keys.read_only_txn import only_reads
 from raftkv_server.fsm.parsed_command import Command
 from raftkv_server.locks import Claims
+from raftkv_server.process.failure_streaks import failures_of
 from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, reads_of_values
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request
@@ -120,6 +121,7 @@ class LimitedStore:
         """
         self._store = store
         self._checks = checks_of(store)
+        self._failures = failures_of(store).writes
         self._users = users
         self._claims = claims
         self._find = find
@@ -421,6 +423,7 @@ class LimitedStore:
             caller, tally = self._caller, self._metered.tally
             if not caller.writable.bounds:  # it may only read, so it never reaches the log
                 return await self._propose_as_reader(caller, command, timeout_s)
+            began = self._failures.now()
             try:
                 if not self.is_limited and (
                     command.startswith(_PUT_HEADS)
@@ -436,9 +439,12 @@ class LimitedStore:
                     outcome = await self._check_and_propose(caller, Command(command, caller.head), timeout_s)
             except Forbidden as error:
                 raise self._refusal(error) from None
-            except RequestError as error:
-                self._count_if_refused(error.code)
+            except BaseException as error:
+                if isinstance(error, RequestError):
+                    self._count_if_refused(error.code)
+                self._failures.add_error(error, self._failures.now() - began, timeout_s)
                 raise
+            self._failures.state.count = 0
             if outcome.status < _FORBIDDEN:
                 return outcome
             if outcome.status == Status.FORBIDDEN and caller.name:

@@ -3,7 +3,8 @@
 `listen` binds the sockets and an `Acceptor` admits clients. Each connection has an `Input` and an `Output` for flow
 control; one `UnreadBudget` limits the memory of them all. `state_of` and a `PauseDetector` find requests whose client
 may have given up. The first process calls `hold_files` before it forks workers. `Shares` gives each user a fair
-share. A `SafeLogger` never raises, and `slow_requests` is the slow-request log.
+share. A `SafeLogger` never raises, and `slow_requests` is the slow-request log. `failures_of` reports requests that
+fail before they reach the store.
 
 `StreamTransport` is easier if the protocol handles one request after the other.
 """
@@ -20,6 +21,7 @@ from raftkv_server.frontend.http_upgrade import head_without_upgrade
 from raftkv_server.frontend.send_buffer_limit import Backlog, UnreadBudget
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
 from raftkv_server.frontend.tcp_state import ESTABLISHED, RESET, STATE_CACHE_S, state_of
+from raftkv_server.process.failure_streaks import failures_of
 
 __all__ = [
     "CROWDED",
@@ -41,6 +43,7 @@ __all__ = [
     "Shares",
     "UnreadBudget",
     "allow_files",
+    "failures_of",
     "head_without_upgrade",
     "hold_files",
     "listen",

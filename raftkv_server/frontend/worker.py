@@ -51,7 +51,8 @@ from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.error_forwarding import report
-from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, start_heartbeat
+from raftkv_server.process.failure_streaks import FailureStreaks
+from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, shared_memory, start_heartbeat
 from raftkv_server.process.structured_logging import configure_logging, keep_logging
 from raftkv_server.process.writable_temp_dirs import temporary_places
 from raftkv_server.rates.messages import Use, Waiver
@@ -224,6 +225,7 @@ class WorkerStore:
         )
         self._timeout_s = config.limits.request_timeout_s
         self.propose: Propose = self._client.propose
+        self.failure_streaks = FailureStreaks(shared_memory())
         self._heartbeat_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
@@ -352,6 +354,7 @@ class SharedStore(ReadingStore, WorkerStore):
                 overlay_barrier=self._client.barrier,
             ),
             self._client.feed,
+            self.failure_streaks.reads,
             node_id=config.node.id,
             timeout_s=config.limits.request_timeout_s,
         )

@@ -94,6 +94,7 @@ class LocalStore(ReadingStore):
     ) -> None:
         self._feed = Feed(lambda *subscription: watched.subscribe(self._feed, *subscription), notifier.hurry)
         self._acknowledged = 0
+        self.failure_streaks = status.failure_streaks
         super().__init__(
             ReadScheduler(
                 StorageViews(storage),
@@ -104,6 +105,7 @@ class LocalStore(ReadingStore):
                 overlay_barrier=buffered.reach,
             ),
             self._feed,
+            self.failure_streaks.reads,
             node_id=status.config.node.id,
             timeout_s=timeout_s,
         )
@@ -147,13 +149,14 @@ class LocalStore(ReadingStore):
         """Return the newest encoded records of `keys`, for a worker. Implements `calls.RowStore`."""
         for key in keys:
             check_key(key)
-        rows, info = await self._reading.run(
+        read = self._reading.run(
             lambda txn: reads.newest_rows(txn, keys, ROWS_BYTES),
             level=level,
             min_revision=None,
             timeout_s=timeout_s,
             places=keys,
         )
+        rows, info = await self._counted(read, level, timeout_s)
         return info, rows
 
     async def revision_at(self, time_ms: int, *, strict: bool = False, timeout_s: float | None = None) -> int:

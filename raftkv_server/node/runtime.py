@@ -511,7 +511,7 @@ class NodeRuntime:
             parts.poll_disk_space()
             parts.writes.genesis.poll()
             parts.writes.advertiser.poll()
-            parts.reads.users.poll()
+            parts.reads.poll()
             parts.status.poll()
             parts.writes.token_expirer.poll()
             parts.writes.quota_monitor.poll()

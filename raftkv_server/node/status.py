@@ -31,6 +31,7 @@ from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.findings import Findings, summaries
 from raftkv_server.node.health.monitor import HealthMonitor
 from raftkv_server.node.health.peer_report import HealthReport
+from raftkv_server.node.health.symptoms import FailingRequests, RepeatedElections
 from raftkv_server.node.history_window_report import HistoryReach
 from raftkv_server.node.leadership_transfer import Leadership, can_lead
 from raftkv_server.node.reads.catch_up_check import LagMonitor
@@ -43,6 +44,7 @@ from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceive
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.process.build_info import installed_commit
+from raftkv_server.process.failure_streaks import FailureStreaks
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.reads.status_fields import ClusterStatus, NodeFacts, StoreStatus
@@ -126,6 +128,9 @@ class NodeStatus:
     now_s: Callable[[], float]
     """The time of day."""
     leader_changes: Callable[[], int]
+    elections: RepeatedElections
+    failure_streaks: FailureStreaks
+    is_leaderless: Callable[[], bool]
     commit_metrics: Callable[[], Mapping[str, float]]
     """Returns the part of the storage metrics that needs no call to the storage engine."""
     why_not_joined: Callable[[], str] = lambda: ""
@@ -144,17 +149,21 @@ class NodeStatus:
         self.findings.watch(self.space.file_findings, self.hang_monitor.findings, self.health.findings)
         self.findings.watch(self.history.findings, self.restart_check.findings)
         self.findings.watch(self.catch_up.findings, self._copy_findings)
-        self.findings.watch(self.repair.findings, self.repair.scrubber.findings)
+        self.findings.watch(self.repair.findings, self.repair.scrubber.findings, self.elections.findings)
+        self._failing_requests = FailingRequests(self.failure_streaks, self.findings, self._is_out_of_service)
         self._began = time.monotonic()
         self._commit = installed_commit()
         self._python = this_python()._asdict()
 
     def poll(self) -> None:
-        """Update the latency statistics of log syncs, storage commits and peer round trips.
+        """Update the latency statistics of log syncs, storage commits and peer round trips, and the symptoms.
 
         Call this about once a second.
         """
-        consensus, commits = self.engine.status().figures, self.commit_metrics()
+        status = self.engine.status()
+        self.elections.poll(status)
+        self._failing_requests.poll()
+        consensus, commits = status.figures, self.commit_metrics()
         self.recent_syncs.poll(consensus)
         self._commit_durations.note(commits["commits"], commits["commit_s_total"])
         self._round_trips.note(consensus.get("peer_round_trips", 0), consensus.get("peer_round_trip_seconds", 0.0))
@@ -186,6 +195,9 @@ class NodeStatus:
         if self.digest_check.faulty:
             reasons.append(self.digest_check.faulty)
         return reasons
+
+    def _is_out_of_service(self) -> bool:
+        return self.replaying() or self.is_leaderless() or bool(self.digest_check.faulty)
 
     def _copy_findings(self) -> Iterable[Finding]:
         return self.incoming.findings(self.space.used_bytes if len(member_ids(self.engine)) > 1 else 0)
@@ -292,7 +304,7 @@ class NodeStatus:
     def __call__(self) -> NodeFacts:
         machine, status, config = self.machine, self.engine.status(), self.config
         reasons, impairment = self.reasons(), self.health.impairment
-        findings = [*self._engine_findings(status), *self.findings()]
+        findings = [*self._engine_findings(status), *self.findings(), *self._failing_requests.findings()]
         return {
             "node_id": config.node.id,
             "cluster_id": machine.cluster_id.hex(),

@@ -22,7 +22,15 @@ from typing import Final
 from raftkv_core.values import Finding
 from raftkv_server.process.heartbeat_table import HEARTBEATS, INTERVAL_S, STACK_SIGNAL, HeartbeatTable, Kind
 
-__all__ = ["beat", "hang_findings", "liveness_failure", "send_heartbeats", "set_stuck", "start_heartbeat"]
+__all__ = [
+    "beat",
+    "hang_findings",
+    "liveness_failure",
+    "send_heartbeats",
+    "set_stuck",
+    "shared_memory",
+    "start_heartbeat",
+]
 
 NODE_SILENCE_S: Final = 4.5
 """Seconds without a heartbeat from the node process, after which workers make their clients fail over."""
@@ -137,6 +145,13 @@ def _remedy(table: HeartbeatTable, kind: int) -> str:
     if not table.timeout_s:
         return "It is not restarted, as node.hang_timeout_s is 0. Resume it, or end it with `kill -KILL`"
     return "It will be restarted unless it makes progress. If this lasts, check the machine's disk and load"
+
+
+@cache
+def shared_memory() -> memoryview | None:
+    """Return the memory in which this node's processes share their `FailureStreaks`; None without a supervisor."""
+    table = _table(os.getpid())
+    return None if table is None else table.map_shared()
 
 
 @cache

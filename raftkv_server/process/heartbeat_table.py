@@ -7,6 +7,7 @@ each row has space for a stack dump. The sidecar writes its row in Go (`internal
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 import sys
@@ -35,7 +36,9 @@ A later poll means that this process was paused, perhaps with all others.
 """
 STACK_SIGNAL: Final = 50
 """The signal that makes a process dump its stack. It is a real-time signal, as gunicorn and Go use the usual ones."""
-ROWS_MAX: Final = 1_024
+ROWS_MAX: Final = 1_000
+TABLE_BYTES: Final = 64 << 10
+"""The rows, and behind them the memory of `map_shared`."""
 NEW_ROWS_MAX: Final = 32
 """Rows that one poll reads beyond the known ones."""
 STACK_BYTES_MAX: Final = 256 << 10
@@ -164,7 +167,12 @@ class HeartbeatTable:
         return written.partition(b"\0")[0].decode(errors="replace")
 
     def drop_stacks(self) -> None:
-        os.ftruncate(self.descriptor, ROWS_MAX * _ROW.size)
+        os.ftruncate(self.descriptor, TABLE_BYTES)
+
+    def map_shared(self) -> memoryview:
+        """Map the memory behind the rows. Keep the result: it has a descriptor, whose closing would free the row."""
+        os.pwrite(self.descriptor, b"\0", TABLE_BYTES - 1)  # extends the file, and unlike ftruncate keeps the stacks
+        return memoryview(mmap.mmap(self.descriptor, TABLE_BYTES))[ROWS_MAX * _ROW.size : -1]
 
     def close(self) -> None:
         os.close(self.descriptor)

@@ -8,7 +8,7 @@ Subclasses add commands and everything else that the node must do: the node's ow
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar, cast
 
@@ -26,6 +26,7 @@ from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.prefix_usage import read_usage
 from raftkv_server.fsm.storage.range_counts import RangeCounter
+from raftkv_server.process.failure_streaks import Streak
 from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.watch_feed import Feed
 
@@ -40,12 +41,15 @@ ResultT = TypeVar("ResultT")
 class ReadingStore:
     """Implements the reading half of a `Store` with `ReadScheduler`."""
 
-    def __init__(self, reading: ReadScheduler, feed: Feed, *, node_id: str, timeout_s: float) -> None:
+    def __init__(
+        self, reading: ReadScheduler, feed: Feed, failures: Streak, *, node_id: str, timeout_s: float
+    ) -> None:
         """Create a store that serves reads through `reading`, and watches through `feed`.
 
         `timeout_s` applies to requests without their own timeout.
         """
         self._reading = reading
+        self._failures = failures
         self._node_id = node_id
         self._feed = feed
         feed.changes = partial(self.changes, is_early=True)
@@ -80,11 +84,19 @@ class ReadingStore:
                 if (seen := self._reading.stale_revision(key, state)) >= (min_revision or 1):
                     return record, ReadInfo(level, seen, state.index)
             elif min_revision is None:
-                record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
-                    newest, level, self._resolve_timeout(timeout_s), (key,)
-                )
+                began = self._failures.now()
+                try:  # as in `_counted`, but without the cost of a call
+                    record, state = self._reading.at_once(newest, level) or await self._reading.after_barrier(
+                        newest, level, self._resolve_timeout(timeout_s), (key,)
+                    )
+                except BaseException as error:
+                    if level == "linearizable":
+                        self._failures.add_error(error, self._failures.now() - began, timeout_s)
+                    raise
+                if level == "linearizable":
+                    self._failures.state.count = 0
                 return record, new(ReadInfo, (level, state.revision, state.index))
-        return await self._reading.run(
+        read = self._reading.run(
             lambda txn: reads.get(txn, key, revision),
             level=level,
             revision=revision,
@@ -94,13 +106,14 @@ class ReadingStore:
             slow=revision is not None,
             places=[key] if revision is None else (),
         )
+        return await self._counted(read, level, timeout_s)
 
     async def get_many(
         self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
     ) -> tuple[list[Record | None], ReadInfo]:
         for key in keys:
             check_key(key)
-        return await self._reading.run(
+        read = self._reading.run(
             lambda txn: [reads.get(txn, key, None) for key in keys],
             level=level,
             min_revision=None,
@@ -108,6 +121,7 @@ class ReadingStore:
             slow=len(keys) > QUICK_ROWS,
             places=keys if len(keys) <= QUICK_ROWS else (),
         )
+        return await (self._counted(read, level, timeout_s) if keys else read)
 
     async def range(
         self,
@@ -129,7 +143,7 @@ class ReadingStore:
         _check_bounds(start, end)
         _check_limit(limit)
         counts = count and (revision is not None or start != b"" or end is not None)  # the total key count is stored
-        (rows, more, total), info = await self._reading.run(
+        read = self._reading.run(
             lambda txn: reads.range_rows(
                 txn,
                 start,
@@ -152,19 +166,21 @@ class ReadingStore:
             whole_range=counts,
             places=[(start, end)] if revision is None else (),
         )
+        (rows, more, total), info = await self._counted(read, level, timeout_s)
         return Range(rows, more, total, info)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
         query, loop = Query(command), asyncio.get_running_loop()
         timeout_s = self._resolve_timeout(timeout_s)
         deadline = loop.time() + timeout_s
-        quick, info = await self._reading.run(
+        read = self._reading.run(
             lambda txn: query.answer_if_quick(txn, QUICK_ROWS),
             level="linearizable",
             min_revision=None,
             timeout_s=timeout_s,
             places=[start if end == start + b"\0" else (start, end) for start, end in query.ranges()],
         )
+        quick, info = await self._counted(read, "linearizable", timeout_s)
         if quick is not None:
             return quick
         outcome, _info = await self._reading.run(
@@ -243,6 +259,19 @@ class ReadingStore:
             slow=True,
         )
         return page
+
+    async def _counted(self, read: Awaitable[ResultT], level: Level, timeout_s: float | None) -> ResultT:
+        """Await a read of keys. If it is linearizable, extend or end the member's failure streak."""
+        if level != "linearizable":
+            return await read
+        began = self._failures.now()
+        try:
+            result = await read
+        except BaseException as error:
+            self._failures.add_error(error, self._failures.now() - began, timeout_s)
+            raise
+        self._failures.state.count = 0
+        return result
 
     async def _read_slowly(self, function: Callable[[ReadTransaction], ResultT], timeout_s: float | None) -> ResultT:
         result, _info = await self._reading.run(

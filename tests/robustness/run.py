@@ -220,6 +220,8 @@ def run(
             returned = unless_broken(lambda: writers.finish(last_reads_s)) if writers else []
             lost = unless_broken(lambda: workload.finish(last_reads_s))
             etcd_faults = None if lost is None else workload.etcd_faults()
+        if not broken_off:
+            unless_broken(cluster.assert_failure_findings_end)
         differences = unless_broken(lambda: cluster.differences(patience_s))
         if broken_off:  # it may not stop when it is asked to
             cluster.each(Deployment.kill_all)

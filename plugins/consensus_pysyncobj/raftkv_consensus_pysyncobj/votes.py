@@ -57,6 +57,8 @@ class Votes(ABC):
         """Monotonic time before which this node does not campaign, because it has stepped down."""
         self.elections = 0
         """Number of elections that this node has started."""
+        self.unrequested_term = 0
+        """The term of the last election that was no leadership transfer."""
         self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
         self._takeover = False
         """Whether this election is part of a leadership transfer."""
@@ -121,6 +123,8 @@ class Votes(ABC):
     def _campaign(self, term: int, *, takeover: bool) -> None:
         self._takeover = takeover
         self.elections += 1
+        if not takeover:
+            self.unrequested_term = term
         self._votes = {self._me}
         if self._voters():
             self._election.campaign(term)
@@ -137,6 +141,8 @@ class Votes(ABC):
         is_takeover = request.takeover and peer in self._voters()  # a removed node must not depose a leader
         if ((raft.leads or self.has_leader) and not is_takeover) or self._rollback.awaited_witnesses():
             return
+        if not is_takeover:
+            self.unrequested_term = request.term
         is_current = self._is_current(request.last_term, request.last_index)
         if request.term == raft.term and self._log.vote == peer and is_current:
             # PySyncObj responds only once, and that response may have been lost.

@@ -37,7 +37,7 @@ class ReadParts:
     ) -> None:
         env, machine, config = state.env, state.machine, state.env.config
         self._state, self._consensus, self._node_machine = state, consensus, node_machine
-        self._is_leaderless = is_leaderless
+        self.is_leaderless = is_leaderless
         self._has_replayed = False
         self.on_faulty: Callable[[], None] = lambda: None
         """Called when this node's digests differ from those of the majority."""
@@ -53,6 +53,7 @@ class ReadParts:
             logger=env.logger,
         )
         self.barrier = ReadBarrier(self._read_index, state.committer.visible)
+        self._barriers = [self.barrier]
         self.hang_monitor = HangMonitor(config, lambda: state.committer.job, env.clock, env.logger)
         self.buffered = BufferedReads(
             machine,
@@ -79,7 +80,15 @@ class ReadParts:
 
     def make_apply_barrier(self) -> ReadBarrier:
         """Return a read barrier that waits until entries are applied, but not until storage has committed them."""
-        return ReadBarrier(self._read_index, self._state.committer.when_applied)
+        barrier = ReadBarrier(self._read_index, self._state.committer.when_applied)
+        self._barriers.append(barrier)
+        return barrier
+
+    def poll(self) -> None:
+        """Call this about once a second."""
+        self.users.poll()
+        for barrier in self._barriers:
+            barrier.cancel_overdue()
 
     def metrics(self) -> dict[str, int | float]:
         buffered = self.buffered.barrier.metrics()
@@ -103,7 +112,7 @@ class ReadParts:
             snapshot_left_bytes=snapshot["total_bytes"] - snapshot["done_bytes"] if snapshot else None,
             refuses_snapshot=bool(snapshot and snapshot["lacking_bytes"]),
             hung_storage=self.hang_monitor.reason(),
-            is_leaderless=self._is_leaderless(),
+            is_leaderless=self.is_leaderless(),
         )
 
     def _on_faulty(self, reason: str) -> None:

@@ -15,12 +15,15 @@ from raftkv_server.node.catch_up_monitor import CatchUpMonitor
 from raftkv_server.node.config_checksums import shared_options, unenforced_rules, write_checks
 from raftkv_server.node.corruption.repair import Repair
 from raftkv_server.node.engine_dependencies import SystemNetwork
+from raftkv_server.node.health.symptoms import RepeatedElections
 from raftkv_server.node.history_window_report import HistoryReach
 from raftkv_server.node.leadership_transfer import Leadership
 from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.writes.proposer import Proposer
+from raftkv_server.process.failure_streaks import FailureStreaks
+from raftkv_server.process.heartbeat import shared_memory
 from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.tls.monitor import TlsMonitor
 
@@ -103,4 +106,7 @@ def make_status(
         needs_named_admin=partial(needs_named_admin, config, env.registry),
         now_s=env.now_s,
         leader_changes=leader_changes,
+        elections=RepeatedElections(env.clock.monotonic),
+        failure_streaks=FailureStreaks(None if env.is_embedded else shared_memory(), env.clock.boottime),
+        is_leaderless=reads.is_leaderless,
     )

@@ -22,7 +22,10 @@ _CHECK_MTU: Final = "Check the network between the members, including whether la
 _REMEDIES: Final = {
     "slow_disk": "Find what else writes to that disk, or use a faster one",
     "cannot_commit": f"{_CHECK_MTU}, and the followers' disks",
-    "unreachable": "Check the firewall in front of its Raft port, and whether large packets reach it (MTU)",
+    "unreachable": (
+        "If its address has just changed, as that of a replaced pod does, this ends when DNS caches expire. "
+        "Otherwise check that the others can reach its Raft port, also with large packets (MTU)"
+    ),
     "no_entries": _CHECK_MTU,
     "no_read_barrier": "Check that it can open connections to the leader's Raft port",
     "lagging": "Check the load on its CPU, its storage and its network",

@@ -19,13 +19,15 @@ from typing import Any, Final
 from raftkv_core.errors import InvalidRequest, RequestError, StorageError, Unavailable, node_stopping
 from raftkv_core.interfaces.consensus import Level
 
-__all__ = ["ReadBarrier"]
+__all__ = ["GRACE_S", "ReadBarrier"]
 
 OVERLAP_MAX: Final = 4
 """Rounds of one level that may run at once."""
 DISTANT_S: Final = 0.001
 """Rounds overlap only if the quickest recent round took at least this long."""
 RECENT_ROUNDS: Final = 32
+GRACE_S: Final = 0.25
+"""How long the engine may overrun a deadline. Its own error is more precise than ours."""
 
 ReadIndex = Callable[[Level, float], Awaitable[int]]
 
@@ -59,6 +61,8 @@ class ReadBarrier:
         self._recent_s = deque([0.0], maxlen=RECENT_ROUNDS)
         """How long the newest linearizable rounds took."""
         self._tasks: Final[set[asyncio.Task[None]]] = set()
+        self._running: Final[dict[Any, tuple[Level, _Round]]] = {}
+        """The round for which each task awaits the engine."""
         self._rounds = 0
         self._readers = 0
 
@@ -93,6 +97,18 @@ class ReadBarrier:
             joined.deadline = max(joined.deadline, deadline)
         return joined.future
 
+    def cancel_overdue(self) -> None:
+        """Abandon each round whose `read_index` has ignored its timeout, as it would block all later rounds.
+
+        Call this periodically. A timer for each round would slow down every read.
+        """
+        for task, (level, begun) in self._running.items():
+            if begun.deadline + GRACE_S < self._loop.time() and not begun.future.done():
+                _fail(begun, Unavailable("the consensus engine did not confirm the read in time; retry"))
+                task.cancel()
+                self._asking[level] += 1
+                self._spawn(self._ask(level))
+
     async def close(self) -> None:
         """Cancel all ReadIndex rounds; their readers get Unavailable."""
         tasks = list(self._tasks)
@@ -105,9 +121,11 @@ class ReadBarrier:
 
     async def _ask(self, level: Level) -> None:
         """Run one ReadIndex round after another while new readers arrive."""
+        task = asyncio.current_task(self._loop)
         try:
             while (begun := self._gathering.pop(level, None)) is not None:
                 self._rounds += 1
+                self._running[task] = level, begun
                 began = self._loop.time()
                 try:
                     index = await self._read_index(level, max(0.001, begun.deadline - began))
@@ -124,6 +142,7 @@ class ReadBarrier:
                     self._show(begun, index)
         finally:
             self._asking[level] -= 1
+            self._running.pop(task, None)
 
     def _show(self, begun: _Round, index: int) -> None:
         shown = self._visible(index)

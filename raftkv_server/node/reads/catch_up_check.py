@@ -7,10 +7,12 @@ that keeps up reaches that index quickly.
 
 from __future__ import annotations
 
+import asyncio
 from typing import Final
 
 from raftkv_core.interfaces.consensus import Clock, Consensus
 from raftkv_server.fsm.state import StateMachine
+from raftkv_server.node.reads.barrier import GRACE_S
 
 __all__ = ["BEHIND_S", "LagMonitor"]
 
@@ -54,7 +56,8 @@ class LagMonitor:
             if self._waiting_since is None:
                 self._waiting_since = asked_at
             try:
-                self.wanted = await self._engine.read_index("linearizable", self._timeout_s)
+                request = self._engine.read_index("linearizable", self._timeout_s)
+                self.wanted = await asyncio.wait_for(request, self._timeout_s + GRACE_S)
             except Exception:  # noqa: BLE001 - a read reports this error itself; `reason` reports lasting failures
                 self._has_failed = True
                 await self._clock.sleep(POLL_INTERVAL_S)

@@ -56,7 +56,7 @@ class App(falcon.asgi.App[Request, Response]):
         self.falcon_loop = FalconLoop(router, middleware)
         self._has_middleware = bool(middleware)
 
-    async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
+    async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]  # noqa: PLR0912 - hot path
         """Route a request, run its handler and send the response."""
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
@@ -80,6 +80,8 @@ class App(falcon.asgi.App[Request, Response]):
             except Exception as error:
                 if not await self._handle_exception(request, response, error, parameters):
                     raise
+                if not hasattr(request, "store"):
+                    self.router.count_early_failure(request, response.status_code)
                 if isinstance(error, RateLimited) and error.hold_s:
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)

@@ -240,6 +240,8 @@ class _Call:
         if self._is_cancelled:
             raise asyncio.CancelledError
         if message["type"] == "http.response.start":
+            if not self.has_responder_run:
+                self._router.count_early_failure(self._req, message["status"])
             if self._hold_s:
                 self._req.scope[FREE_BODY]()
                 await asyncio.sleep(self._hold_s)

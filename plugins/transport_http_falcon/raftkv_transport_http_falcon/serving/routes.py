@@ -15,6 +15,7 @@ from falcon.routing import map_http_methods, set_default_responders
 
 from raftkv_core.errors import RequestError
 from raftkv_server.auth import SignInPending
+from raftkv_server.frontend.connections import failures_of
 from raftkv_transport_http_falcon.api import openapi
 from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
 from raftkv_transport_http_falcon.api.handler_context import Service
@@ -40,6 +41,7 @@ from raftkv_transport_http_falcon.api.messages.requests import Request, decode_k
 from raftkv_transport_http_falcon.api.messages.responses import MSGPACK, wants_msgpack
 from raftkv_transport_http_falcon.api.route_decorators import Operation, Responder, Right, operation_of
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
+from raftkv_transport_http_falcon.connections.request_log import FAILURE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
@@ -296,6 +298,16 @@ class Router:
         if b"%" in raw_path:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
         return handler, parameters
+
+    def count_early_failure(self, req: Request, status: int) -> None:
+        """Report to `raftkv doctor` that a sign-in or middleware has failed a request for keys."""
+        code, _outcome = req.scope.get(FAILURE, ("", ""))
+        if status < 500 or code == "superseded" or not req.path.startswith(("/v1/kv", "/v1/txn", "/v1/counters")):
+            return
+        failures = failures_of(self._service.node)
+        streak = failures.reads if req.method in SAFE else failures.writes
+        if req.params.get("level", "linearizable") == "linearizable":
+            streak.add(f"HTTP {status} {code} from authentication or middleware")
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if

@@ -215,3 +215,32 @@ def test_rounds_overlap_only_if_all_are_slow(virtual: Virtual, quickest_s: float
         assert await asyncio.gather(*readers) == [min(number, at_once) for number in range(6)]
 
     virtual(work())
+
+
+def test_stuck_read_index_is_cancelled_at_its_deadline(virtual: Virtual) -> None:
+    """Its readers fail, and those that queued behind it get a new round. A round within its deadline continues."""
+
+    async def work() -> None:
+        bench = Bench()
+        stuck = bench.reach(timeout_s=5)
+        await asyncio.sleep(4)
+        queued = bench.reach(timeout_s=5)
+        bench.barrier.cancel_overdue()
+        await asyncio.sleep(2)
+        assert (stuck.done(), len(bench.asked)) == (False, 1)
+        bench.barrier.cancel_overdue()
+        with pytest.raises(Unavailable, match="did not confirm the read in time"):
+            await stuck
+        await ticks()
+        assert bench.asked[0][1].cancelled()
+        bench.asked[1][1].set_result(7)
+        await ticks()
+        bench.shown[0][1].set_result(None)
+        assert await queued == 7
+        later = bench.reach()
+        await ticks()
+        assert len(bench.asked) == 3
+        later.cancel()
+        await bench.barrier.close()
+
+    virtual(work())

@@ -80,3 +80,18 @@ def test_node_is_not_ready_after_ten_seconds_without_a_read_barrier() -> None:
 def test_a_lone_node_lacks_nothing() -> None:
     """Solo has nobody to ask."""
     assert LagMonitor(None, None, None, alone=True, timeout_s=5).reason() == ""  # type: ignore[arg-type]
+
+
+def test_stuck_read_index_does_not_stop_the_lag_monitor() -> None:
+    """The node becomes ready although its first request never returns."""
+
+    async def scenario() -> None:
+        cluster = Cluster()
+        cluster.read_index = lambda *_arguments: asyncio.sleep(3_600)
+        assert await cluster.after(1.0, 120) == ("catching up", 0)
+        del cluster.read_index
+        cluster.committed = 120
+        assert await cluster.after(5.0, 120) == ("", 0)
+        cluster.task.cancel()
+
+    run_virtual(scenario())

@@ -114,6 +114,9 @@ func (e *Engine) confirmLoss(ctx context.Context, running *running, asker *peerp
 	case asker.GetNodeId() != own.GetNodeId():
 		own.HasLostLeader = e.chooseElectionRole(asker.GetTerm(), false)
 	}
+	if own.GetHasLostLeader() {
+		running.transport.UnrequestedTerm.Store(asker.GetTerm() + 1)
+	}
 	return own
 }
 

@@ -20,7 +20,7 @@ import (
 const (
 	variable      = "RAFTKV_HEARTBEATS"
 	rowBytes      = 64
-	rowsMax       = 1024
+	rowsMax       = 1000
 	kindOther     = 4
 	stackBytesMax = 256 << 10
 	stackSignal   = syscall.Signal(50)

@@ -57,6 +57,8 @@ type Transport struct {
 	// HandlerTimeout is the time for Raft's thread to handle a heartbeat before the transport responds; well below the
 	// leader's lease.
 	HandlerTimeout time.Duration
+	// UnrequestedTerm is the term of the last election that was no leadership transfer.
+	UnrequestedTerm atomic.Uint64
 
 	raftState   atomic.Pointer[RaftState]
 	abstentions atomic.Int32 // calls of Abstain that are in force
@@ -317,6 +319,7 @@ func (t *Transport) RequestVote(id raft.ServerID, target raft.ServerAddress, req
 		response.Term = request.Term
 		return nil
 	}
+	t.recordElection(request)
 	return retryStaleConns(func() error { return t.NetworkTransport.RequestVote(id, target, request, response) })
 }
 
@@ -508,6 +511,7 @@ func (t *Transport) checkRequest(command any) error {
 		t.adaptPreVote(request)
 		return t.CheckVote()
 	case *raft.RequestVoteRequest:
+		t.recordElection(request)
 		t.adaptVote(request)
 		return t.CheckVote()
 	case *raft.TimeoutNowRequest:

@@ -27,6 +27,13 @@ func (t *Transport) adaptVote(request *raft.RequestVoteRequest) {
 	}
 }
 
+// recordElection updates UnrequestedTerm. An election after Campaign looks like a transfer, so the engine records it.
+func (t *Transport) recordElection(request *raft.RequestVoteRequest) {
+	if !request.LeadershipTransfer {
+		t.UnrequestedTerm.Store(request.Term)
+	}
+}
+
 // votersWithout returns the voters, and whether there are some and the candidate is none of them.
 func (t *Transport) votersWithout(candidate []byte) ([]raft.ServerID, bool) {
 	raftState := t.raftState.Load()

@@ -1,0 +1,82 @@
+"""Reports trouble by its symptoms, whatever the cause: failing requests and repeated elections.
+
+These findings only report. Neither the health verdict nor readiness depends on them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from raftkv_core.interfaces.consensus import ConsensusStatus
+from raftkv_core.values import Finding
+from raftkv_server.process.error_forwarding import WINDOW_S
+from raftkv_server.process.failure_streaks import FailureStreaks, Streak
+
+__all__ = ["FailingRequests", "RepeatedElections"]
+
+ELECTIONS_MIN: Final = 5
+
+_STOP_READS: Final = frozenset({"damage", "hung_storage", "copy_room"})
+_STOP_WRITES: Final = _STOP_READS | {"impaired", "check_rules"}
+"""The checks whose critical findings explain why requests fail. Others, such as an open listener, do not."""
+
+
+class FailingRequests:
+    """Reports the failure streaks that no other critical finding explains."""
+
+    def __init__(
+        self,
+        streaks: FailureStreaks,
+        findings: Callable[[], Iterable[Finding]],
+        is_out_of_service: Callable[[], bool],
+    ) -> None:
+        """`is_out_of_service` returns whether the node is starting, has wrong data, or has lost the quorum."""
+        self._streaks = streaks
+        self._other_findings = findings
+        self._is_out_of_service = is_out_of_service
+
+    def poll(self) -> None:
+        """Forget the failures that are explained, so that they are not reported when their cause has passed."""
+        self._reset_if_explained(self._streaks.writes, _STOP_WRITES)
+        self._reset_if_explained(self._streaks.reads, _STOP_READS)
+
+    def _reset_if_explained(self, streak: Streak, checks: frozenset[str]) -> None:
+        if not streak.state.count:
+            return
+        critical = {each.check for each in self._other_findings() if each.severity == "critical" and not each.member}
+        if critical & checks or self._is_out_of_service():
+            streak.state.count = 0
+
+    def findings(self) -> Iterator[Finding]:
+        self.poll()
+        yield from self._streaks.writes.findings()
+        yield from self._streaks.reads.findings()
+
+
+class RepeatedElections:
+    """Counts elections that were no leadership transfer. All rounds of a split vote count as one."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._counted_term: int | None = None
+        self._times: deque[float] = deque(maxlen=ELECTIONS_MIN)
+
+    def poll(self, status: ConsensusStatus) -> None:
+        if status.leader is None:
+            return
+        if self._counted_term is None:  # the first leader after a start
+            self._counted_term = status.term
+        elif self._counted_term < status.figures.get("unrequested_term", 0) <= status.term:
+            self._counted_term = status.term
+            self._times.append(self._now())
+
+    def findings(self) -> Iterator[Finding]:
+        if len(self._times) == ELECTIONS_MIN and self._now() - self._times[0] < WINDOW_S:
+            summary = f"the leader was lost {ELECTIONS_MIN} times or more in the last ten minutes"
+            remedy = (
+                "Requests wait or fail during each election. Unless leaders have crashed, their network, disk or CPU "
+                'is too slow for the timeouts; see "Slow networks" in docs/run/clustering.md'
+            )
+            yield Finding("elections", "warning", summary, remedy)

@@ -1,0 +1,100 @@
+"""Real nodes report failing requests and repeated elections, without a check for their cause."""
+
+import os
+import signal
+
+import pytest
+
+from raftkv_testing.waiting import wait_for
+from tests.robustness.cluster import Cluster
+from tests.support.cluster import PATIENCE_S, EtcdNode
+from tests.support.commands import said_here
+
+FAULTS = """
+import os
+from raftkv_core.errors import Unavailable
+from raftkv_server.ipc.client import NodeClient
+from raftkv_server.process import failure_streaks
+from raftkv_server.reads.scheduler import ReadScheduler
+from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
+
+failure_streaks.DURATION_MIN_S = 0
+failure_streaks.QUIET_S = 3_600
+
+def plant(owner, name):
+    real = getattr(owner, name)
+    def faulty(*arguments, **options):
+        if os.path.exists(f"{__file__}.{name}"):
+            raise Unavailable(f"planted in {name}")
+        return real(*arguments, **options)
+    setattr(owner, name, faulty)
+
+plant(NodeClient, "propose")
+plant(ReadScheduler, "at_once")
+plant(AccessControl, "admit")
+"""
+
+
+def findings(node):
+    return {each["check"]: each for each in node.status()["findings"] if each["severity"] != "note"}
+
+
+@pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
+def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path, storage):
+    """The doctor and the alert's metric show failures of HTTP, the node stays ready, and etcd's port ends them."""
+    (plugin := tmp_path / "faults.py").write_text(FAULTS)
+    node = EtcdNode(tmp_path / "node", storage=storage)
+    node.configure(bootstrap=True, options={"plugins": [str(plugin)]})
+    cases = [
+        ("propose", "PUT", "writes_fail", "planted in propose"),
+        ("at_once", "GET", "reads_fail", "planted in at_once"),
+        ("admit", "PUT", "writes_fail", "HTTP 503 unavailable from authentication"),
+        ("admit", "GET", "reads_fail", "HTTP 503 unavailable from authentication"),
+    ]
+    with node.started():
+        node.put("a", b"1")
+        for place, method, check, quoted in cases:
+            (switch := tmp_path / f"faults.py.{place}").touch()
+            assert [node.request(method, "/v1/kv/a").status for _ in range(3)] == [503] * 3
+            switch.unlink()
+            assert node.request("GET", "/v1/kv/a?level=stale").status == node.ready_status() == 200
+            doctor = said_here("doctor", "--url", f"http://127.0.0.1:{node.port}")
+            assert (doctor.returncode, quoted in doctor.stdout) == (1, True), doctor.stdout
+            assert f'{{check="{check}",severity="critical"}} 1' in node.served("GET", "/metrics").body.decode()
+            assert node.call_etcd("kv/put" if method == "PUT" else "kv/range", {"key": "YQ=="})[0] == 200
+            assert check not in findings(node)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
+def test_lost_leaders_raise_the_elections_warning_but_transfers_do_not(tmp_path, engine):
+    """Six transfers cause no finding. Pausing one leader after another does."""
+    cluster = Cluster(tmp_path, engine=engine)
+
+    def is_reported():
+        return any("elections" in findings(node) for node in cluster.nodes.values())
+
+    def wait_for_poll(node):
+        uptime_s = node.status()["uptime_s"]
+        wait_for(lambda: node.status()["uptime_s"] > uptime_s + 2, "the node's next poll", PATIENCE_S)
+
+    def pause_leader():
+        leader, follower = cluster.leader(), cluster.followers()[0]
+        for pid in (pids := leader.pids()):
+            os.kill(pid, signal.SIGSTOP)
+        try:
+            wait_for(lambda: follower.leader() != leader.node_id, "another leader", PATIENCE_S)
+        finally:
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+        wait_for_poll(follower)
+
+    with cluster.started():
+        for _ in range(6):
+            leader = cluster.leader()
+            assert leader.request("POST", "/v1/leader", port=leader.management_port).status < 300
+            wait_for_poll(leader)
+        assert not is_reported()
+        for _ in range(6):
+            pause_leader()
+        wait_for(is_reported, "the warning", PATIENCE_S)

@@ -1,0 +1,134 @@
+"""The rules of the findings `writes_fail`, `reads_fail` and `elections`.
+
+`tests/integration/test_symptoms.py` causes them on real nodes.
+"""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv_core import errors
+from raftkv_core.values import Finding
+from raftkv_server.auth import Forbidden
+from raftkv_server.node.health.symptoms import FailingRequests, RepeatedElections
+from raftkv_server.process.failure_streaks import FailureStreaks
+
+DOWN = errors.Unavailable("it is down")
+
+
+class Member:
+    def __init__(self):
+        self.now, self.others, self.is_out_of_service = 0.0, [], False
+        self.streaks = FailureStreaks(now=lambda: self.now)
+        self.requests = FailingRequests(self.streaks, lambda: self.others, lambda: self.is_out_of_service)
+        self.elections = RepeatedElections(lambda: self.now)
+
+    def fail_writes(self, times=(0, 5, 15), error=DOWN, waited_s=0, timeout_s=None):
+        for time in times:
+            self.now = time
+            self.streaks.writes.add_error(error, waited_s, timeout_s)
+
+    def observe(self, term, unrequested_term, leader="a"):
+        self.now += 1
+        self.elections.poll(SimpleNamespace(term=term, leader=leader, figures={"unrequested_term": unrequested_term}))
+
+    def severities(self):
+        return {each.check: each.severity for each in (*self.requests.findings(), *self.elections.findings())}
+
+
+@pytest.fixture
+def member():
+    return Member()
+
+
+@pytest.mark.parametrize(
+    ("times", "is_reported"), [((0, 1, 15), True), ((0, 600, 1_200), True), ((0, 60), False), (range(15), False)]
+)
+def test_finding_needs_three_failures_over_15_seconds(member, times, is_reported):
+    """Neither two failures nor a short burst is reported, while a rare client's failures add up."""
+    member.fail_writes(times)
+    assert member.severities() == ({"writes_fail": "critical"} if is_reported else {})
+
+
+def test_finding_becomes_a_note_when_idle_and_ends_with_a_success(member):
+    """The next failure makes the note critical again, and failures before a success are forgotten."""
+    member.fail_writes()
+    member.now += 30
+    assert member.severities() == {"writes_fail": "note"}
+    member.fail_writes([50])
+    assert member.severities() == {"writes_fail": "critical"}
+    member.streaks.writes.state.count = 0
+    member.fail_writes([51, 52, 53])
+    assert member.severities() == {}
+
+
+@pytest.mark.parametrize(
+    ("error", "waited_s", "timeout_s", "counts"),
+    [
+        (errors.OutcomeUnknown("late"), 5, None, True),
+        (errors.OutcomeUnknown("late"), 1, 1, True),
+        (errors.OutcomeUnknown("late"), 0.3, 0.001, False),
+        (DOWN, 0.001, 0.5, True),
+        (errors.Overloaded("a queue is full"), 0, None, True),
+        (errors.Overloaded("too fast", code="rate_limited"), 0, None, False),
+        (errors.Refused("it raised", code="check_failed"), 0, None, True),
+        (errors.InvalidRequest("bad value", code="check_refused"), 0, None, False),
+        (errors.Unavailable("too new", code="revision_not_reached"), 5, None, False),
+        (errors.NoSpace("full"), 0, None, False),
+        (Forbidden("no"), 0, None, False),
+        (errors.StorageError("unreadable"), 0, None, True),
+        (asyncio.CancelledError(), 2, None, True),
+        (asyncio.CancelledError(), 0.05, None, False),
+    ],
+    ids=repr,
+)
+def test_only_server_side_failures_count(member, error, waited_s, timeout_s, counts):
+    """A caller's mistakes, limits and tiny timeouts raise no finding."""
+    member.fail_writes(error=error, waited_s=waited_s, timeout_s=timeout_s)
+    assert bool(member.severities()) == counts
+
+
+def test_long_error_is_quoted_as_one_truncated_line(member):
+    """A cut within a character, or an invalid one, does not break the status."""
+    member.fail_writes(error=errors.Unavailable("a\n\udc80" + "é" * 1_000))
+    (finding,) = member.requests.findings()
+    assert finding.summary.endswith(": a ?" + "é" * 198)
+
+
+@pytest.mark.parametrize(("check", "is_reported"), [("hung_storage", False), ("open_listener", True)])
+def test_only_a_finding_that_explains_failures_hides_them(member, check, is_reported):
+    """An unrelated critical finding does not hide failing writes."""
+    member.others = [Finding(check, "critical", "", "")]
+    member.fail_writes()
+    assert bool(member.severities()) == is_reported
+
+
+def test_failures_without_a_quorum_are_not_reported_afterwards(member):
+    """An idle member is healthy as soon as the quorum is back."""
+    member.is_out_of_service = True
+    member.fail_writes()
+    member.requests.poll()
+    member.is_out_of_service = False
+    assert member.severities() == {}
+
+
+def test_fifth_election_after_the_start_warns_for_ten_minutes(member):
+    """The election at the start does not count."""
+    for term in range(1, 7):
+        assert member.severities() == {}
+        member.observe(term, term)
+        member.observe(term, term)
+    assert member.severities() == {"elections": "warning"}
+    member.now += 600
+    assert member.severities() == {}
+
+
+def test_split_votes_and_transfers_do_not_warn(member):
+    """Many rounds without a winner are one election, and later transfers add none."""
+    member.observe(1, 1)
+    for term in range(2, 10):
+        member.observe(term, term, leader=None)
+    for term in range(9, 20):
+        member.observe(term, 9)
+    assert member.severities() == {}
