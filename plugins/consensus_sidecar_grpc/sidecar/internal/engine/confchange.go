@@ -460,18 +460,23 @@ func (e *Engine) transferTimedOut(nodeID string, reason error) *pb.ChangeRespons
 		orElse(nodeID, "the other members"), reason, e.config.NodeID), "")
 }
 
-// transferTo transfers leadership to a member that has the whole log. Raft accepts no writes while it waits for that
-// member, but only its first attempt has a timeout: a second one to a member that accepts no entries would wait
-// forever. So this checks first that it has them. requested reports whether the member may have received the request.
+// transferTo transfers leadership to a member once it responds and has the whole log; see stuck_transfer.go. requested
+// reports whether the member may have received the request.
 func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (requested bool, err error) {
 	soon, cancel := context.WithTimeout(ctx, transfereeWait(config.Milliseconds(e.config.ElectionTimeoutMS), timeLeft(ctx)))
 	defer cancel()
 	if err := e.waitForTransferee(soon, raftNode, server); err != nil {
 		return false, err
 	}
-	future := raftNode.LeadershipTransferToServer(server.ID, server.Address)
+	running, err := e.requireRunning()
+	if err != nil {
+		return false, err
+	}
+	if err := e.waitAcknowledged(ctx, running, server.ID); err != nil {
+		return false, err
+	}
 	handed := make(chan error, 1)
-	go func() { handed <- future.Error() }()
+	go func() { handed <- e.attemptTransfer(running, server) }()
 	select {
 	case <-ctx.Done():
 		return true, fmt.Errorf("%s did not respond to the leadership transfer", server.ID)

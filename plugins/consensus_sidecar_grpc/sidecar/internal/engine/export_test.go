@@ -58,3 +58,13 @@ func (e *Engine) WrapDisk(wrap func(logstore.Disk) logstore.Disk) error {
 	}
 	return err
 }
+
+// AttemptTransfer runs one attempt of Raft, without the checks that precede it.
+func (e *Engine) AttemptTransfer(nodeID string) error {
+	running, err := e.requireRunning()
+	if err != nil {
+		return err
+	}
+	server, _ := findServer(e.servers(), nodeID)
+	return e.attemptTransfer(running, server)
+}

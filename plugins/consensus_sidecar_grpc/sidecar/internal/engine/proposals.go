@@ -166,6 +166,7 @@ func outcomeUnknown(term uint64, reason string) *pb.SubmitResult {
 func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]byte, term uint64) *pb.SubmitResponse {
 	response := &pb.SubmitResponse{Results: make([]*pb.SubmitResult, len(submitted))}
 	proposals := make([]*logstore.Proposal, len(submitted))
+	began := time.Now()
 	for i, data := range submitted {
 		if err := entries.Check(data); err != nil {
 			response.Results[i] = notApplied(err)
@@ -178,6 +179,7 @@ func (e *Engine) append(ctx context.Context, raftNode *raft.Raft, submitted [][]
 		go func() {
 			if err := future.Error(); err != nil {
 				e.store.Fail(proposal, err)
+				e.restartIfTransferIsStuck(err, began)
 			}
 		}()
 	}

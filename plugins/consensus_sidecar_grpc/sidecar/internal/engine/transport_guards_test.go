@@ -38,35 +38,14 @@ func (d stallingDisk) StoreLogs(logs []*raft.Log) error {
 // An entry that only one of two voters has synced is not committed, although Raft counts the leader as having it.
 func TestCommitWaitsForTheLeadersSync(t *testing.T) {
 	t.Parallel()
-	c := &cluster{t: t, members: []*member{newMember(t, "n1", nil), newMember(t, "n2", nil)}}
-	stalls := map[*member]*sync.Mutex{}
-	for _, m := range c.members {
-		m.open()
-		stalls[m] = &sync.Mutex{}
-		wrap := func(disk logstore.Disk) logstore.Disk { return stallingDisk{disk, stalls[m]} }
-		if err := m.engine.WrapDisk(wrap); err != nil {
-			t.Fatal(err)
-		}
-	}
-	c.bootstrap(c.members[0])
-	for _, m := range c.members {
-		m.start()
-	}
-	leader := c.leader()
-	follower, synced := c.others(leader)[0], leader.mustSubmit("synced")[0].GetIndex()
-	agree(t, c.members, "synced")
-
-	stalls[leader].Lock()
-	resume := sync.OnceFunc(stalls[leader].Unlock)
-	defer resume()
-	go leader.submit("unsynced")
-	waitFor(t, "the follower's sync", func() bool { return follower.engine.Status().GetLastIndex() > synced })
+	leader, follower, resume := stallLeadersSync(t, nil)
+	synced := follower.engine.Status().GetLastIndex() - 1
 	time.Sleep(300 * time.Millisecond) // for the follower's response; there is no event to wait for
 	if committed := leader.engine.Status().GetCommitIndex(); committed > synced {
 		t.Fatalf("entry %d was committed before a majority had synced it", committed)
 	}
 	resume()
-	agree(t, c.members, "unsynced")
+	agree(t, []*member{leader, follower}, "unsynced")
 }
 
 // A member refuses a leader whose log contradicts an entry that the member has committed.

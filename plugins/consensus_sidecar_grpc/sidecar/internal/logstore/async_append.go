@@ -68,6 +68,13 @@ func (s *Store) WaitSynced(index uint64) {
 	s.mu.Unlock()
 }
 
+// IsSynced reports whether WaitSynced would return at once.
+func (s *Store) IsSynced(index uint64) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.unsynced == 0 || s.unsynced > index
+}
+
 // WaitAllSynced waits until everything that Raft's thread has stored is synced.
 func (s *Store) WaitAllSynced() { s.WaitSynced(math.MaxUint64) }
 

@@ -72,6 +72,14 @@ func (t *Transport) recordAck(id raft.ServerID, target raft.ServerAddress, reque
 	t.notifyCommit(id, member)
 }
 
+// HasAcknowledged reports whether a member has accepted the log up to an index, in the term that this member leads.
+func (t *Transport) HasAcknowledged(id raft.ServerID, index uint64) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	member := t.progress[id]
+	return member != nil && member.acked.PrevLogEntry >= index && t.raftState.Load().Leads(member.acked.Term)
+}
+
 // LeaderContact is the last message from the leader of the highest term.
 type LeaderContact struct {
 	Leader raft.ServerAddress
