@@ -68,6 +68,9 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
     def frame_dropped(self) -> None:
         """Called when the frame that `frame_of` last built is discarded, to be split into smaller frames."""
 
+    def frame_part_received(self, *, is_first: bool) -> None:
+        """Called when received data ends inside a frame. `is_first`: that frame began in this data."""
+
     def connected(self) -> None:
         """Called when the connection is established."""
 
@@ -188,10 +191,13 @@ class FrameProtocol(asyncio.Protocol, Generic[FrameT, MessageT]):
             return
         if buffer is data and at == end:
             return  # only whole frames, as usual
-        if buffer is data or at:
+        is_first = buffer is data or at > 0
+        if is_first:
             # A new buffer: decoded values may refer to the old one (`msgspec.Raw`), which therefore cannot be
             # shortened.
             self._buffer = bytearray(view[at:])
+        if at < end:
+            self.frame_part_received(is_first=is_first)
 
     def refuse(self, reason: str) -> None:  # noqa: ARG002 - kept for subclasses that log it
         """Abort the connection, because the peer broke the protocol."""

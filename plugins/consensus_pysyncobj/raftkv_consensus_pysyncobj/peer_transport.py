@@ -49,6 +49,8 @@ BACKOFF_S: Final = (0.02, 0.5)
 LOG_INTERVAL_S: Final = 10.0
 """How long to suppress a repeated log line about a refusal: a refused node keeps trying."""
 ACCEPTED_MAX: Final = 256
+PARTIAL_CONTACT_MAX_S: Final = 5.0
+"""How long the parts of one message count as contact. Without a limit, a leader whose link trickles would stay."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _NO_TLS: Final = MemberTlsSettings()
@@ -181,6 +183,7 @@ class _Inbox(FrameProtocol[list[Message], Message]):
         message.
         """
         self._peers = peers
+        self._frame_began_at = 0.0
 
     def data_received(self, data: bytes) -> None:
         self._peers.traffic.received_bytes += len(data)
@@ -190,6 +193,13 @@ class _Inbox(FrameProtocol[list[Message], Message]):
         if not self.ended.done():
             for message in frame:
                 self._peers.on_message(self.hello.node_id, message)
+
+    def frame_part_received(self, *, is_first: bool) -> None:
+        now = self._peers.context.clock.monotonic()
+        if is_first:
+            self._frame_began_at = now
+        if now < self._frame_began_at + PARTIAL_CONTACT_MAX_S and not self.ended.done():
+            self._peers.on_message_part(self.hello.node_id)
 
     def refuse(self, reason: str) -> None:
         self.end(PeerError(reason))
@@ -227,6 +237,8 @@ class PeerTransport:
         self._silence_s = silence_s
         self.on_connected: Callable[[str, bool], None] = lambda _node_id, _connected: None
         self.on_message: Callable[[str, Message], None] = lambda _node_id, _message: None
+        self.on_message_part: Callable[[str], None] = lambda _node_id: None
+        """Called when a part of a long message has arrived."""
         self.on_snapshot: Callable[[str, PeerConnection], Awaitable[None]]
         self.on_inbound: Callable[[str, str], None] = lambda _node_id, _address: None
         """Called when a node connects, with the address that it gives for itself."""

@@ -175,6 +175,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
         self.log.on_synced = self._on_synced
         self.peers.on_connected = self._connected
         self.peers.on_message = self._received
+        self.peers.on_message_part = self._received_part
         self.peers.on_inbound = self._on_inbound
         self.peers.on_snapshot = self.snapshots.receive
         self._role = "follower"
@@ -416,6 +417,10 @@ class PySyncObjConsensus(RaftNode, Consensus):
                 self.wake()  # handle the batch's other messages first: on a follower, no request waits for a majority
         except Exception as error:  # noqa: BLE001 - `fail` logs it
             self.replicator.fail(f"a message from {peer}", error)
+
+    def _received_part(self, peer: str) -> None:
+        if (heartbeat := self.replicator.substitute_heartbeat(peer)) is not None:
+            self._received(peer, heartbeat)
 
     def _on_response(self, peer: str, answer: Answer) -> None:
         asked = self._pending.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked

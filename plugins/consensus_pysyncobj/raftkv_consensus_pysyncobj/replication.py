@@ -218,6 +218,17 @@ class Replicator(Votes):
         if self._follow(peer, beat.term):
             self._send(peer, Ack(beat.term, beat.round, False, 0))
 
+    def substitute_heartbeat(self, peer: str) -> Beat | Ack | None:
+        """Return the heartbeat or response that waits behind a peer's long message; None if none is due.
+
+        It has round 0, so it prevents an election, but confirms no read and extends no read lease.
+        """
+        raft = self.raft
+        if raft.leads:
+            return Ack(raft.term, 0, False, 0)
+        is_due = self._context.clock.monotonic() >= self._election.heard_at + self._heartbeat_s
+        return Beat(raft.term, 0) if is_due and self._led_by[:2] == (peer, raft.term) else None
+
     def _on_commit(self, peer: str, commit: Commit) -> None:
         raft = self.raft
         if self._led_by == (peer, commit.term, self._election.state) and self._matched_term == commit.term:
