@@ -28,6 +28,7 @@ from raftkv_server.tls import MemberTlsSettings
 __all__ = ["SIDECAR", "SidecarSettings"]
 
 _MINUTE_MS: Final = 60_000
+_LEASE_MIN_MS: Final = 20
 
 
 class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
@@ -54,11 +55,11 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
         int,
         Meta(
             description="a leader steps down if no majority responds for this many milliseconds; at most "
-            "heartbeat_timeout_ms",
-            ge=20,
+            "heartbeat_timeout_ms; 0: 500, or that timeout if it is shorter",
+            ge=0,
             le=_MINUTE_MS,
         ),
-    ] = 250
+    ] = 0
     commit_timeout_ms: Annotated[
         int,
         Meta(
@@ -70,8 +71,13 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
     ] = 0
     max_append_entries: Annotated[
         int,
-        Meta(description="most entries in one message to a follower, or in one batch for the node", ge=1, le=1_024),
-    ] = 64
+        Meta(
+            description="most entries in one message to a follower, or in one batch for the node; 0: 64, but up to "
+            "1,024 small entries for a follower that catches up",
+            ge=0,
+            le=1_024,
+        ),
+    ] = 0
     disk_timeout_ms: Annotated[
         int,
         Meta(
@@ -156,6 +162,8 @@ class SidecarSettings(MemberTlsSettings, frozen=True, kw_only=True):
             raise ValueError("keep_entries must be at least 1, or -1")
         if self.election_timeout_ms < self.heartbeat_timeout_ms:
             raise ValueError("election_timeout_ms must be at least heartbeat_timeout_ms")
+        if 0 < self.leader_lease_timeout_ms < _LEASE_MIN_MS:
+            raise ValueError(f"leader_lease_timeout_ms must be at least {_LEASE_MIN_MS}, or 0 for the default")
         if self.leader_lease_timeout_ms > self.heartbeat_timeout_ms:
             raise ValueError(
                 "leader_lease_timeout_ms must be at most heartbeat_timeout_ms, or two members could lead at once"

@@ -30,6 +30,7 @@ class Configuration:
         members = {member.node_id: member.address for member in context.members}
         if not context.lists_itself:
             del members[identity.node_id]
+        lease_ms = settings.leader_lease_timeout_ms or settings.heartbeat_timeout_ms
         self._line: dict[str, Any] = {
             "protocol": PROTOCOL,
             "node_id": identity.node_id,
@@ -52,8 +53,11 @@ class Configuration:
             "keep_entries": _TAIL_ENTRIES if settings.keep_entries < 0 else settings.keep_entries,
             "keep_bytes": _TAIL_BYTES if settings.keep_bytes < 0 else settings.keep_bytes,
             # Raft's heartbeats may be rarer than a short lease, which only these messages then renew.
-            "commit_timeout_ms": settings.commit_timeout_ms or min(25, settings.leader_lease_timeout_ms // 10),
+            "commit_timeout_ms": settings.commit_timeout_ms or min(25, lease_ms // 10),
         }
+        for name in ("leader_lease_timeout_ms", "max_append_entries"):
+            if not self._line[name]:  # the sidecar chooses; an older `program_file` would refuse 0
+                del self._line[name]
 
     def line(self, *, session: str, cluster_id: bytes, sidecar_address: str, node_address: str) -> bytes:
         """Return the JSON configuration line for one sidecar.

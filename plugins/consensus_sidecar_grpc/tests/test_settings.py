@@ -57,6 +57,7 @@ def line(context: ConsensusContext, settings: SidecarSettings, cluster_id: bytes
     ("table", "said"),
     [
         ({"election_timeout_ms": 400}, "election_timeout_ms must be at least heartbeat_timeout_ms"),
+        ({"leader_lease_timeout_ms": 19}, "leader_lease_timeout_ms must be at least 20"),
         ({"leader_lease_timeout_ms": 501}, "leader_lease_timeout_ms must be at most heartbeat_timeout_ms"),
         ({"commit_timeout_ms": 600, "heartbeat_timeout_ms": 500}, "commit_timeout_ms must be below"),
         ({"node_timeout_ms": 3_000}, "node_timeout_ms must be above node_patience_ms"),
@@ -110,7 +111,7 @@ def test_every_setting_reaches_the_sidecar(context: ConsensusContext, files: dic
     table = PAGE.read_text("utf-8").partition("### The configuration line")[2].partition("\n### ")[0]
     rows = re.findall(r"^\| (`.*?`) \|", table, re.MULTILINE)
     listed = {name for row in rows for name in re.findall("`(.*?)`", row)}
-    assert set(sent) == listed
+    assert set(sent) == listed - {"leader_lease_timeout_ms", "max_append_entries"}, "these are sent only if set"
     assert (base64.b64decode(sent["secret"]), sent["insecure"]) == (SECRET, True)
     assert sent["tls"] == {name: files[f"tls_{name}_file"] for name in ("certificate", "key", "authority")}
     assert (sent["node_id"], sent["bind"], sent["session"]) == ("node1", context.bind, "5" * 32)
@@ -129,6 +130,8 @@ def test_chosen_values_reach_the_sidecar(context: ConsensusContext) -> None:
     ("table", "sent_ms"),
     [
         ({"leader_lease_timeout_ms": 20}, 2),
+        ({"heartbeat_timeout_ms": 100}, 10),
+        ({"heartbeat_timeout_ms": 250, "election_timeout_ms": 250, "peer_timeout_ms": 250}, 25),
         ({"leader_lease_timeout_ms": 500}, 25),
         ({"leader_lease_timeout_ms": 20, "commit_timeout_ms": 7}, 7),
     ],
@@ -147,7 +150,7 @@ def test_defaults_match_the_documented_sidecar_defaults(context: ConsensusContex
         for name, value in zip(re.findall("`(.*?)`", names), values.split(", "), strict=True):
             assert sent[name] == int(value), name
             found += 1
-    assert found == 13
+    assert found == 11
 
 
 def test_cluster_id_of_the_store_reaches_the_sidecar(context: ConsensusContext) -> None:

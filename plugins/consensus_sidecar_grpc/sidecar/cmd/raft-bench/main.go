@@ -82,7 +82,7 @@ func start(c *config.Config) *raft.Raft {
 	}
 	transport := peers.NewTransport(context.Background(), port.Raft(), config.Milliseconds(c.PeerTimeoutMS),
 		guards, report.Hclog(logger))
-	transport.HandlerTimeout = config.Milliseconds(c.LeaderLeaseTimeoutMS) / 4
+	transport.HandlerTimeout = c.HandlerTimeout()
 	settings, snapshots := raft.DefaultConfig(), raft.NewDiscardSnapshotStore()
 	settings.LocalID, settings.Logger = raft.ServerID(c.NodeID), report.Hclog(logger)
 	settings.BatchApplyCh, settings.NoLegacyTelemetry, settings.SnapshotThreshold = true, true, math.MaxUint64

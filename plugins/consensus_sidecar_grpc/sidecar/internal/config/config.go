@@ -47,9 +47,9 @@ type Config struct {
 
 	HeartbeatTimeoutMS   int `json:"heartbeat_timeout_ms"`
 	ElectionTimeoutMS    int `json:"election_timeout_ms"`
-	LeaderLeaseTimeoutMS int `json:"leader_lease_timeout_ms"`
+	LeaderLeaseTimeoutMS int `json:"leader_lease_timeout_ms"` // 0 if unset; see derived.go
 	CommitTimeoutMS      int `json:"commit_timeout_ms"`
-	MaxAppendEntries     int `json:"max_append_entries"`
+	MaxAppendEntries     int `json:"max_append_entries"` // 0 if unset; see derived.go
 	DiskTimeoutMS        int `json:"disk_timeout_ms"`
 	NodePatienceMS       int `json:"node_patience_ms"`
 	NodeTimeoutMS        int `json:"node_timeout_ms"`
@@ -102,20 +102,18 @@ func Read(line []byte) (*Config, error) {
 
 func defaults() *Config {
 	return &Config{
-		HeartbeatTimeoutMS:   500,
-		ElectionTimeoutMS:    500,
-		LeaderLeaseTimeoutMS: 250,
-		CommitTimeoutMS:      25,
-		MaxAppendEntries:     64,
-		DiskTimeoutMS:        5_000,
-		NodePatienceMS:       3_000,
-		NodeTimeoutMS:        30_000,
-		PeerTimeoutMS:        3_000,
-		KeepEntries:          10_000,
-		KeepBytes:            64 << 20,
-		LogSegmentBytes:      16 << 20,
-		CacheBytes:           32 << 20,
-		LogLevel:             "info",
+		HeartbeatTimeoutMS: 500,
+		ElectionTimeoutMS:  500,
+		CommitTimeoutMS:    25,
+		DiskTimeoutMS:      5_000,
+		NodePatienceMS:     3_000,
+		NodeTimeoutMS:      30_000,
+		PeerTimeoutMS:      3_000,
+		KeepEntries:        10_000,
+		KeepBytes:          64 << 20,
+		LogSegmentBytes:    16 << 20,
+		CacheBytes:         32 << 20,
+		LogLevel:           "info",
 	}
 }
 
@@ -137,7 +135,7 @@ func (c *Config) check() error {
 	for name, milliseconds := range map[string]int{
 		"heartbeat_timeout_ms":    c.HeartbeatTimeoutMS,
 		"election_timeout_ms":     c.ElectionTimeoutMS,
-		"leader_lease_timeout_ms": c.LeaderLeaseTimeoutMS,
+		"leader_lease_timeout_ms": int(c.LeaderLease().Milliseconds()),
 	} {
 		wrong(milliseconds < 5, "%s: must be at least 5", name)
 	}
@@ -145,7 +143,7 @@ func (c *Config) check() error {
 	wrong(c.ElectionTimeoutMS < c.HeartbeatTimeoutMS, "election_timeout_ms must be at least heartbeat_timeout_ms")
 	wrong(c.LeaderLeaseTimeoutMS > c.HeartbeatTimeoutMS,
 		"leader_lease_timeout_ms must be at most heartbeat_timeout_ms, or two members could lead at once")
-	wrong(c.MaxAppendEntries < 1 || c.MaxAppendEntries > 1024, "max_append_entries: must be 1 to 1024")
+	wrong(c.BatchEntries() < 1 || c.BatchEntries() > 1024, "max_append_entries: must be 1 to 1024")
 	wrong(c.DiskTimeoutMS < 100, "disk_timeout_ms: must be at least 100")
 	wrong(c.NodePatienceMS < 100, "node_patience_ms: must be at least 100")
 	wrong(c.NodeTimeoutMS <= c.NodePatienceMS, "node_timeout_ms must be above node_patience_ms")

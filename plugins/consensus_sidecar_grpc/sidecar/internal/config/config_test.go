@@ -2,6 +2,7 @@ package config_test
 
 import (
 	"encoding/json"
+	"fmt"
 	"maps"
 	"strings"
 	"testing"
@@ -36,8 +37,27 @@ func TestOmittedSettingsGetDefaults(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.HeartbeatTimeoutMS != 500 || c.MaxAppendEntries != 64 || c.KeepBytes != 64<<20 || c.TLS != nil {
+	if c.HeartbeatTimeoutMS != 500 || c.BatchEntries() != 64 || c.KeepBytes != 64<<20 || c.TLS != nil {
 		t.Fatalf("%+v", c)
+	}
+}
+
+// The defaults for distant members never override or contradict a value that is set.
+func TestDerivedValuesYieldToSettings(t *testing.T) {
+	for wanted, changes := range map[string]map[string]any{
+		"500ms 62.5ms 500ms 64 1024": nil,
+		"250ms 62.5ms 250ms 64 1024": {"heartbeat_timeout_ms": 250, "election_timeout_ms": 250, "peer_timeout_ms": 250},
+		"500ms 62.5ms 1.5s 64 1024":  {"heartbeat_timeout_ms": 3_000, "election_timeout_ms": 3_000},
+		"400ms 100ms 500ms 7 7":      {"leader_lease_timeout_ms": 400, "max_append_entries": 7},
+	} {
+		c, err := read(t, changes)
+		if err != nil {
+			t.Fatal(changes, err)
+		}
+		found := fmt.Sprint(c.LeaderLease(), c.HandlerTimeout(), c.TransfereeTimeout(), c.BatchEntries(), c.CatchUpEntries())
+		if found != wanted {
+			t.Error(changes, found)
+		}
 	}
 }
 

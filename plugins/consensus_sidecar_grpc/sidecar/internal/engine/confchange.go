@@ -463,7 +463,7 @@ func (e *Engine) transferTimedOut(nodeID string, reason error) *pb.ChangeRespons
 // transferTo transfers leadership to a member once it responds and has the whole log; see stuck_transfer.go. requested
 // reports whether the member may have received the request.
 func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (requested bool, err error) {
-	soon, cancel := context.WithTimeout(ctx, transfereeWait(config.Milliseconds(e.config.ElectionTimeoutMS), timeLeft(ctx)))
+	soon, cancel := context.WithTimeout(ctx, transfereeWait(e.config.TransfereeTimeout(), timeLeft(ctx)))
 	defer cancel()
 	if err := e.waitForTransferee(soon, raftNode, server); err != nil {
 		return false, err
@@ -493,8 +493,8 @@ func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raf
 }
 
 // transfereeWait is long enough for a distant candidate, and leaves time for others if it is suspended.
-func transfereeWait(election, remaining time.Duration) time.Duration {
-	return max(transfereeWaitMin, min(election/2, remaining/3))
+func transfereeWait(timeout, remaining time.Duration) time.Duration {
+	return max(transfereeWaitMin, min(timeout, remaining/3))
 }
 
 // waitForTransferee waits until a member has the log as it is now; errNotLeader if this node is no longer the leader.

@@ -137,10 +137,10 @@ func TestForwardedRequestsReturnWhenTheLeaderVanishes(t *testing.T) {
 
 func TestWaitForOneTransfereeLeavesTimeForOthers(t *testing.T) {
 	t.Parallel()
-	for _, ms := range []struct{ election, remaining, wait time.Duration }{
-		{500, 5_000, 250}, {3_000, 5_000, 1_500}, {3_000, 750, 250}, {100, 5_000, 150},
+	for _, ms := range []struct{ timeout, remaining, wait time.Duration }{
+		{500, 5_000, 500}, {1_500, 5_000, 1_500}, {1_500, 750, 250}, {100, 5_000, 150},
 	} {
-		wait := engine.KeepUpWait(ms.election*time.Millisecond, ms.remaining*time.Millisecond)
+		wait := engine.KeepUpWait(ms.timeout*time.Millisecond, ms.remaining*time.Millisecond)
 		if wait != ms.wait*time.Millisecond {
 			t.Error(ms, wait)
 		}

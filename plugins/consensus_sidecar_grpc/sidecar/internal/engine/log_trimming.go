@@ -115,7 +115,7 @@ func (e *Engine) beyondSnapshotBudget() uint64 {
 // repeated if a response is lost.
 func (e *Engine) retainForMember(match, first, index uint64) uint64 {
 	if match > 0 && match+1 >= first && match < index {
-		return match - min(match, uint64(e.config.MaxAppendEntries)+1)
+		return match - min(match, uint64(e.config.CatchUpEntries())+1)
 	}
 	return index
 }

@@ -52,6 +52,9 @@ type Transport struct {
 	Rebase func(*raft.AppendEntriesRequest)
 	// WaitForNode waits up to limit until the node has accepted entries up to index, or is ready for more.
 	WaitForNode func(index uint64, limit time.Duration)
+	// CatchUpEntries is the number of entries up to which GetLog extends a message for a member that catches up.
+	CatchUpEntries int
+	GetLog         func(index uint64, entry *raft.Log) error
 	// TransferTimeout is the timeout for a member's response to TimeoutNow.
 	TransferTimeout time.Duration
 	// HandlerTimeout is the time for Raft's thread to handle a heartbeat before the transport responds; well below the
@@ -229,6 +232,7 @@ func (t *Transport) AppendEntries(id raft.ServerID, target raft.ServerAddress, r
 	if err := t.ctx.Err(); err != nil {
 		return err
 	}
+	t.extendForCatchUp(id, request)
 	if err := t.waitRemovalsCommitted(id, request); err != nil {
 		return err
 	}
