@@ -88,6 +88,7 @@ MACHINE: Mapping[str, Need] = {
         "needs Python 3.15, whose bytecodes the budget counts", lambda: sys.version_info[:2] == (3, 15)
     ),
     "fuse": Need("needs /dev/fuse", lambda: os.access("/dev/fuse", os.W_OK)),
+    "tun": Need("needs /dev/net/tun", lambda: os.access("/dev/net/tun", os.W_OK)),
     "loop_devices": Need("needs loop devices", lambda: _runs("losetup", "--find")),
     "go": Need("needs Go", lambda: shutil.which("go") is not None),
     "sidecar": Need("needs the sidecar, but Go or its modules could not be downloaded", _has_sidecar),
