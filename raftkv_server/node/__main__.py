@@ -45,7 +45,7 @@ def main(resolved: Path) -> int:
         registry = node_registry(config.disabled)
         load_selected(config, registry)  # a plugin that fails to load must not be recorded in the directory
         report_start(config, registry)
-        with DataDirectory.open(config) as data, recording_crashes(data.crashes_file):
+        with DataDirectory.open(config) as data, recording_crashes(data.crashes_file, logger):
             uvloop.run(_serve(NodeRuntime(config, registry, data)))
     except RaftkvError as error:
         if error.__cause__ is not None:

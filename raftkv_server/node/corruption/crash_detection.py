@@ -13,25 +13,32 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 __all__ = ["read_crashes", "recording_crashes"]
 
 WINDOW_S: Final = 600.0
 """The record of earlier crashes is deleted at startup if the last crash is older than this."""
+_LOGGED: Final = b"\n(logged)\n"
 _FILE: Final = re.compile(r'^  File "(.*)"', re.MULTILINE)
 
 
 @contextmanager
-def recording_crashes(path: Path) -> Iterator[None]:
+def recording_crashes(path: Path, logger: Any) -> Iterator[None]:
     """While the block runs, append a traceback to `path` if this process dies of a signal such as SIGBUS.
 
-    The file is removed if the block ends in any other way.
+    Logs the traceback that the previous process left. The file is removed if the block ends in any other way.
     """
     with suppress(OSError):  # a full disk must not keep the node from starting
+        stack = path.read_bytes().rpartition(_LOGGED)[2].strip() if path.exists() else b""
+        if stack:
+            logger.error("the previous node process crashed", stack=stack.decode(errors="replace"))
         if path.exists() and time.time() - path.stat().st_mtime > WINDOW_S:
             path.unlink()
-        faulthandler.enable(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), all_threads=False)
+        descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+        faulthandler.enable(descriptor, all_threads=False)
+        if stack:
+            os.write(descriptor, _LOGGED)
     try:
         yield
     finally:
