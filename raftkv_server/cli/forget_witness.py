@@ -16,6 +16,7 @@ from raftkv_core.registry import Registry
 from raftkv_server.cli.offline.stopped_node import OfflineParts
 from raftkv_server.cli.terminal import confirm_by_name
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
+from raftkv_server.node.assembly.store_selection import select_store
 from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.storage.log_consistency import StoreLost
 from raftkv_server.process.datadir import DataDirectory
@@ -65,6 +66,7 @@ def _open_parts(env: NodeEnvironment) -> OfflineParts:
 
 
 async def _forget(env: NodeEnvironment, *, yes: bool) -> Refusal | None:
+    await select_store(env)
     opened = _open_parts(env)
 
     def confirm(refusal: Refusal) -> None:

@@ -39,6 +39,7 @@ from raftkv_server._util.threads import switch_threads_often
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.consensus import EngineFactory
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
+from raftkv_server.node.assembly.store_selection import select_store
 from raftkv_server.node.corruption.failure_triage import Triage
 from raftkv_server.node.join import Joiner
 from raftkv_server.node.plugin_errors import Blame
@@ -171,6 +172,7 @@ class NodeRuntime:
     async def _start_parts(self) -> None:
         self._read_only, self._restart = False, asyncio.get_running_loop().create_future()
         try:
+            await select_store(self._env)
             await self._start_or_read_only()
             self._check_failure()
             self._spawn(self._poll(), "poll")

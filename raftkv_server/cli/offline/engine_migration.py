@@ -35,6 +35,7 @@ from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.scrub import find_damage
 from raftkv_server.node.assembly.consensus import configured_members
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
+from raftkv_server.node.assembly.store_selection import select_store
 from raftkv_server.process.datadir import DataDirectory, Layout, Migration, read_identity, read_migration
 
 __all__ = ["SealedNode", "migrate"]
@@ -118,7 +119,9 @@ async def _inspect(config: Config, registry: Registry, data: DataDirectory, logg
     """Verify the stopped node's store and summarize it; return None if `raftkv seal` has not sealed it."""
     if data.faulty:
         raise DataDirectoryError(f"cannot migrate this node: {data.faulty}; {_REPLACE}")
-    opened = OfflineParts(NodeEnvironment(config, registry, data, logger))
+    env = NodeEnvironment(config, registry, data, logger)
+    await select_store(env)
+    opened = OfflineParts(env)
     try:
         machine = opened.parts.machine
         if not machine.is_sealed:

@@ -28,6 +28,7 @@ from raftkv_server.fsm.snapshots.new_epoch import begin_new_epoch
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.node.assembly import Assembly
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
+from raftkv_server.node.assembly.store_selection import select_store
 from raftkv_server.node.storage.restore_clock_check import check_revisions
 from raftkv_server.process.datadir import DataDirectory
 
@@ -109,6 +110,7 @@ def _check(opened: OfflineParts) -> None:
 
 async def _apply_log(env: NodeEnvironment, confirm: Callable[[Survivor], None]) -> Survivor:
     with progress("reading the data"):
+        await select_store(env)
         opened = OfflineParts(env)
     done = False
     try:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
 from raftkv_core.config import Config
 from raftkv_core.config.checks import capabilities
 from raftkv_core.config.cluster_secret import read_secret
-from raftkv_core.errors import DataDirectoryError, IdentityMismatch, StorageError, Unavailable
+from raftkv_core.errors import DataDirectoryError, DirectoryFull, IdentityMismatch, StorageError, Unavailable
 from raftkv_core.interfaces.consensus import (
     Consensus,
     ConsensusContext,
@@ -22,6 +22,7 @@ from raftkv_core.interfaces.consensus import (
     SurvivingLog,
 )
 from raftkv_core.values import Outcome
+from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.assembly.state import StateParts
 from raftkv_server.node.corruption.peer_rpc import query_health
 from raftkv_server.node.health.peer_report import HealthReport
@@ -39,12 +40,14 @@ from raftkv_server.node.storage.log_retention import log_budget
 from raftkv_server.node.storage.log_trimmer import LogTrimmer
 from raftkv_server.node.storage.sync_times import log_slow_sync
 from raftkv_server.wal import DurableLog
+from raftkv_server.wal.pointer_file import POINTER_NAME
 
-__all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members"]
+__all__ = ["ConsensusParts", "EngineCallbacks", "EngineFactory", "Spawn", "configured_members", "inspecting_log"]
 
 PEER_REQUESTS_FORMAT: Final = 8
 """Members that support this format also support peer requests about rows and digests, whatever the store's format."""
 HEALTH_TIMEOUT_S: Final = 1.0
+STOP_TIMEOUT_S: Final = 5.0
 
 EngineFactory = Callable[[ConsensusContext, Any], Consensus]
 Spawn = Callable[[Coroutine[Any, Any, None], str], Any]
@@ -68,6 +71,91 @@ def configured_members(config: Config) -> list[Member]:
     """Return the members that a configuration names, including this node."""
     members = {config.node.id: config.node.raft_advertise or config.node.raft_bind, **config.cluster.members}
     return [Member(node_id, address) for node_id, address in members.items()]
+
+
+def _make_context(
+    env: NodeEnvironment, config: Config, history_id: bytes, open_log: Callable[[], DurableLog], spawn: Spawn
+) -> ConsensusContext:
+    return ConsensusContext(
+        directory=env.data.consensus,
+        identity=Identity(
+            node_id=config.node.id,
+            cluster_name=config.cluster.name,
+            cluster_id=env.data.identity.cluster_id,
+            history_id=history_id.hex(),
+            directory_id=env.data.identity.directory_id,
+        ),
+        bind=config.node.raft_bind,
+        advertise=config.node.raft_advertise or config.node.raft_bind,
+        members=configured_members(config),
+        open_log=open_log,
+        clock=env.clock,
+        random=env.random,
+        network=env.network,
+        spawn=spawn,
+        logger=env.logger.bind(engine=config.consensus.name),
+        secret=read_secret(config.cluster.secret_file),
+        insecure=config.node.raft_insecure,
+        previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
+        notes=env.notes(env.data.consensus),
+        syncs=config.log.sync,
+        lists_itself=config.node.id in config.cluster.members,
+    )
+
+
+def _make_engine(env: NodeEnvironment, context: ConsensusContext, make_engine: EngineFactory | None) -> Consensus:
+    config, registry = env.config, env.registry
+    plugin = registry.consensus(config.consensus.name)
+    settings = registry.settings(plugin, config.consensus.settings)
+    factory: EngineFactory = make_engine or registry.load(plugin)
+    with Blame.of(plugin, registry, env.logger).refusing("__init__", sure=True):
+        engine = factory(context, settings)
+    check_engine(config.consensus.name, engine)
+    return engine
+
+
+def _make_log(
+    env: NodeEnvironment, fail: Callable[[str], None], segment_bytes: int, reserve_bytes: int
+) -> DurableLog:
+    log = DurableLog(
+        env.data.log,
+        executor=env.log_executor(),
+        disk=env.log_disk,
+        on_failed=fail,
+        sync=env.config.log.sync,
+        segment_bytes=segment_bytes,
+        reserve_bytes=reserve_bytes,
+        stall_s=env.config.log.stall_s,
+        random_bytes=env.random_bytes,
+    )
+    for cut in log.cuts:
+        env.logger.info("truncated an incomplete log write after a crash", what=cut)
+    return log
+
+
+@asynccontextmanager
+async def inspecting_log(env: NodeEnvironment) -> AsyncIterator[SurvivingLog | None]:
+    """Open the Raft log without a store. Yields None if it is missing or hidden, or the disk is too full for it."""
+
+    def open_missing_log() -> DurableLog:
+        raise FileNotFoundError(env.data.log)
+
+    def spawn(work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(work, name=name)
+        tasks.callback(task.cancel)
+        return task
+
+    async with AsyncExitStack() as opened:
+        found, tasks = None, opened.enter_context(ExitStack())
+        with suppress(DirectoryFull, FileNotFoundError):
+            if POINTER_NAME in env.log_disk.names(env.data.log):
+                log = _make_log(env, env.logger.error, env.config.log.segment_bytes, env.log_reserve_bytes)
+                found = describe_log(opened.enter_context(closing(log)))
+            else:
+                engine = _make_engine(env, _make_context(env, env.config, b"", open_missing_log, spawn), None)
+                opened.push_async_callback(engine.stop, transfer=False, deadline_s=STOP_TIMEOUT_S)
+                found = await engine.surviving_log()
+        yield found if found and found.begun else None
 
 
 class ConsensusParts:
@@ -100,48 +188,12 @@ class ConsensusParts:
         self.started = False
         self.stopping = False
         """The engine is stopping; do not call it any more."""
-        self.engine = self._make_engine(make_engine)
-
-    def _make_engine(self, make_engine: EngineFactory | None) -> Consensus:
-        config, registry = self._env.config, self._env.registry
-        plugin = registry.consensus(config.consensus.name)
-        settings = registry.settings(plugin, config.consensus.settings)
-        factory: EngineFactory = make_engine or registry.load(plugin)
-        with self.blame.refusing("__init__", sure=True):
-            engine = factory(self.context(config), settings)
-        check_engine(config.consensus.name, engine)
-        return engine
+        self.engine = _make_engine(env, self.context(env.config), make_engine)
 
     def context(self, config: Config) -> ConsensusContext:
-        env = self._env
-        return ConsensusContext(
-            directory=env.data.consensus,
-            identity=Identity(
-                node_id=config.node.id,
-                cluster_name=config.cluster.name,
-                cluster_id=env.data.identity.cluster_id,
-                history_id=self._machine.history_id.hex(),
-                directory_id=env.data.identity.directory_id,
-            ),
-            bind=config.node.raft_bind,
-            advertise=config.node.raft_advertise or config.node.raft_bind,
-            members=configured_members(config),
-            open_log=self._open_log,
-            clock=env.clock,
-            random=env.random,
-            network=env.network,
-            spawn=self._callbacks.spawn,
-            logger=env.logger.bind(engine=config.consensus.name),
-            propose=self._callbacks.propose,
-            secret=read_secret(config.cluster.secret_file),
-            insecure=config.node.raft_insecure,
-            describe=self._callbacks.describe,
-            answer_member=self._callbacks.answer_member,
-            previous_secret=read_secret(config.cluster.previous_secret_file, "previous_secret_file"),
-            notes=env.notes(env.data.consensus),
-            syncs=config.log.sync,
-            lists_itself=config.node.id in config.cluster.members,
-        )
+        calls = self._callbacks
+        context = _make_context(self._env, config, self._machine.history_id, self._open_log, calls.spawn)
+        return replace(context, propose=calls.propose, describe=calls.describe, answer_member=calls.answer_member)
 
     # ---------------------------------------------------------------- members
 
@@ -233,21 +285,10 @@ class ConsensusParts:
         if not self._begins_log:
             check_log_exists(self._env.log_disk, data.log, self._machine.visible)
         self.resize_log()
-        self._log = self._state.reserves.log = log = DurableLog(
-            data.log,
-            executor=self._env.log_executor(),
-            disk=self._env.log_disk,
-            on_failed=self._callbacks.fail,
-            sync=config.log.sync,
-            segment_bytes=self._trimmer.segment_bytes,
-            reserve_bytes=self._log_reserve_bytes,
-            stall_s=config.log.stall_s,
-            random_bytes=self._env.random_bytes,
-        )
+        log = _make_log(self._env, self._callbacks.fail, self._trimmer.segment_bytes, self._log_reserve_bytes)
+        self._log = self._state.reserves.log = log
         self._opened.callback(log.close)
         log.on_sync_time = partial(log_slow_sync, self._env.logger, "the log")
-        for cut in log.cuts:
-            self._env.logger.info("truncated an incomplete log write after a crash", what=cut)
         if self._env.free_bytes(data.log) < config.limits.space_low_bytes:
             log.release_reserve()
         if self._state.triage.is_repairing:

@@ -23,7 +23,7 @@ from raftkv_core.interfaces.storage import Storage
 from raftkv_core.registry import Registry
 from raftkv_server._util.paced_writer import PacedWriter
 from raftkv_server.fsm.size_limits import held_by
-from raftkv_server.fsm.snapshots.snapshot import SnapshotSource, install, read_rows
+from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, SnapshotSource, install, read_header, read_rows
 from raftkv_server.fsm.storage.checksums import CheckedStorage
 from raftkv_server.node.plugin_errors import Blame
 from raftkv_server.process.datadir import DataDirectory
@@ -66,8 +66,23 @@ class SnapshotFile:
         self._storage = storage
         self._length_bytes = 0
 
+    def exists(self) -> bool:
+        return self._path.exists()
+
+    def read_header(self) -> SnapshotHeader:
+        """Return the file's header, or a header of zeros if there is no file. Raises StreamInvalid."""
+        if not self.exists():
+            return SnapshotHeader(b"", b"", Position(0, 0), 0, 0, 0)
+        return read_header(next(chunks_of(self._path), b""))
+
+    def remove(self) -> None:
+        """Sync the storage, and then remove the file durably."""
+        self._storage.sync()
+        self._path.unlink(missing_ok=True)
+        sync(self._path.parent)
+
     def load(self) -> Position:
-        """Fill the empty storage from the file, if there is one. Blocks. Raises StorageError."""
+        """Replace the store by the file, if there is one. Call `select_store` first. Blocks. Raises StorageError."""
         self._temporary.unlink(missing_ok=True)
         if not self._path.exists():
             return Position(0, 0)

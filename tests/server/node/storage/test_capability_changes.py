@@ -1,0 +1,205 @@
+"""Acknowledged writes survive a torn store, and any change of the storage's capabilities between two starts."""
+
+import asyncio
+import shutil
+import sqlite3
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import replace
+from itertools import product
+
+import pytest
+from msgspec import structs
+from raftkv_storage_sqlite.plugin import SQLITE
+
+from raftkv_core import ConsensusPlugin, commands
+from raftkv_core.config import load_config
+from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.registry import Registry, installed_entry_points
+from raftkv_core.values import raise_for_status
+from raftkv_server.cli.offline.recovery import recover
+from raftkv_server.node.runtime import NodeRuntime
+from raftkv_server.node.storage.backup import restore
+from raftkv_server.process.datadir import DataDirectory
+from raftkv_testing.ports import free_ports
+from raftkv_testing.registry import entry_point
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
+
+OFF, ON = (), ("durable",)
+REPLICATED = [pytest.param(name, marks=pytest.mark.long) for name in ("pysyncobj", "sidecar")]
+ENGINES = ["solo", *REPLICATED]
+HIDDEN = ConsensusPlugin("hidden", "tests.server.node.journal:SilentJournal", lambda _settings: frozenset())
+REFUSAL = r"nothing was changed. Restore the settings in \[storage.own\]"
+
+
+def first_index(parts):
+    if parts.env.config.consensus.name != "sidecar":
+        return parts.consensus.log.first_index
+    status = parts.engine.status()
+    return status.last_index - status.figures["log_entries"] + 1
+
+
+class Node:
+    """One data directory on SQLite, which remembers the keys that were acknowledged."""
+
+    def __init__(self, folder, engine, logger):
+        self.data, self.logger, self.keys = folder / "data", logger, []
+        self.file = self.data / "streams/state.stream"
+        options = {"node.data_dir": str(self.data), "node.bootstrap": True, "storage.use": "own"}
+        options |= {"consensus.use": engine, "node.raft_bind": f"127.0.0.1:{free_ports(1)[0]}"}
+        options |= {"log.segment_bytes": 16 << 20, "log.keep_entries": 0, "limits.request_timeout_s": 60}
+        config = load_config(None, environ={}, options=options, registry=self.registry(OFF)).config
+        self.config = structs.replace(config, transports=[])
+
+    def registry(self, offered):
+        storage = replace(SQLITE, name="own", capabilities=lambda _settings: frozenset(offered))
+        return Registry([*installed_entry_points(), entry_point(storage, HIDDEN)])
+
+    @asynccontextmanager
+    async def _started(self, offered, crash):
+        with DataDirectory.open(self.config, environ={}) as data:
+            node = NodeRuntime(self.config, self.registry(offered), data, logger=self.logger)
+            await node.start()
+            try:
+                await until(lambda: node.ready and node.parts.machine.members)
+                yield node
+            finally:
+                await (node._abandon() if crash else node.stop())
+
+    def run(self, offered, *, crash=False, trim=False):
+        """Start the node, check all earlier writes, add one, and stop or crash."""
+
+        async def session():
+            async with self._started(offered, crash) as node:
+                assert [key for key in self.keys if (await node.store.get(key))[0] is None] == []
+                self.keys.append(b"key-%d" % len(self.keys))
+                raise_for_status(await node.store.propose(commands.put(self.keys[-1], b"value")))
+                parts, index = node.parts, node.parts.machine.applied.index
+                if trim:
+                    for _ in range(18):  # more than a segment
+                        await node.store.propose(commands.put(b"filler", bytes(1 << 20)))
+                    await parts.state.committer.make_durable(parts.machine.applied.index)
+                    parts.engine.trim(parts.machine.durable.index)
+                    await until(lambda: first_index(parts) > index)
+                await parts.state.committer.visible(index)
+
+        asyncio.run(session())
+
+    def tear(self, statement="DELETE FROM rows WHERE tab = 'kv'"):
+        with closing(sqlite3.connect(max(self.data.rglob("rows.db")))) as database, database:
+            assert database.execute(statement).rowcount
+
+
+@pytest.fixture
+def node(tmp_path, engine, logger):
+    return Node(tmp_path, engine, logger)
+
+
+@pytest.mark.parametrize("engine", [*ENGINES, "hidden"])
+def test_torn_store_is_rebuilt_from_the_snapshot_file(node):
+    """A crashed node starts, also if its consensus engine does not expose the log."""
+    node.run(OFF)
+    node.run(OFF, crash=True)
+    node.tear()
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", [*ENGINES, "hidden"])
+def test_torn_store_is_rebuilt_after_the_first_run(node):
+    """The first start writes a snapshot file of the empty store."""
+    node.run(OFF, crash=True)
+    node.tear()
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("statement", ["DELETE FROM rows WHERE tab = 'kv'", "UPDATE rows SET value = x'ff'"])
+def test_torn_store_is_rebuilt_without_a_snapshot_file(node, statement):
+    """Release 0.1.9 wrote no file at the first start. The store's metadata may be unreadable too."""
+    node.run(OFF, crash=True)
+    node.file.unlink()
+    node.tear(statement)
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_torn_store_is_not_trusted_when_it_becomes_durable(node):
+    """The snapshot file is removed after the rebuild."""
+    node.run(OFF, crash=True)
+    node.tear()
+    node.run(ON)
+    assert not node.file.exists()
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_stale_snapshot_file_is_refused_until_a_durable_start(node):
+    """The file that release 0.1.9 left does not replace the only copy, and the message's remedy works."""
+    node.run(OFF)
+    stale = node.file.read_bytes()
+    node.run(ON, trim=True)
+    node.file.write_bytes(stale)
+    with pytest.raises(ConfigError, match=REFUSAL):
+        node.run(OFF)
+    assert node.file.read_bytes() == stale
+    node.run(ON)
+    node.run(OFF, crash=True)
+    node.tear()
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", REPLICATED)
+def test_recovery_does_not_load_a_stale_snapshot_file(node):
+    """Nor does a later start, although the log of the new epoch is complete."""
+    node.run(OFF)
+    stale = node.file.read_bytes()
+    node.run(ON, trim=True)
+    node.file.write_bytes(stale)
+    with pytest.raises(ConfigError, match=REFUSAL):
+        recover(node.config, node.registry(OFF), node.logger, lambda _survivor: None)
+    recover(node.config, node.registry(ON), node.logger, lambda _survivor: None)
+    node.file.write_bytes(stale)
+    with suppress(ConfigError):  # before the new log has an epoch, the store is used instead
+        node.run(OFF)
+    node.run(ON)
+    for _ in range(2):  # the new log grows past the file's index
+        node.file.write_bytes(stale)
+        with pytest.raises(ConfigError, match=REFUSAL):
+            node.run(OFF)
+        node.run(ON)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize("offered", [ON, OFF])
+def test_restored_data_survives_although_the_log_is_complete(node, tmp_path, offered):
+    """A log that begins at index 1 lacks the data of the backup."""
+    node.run(OFF)
+    backup = node.file.rename(tmp_path / "backup")
+    shutil.rmtree(node.data)
+    restore(node.config, node.registry(offered), backup, lambda _done, _total: None)
+    node.run(offered, crash=True)
+    if offered == OFF:
+        node.tear()
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+def test_lost_log_is_reported_and_not_recreated(node, tmp_path):
+    """The node starts once the log is back."""
+    node.run(ON)
+    log = (node.data / "log").rename(tmp_path / "log")
+    with pytest.raises(DataDirectoryError, match="is missing"):
+        node.run(OFF)
+    log.rename(node.data / "log")
+    node.run(OFF)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("engine", ENGINES)
+@pytest.mark.parametrize(("crash", "trim"), [*product([False, True], repeat=2)])
+def test_each_capability_can_change_between_starts(node, crash, trim):
+    """Every start succeeds, and has all earlier writes."""
+    for offered in (OFF, (*ON, "shared_readers"), ("shared_readers",), ON):
+        node.run(offered, crash=crash, trim=trim)
+    node.run(OFF)
