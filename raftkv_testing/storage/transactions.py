@@ -89,6 +89,29 @@ class TransactionsContract(StorageKit):
         count = len(contents(storage).get("kv", {}))
         assert count == len(rows), "a large transaction must not commit in parts, but uncommitted deletes took effect"
 
+    def test_large_commit_becomes_visible_at_once(self, storage: Storage) -> None:
+        """While thousands of puts or deletes are being committed, a reader sees all of them or none."""
+        written = {"changes": MANY_KEYS[:1], "kv": MANY_KEYS, "meta": MANY_KEYS[:1]}
+        sample = [(table, key) for table, keys in written.items() for key in (*keys[::2_000], keys[-1])]
+
+        def put_all() -> None:
+            fill(storage, {table: dict.fromkeys(keys, bytes(ROW_BYTES)) for table, keys in written.items()})
+
+        def delete_all() -> None:
+            with storage.write() as txn:
+                for table, keys in written.items():
+                    txn.delete_many(table, keys)
+                txn.commit()
+
+        with ThreadPoolExecutor(1) as writer:
+            for change in (put_all, delete_all):
+                committed = writer.submit(change)
+                while wait([committed], 0.0005).not_done:
+                    with storage.read() as txn:
+                        seen = {txn.get(table, key) is None for table, key in sample}
+                    assert len(seen) == 1, "a commit must not be split into batches, but a reader saw a part of it"
+                committed.result()
+
     def test_invalid_sizes_touch_no_row(self, storage: Storage) -> None:
         """A key of invalid length finds no row. A refused put stores nothing, even if its transaction commits."""
         longest = b"k" * longest_key_bytes(storage)

@@ -21,6 +21,7 @@ The kit provides the store (the real state machine, in memory). It makes the sto
 order, and checks what clients receive. A process under test connects to it with
 `raftkv_server.frontend.worker.connect()`, as it would to a node. Features that the protocol does not claim are not
 tested. `tells_revisions`, `keys` and `own_operations` describe protocols that offer less or more than others.
+Security settings need no claim: each one that the transport accepts is tested.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from raftkv_testing.transport.kit import Served, TransportKit, needs
 from raftkv_testing.transport.lifecycle import LifecycleContract
 from raftkv_testing.transport.limits import LimitsContract
 from raftkv_testing.transport.requests import BytesContract, ReadsContract
+from raftkv_testing.transport.security import SecurityContract
 from raftkv_testing.transport.watches import WatchesContract
 from raftkv_testing.transport_client import Client, Event, Got, Operation, TransportClaim, open_socket
 
@@ -51,6 +53,7 @@ __all__ = [
 class TransportContract(
     # pytest runs the last base first, so the quick parts are last.
     LifecycleContract,
+    SecurityContract,
     LimitsContract,
     ConnectionsContract,
     WatchesContract,

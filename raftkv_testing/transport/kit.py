@@ -198,6 +198,10 @@ class TransportKit(ABC):
         """Return a new client for the listener at `address`. `credential`: it sends the credential that `protect`
         created."""
 
+    def connect_with_token(self, address: Address, token: str) -> Client:
+        """Return a new client that sends a user's `token`. Without this method, permissions are NOT CHECKED."""
+        raise NotImplementedError
+
     def protect(self, folder: Path) -> Mapping[str, Any]:
         """For the `credentials` feature: return settings that protect the clients' listener.
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, msgpack, structs
 
 from raftkv_core import commands
 from raftkv_core.commands import Outcome
@@ -274,3 +274,25 @@ class ReadsAnyLength(ReferenceTransport):
     async def read(self, client: Client) -> Answer:
         length = int.from_bytes(await client.readexactly(4), "big")
         return msgpack.decode(await client.readexactly(length), type=dict)
+
+
+class IgnoresSecurity(ReferenceTransport):
+    def __init__(self, store: Any, settings: Any) -> None:
+        plain = structs.replace(settings, access="auto", token_file="", tls_cert_file="", tls_key_file="")
+        super().__init__(store, plain)
+
+
+class IgnoresClientCa(ReferenceTransport):
+    def __init__(self, store: Any, settings: Any) -> None:
+        super().__init__(store, structs.replace(settings, tls_client_ca_file=""))
+
+
+class MakesUsersAdmins(ReferenceTransport):
+    limits_callers = True
+
+
+class LetsUsersReadEverything(MakesUsersAdmins):
+    async def perform(self, request: Answer) -> Answer:
+        if request["op"] != "get":
+            raise InvalidRequest("forbidden")
+        return await super().perform(request)

@@ -17,3 +17,6 @@ class ReferenceContract(TransportContract):
 
     def connect(self, address: Address, *, credential: bool) -> Client:
         return ReferenceClient(address, "secret" if credential else "")
+
+    def connect_with_token(self, address: Address, token: str) -> Client:
+        return ReferenceClient(address, token)

@@ -58,7 +58,34 @@ POWER_LOSS = "test_power_loss_keeps_synced_commits"
 DEFERRED_SYNC = Mistake("deferred_sync", "", "", [*DEFERRED, (SYNC_BODY, SYNC_WAL)])
 """No mistake: the sound engine on which the mistakes in `sync` are built."""
 
+SPLIT_WRITE = """
+from raftkv_core import BufferedWrite
+
+class SplitWrite(BufferedWrite):
+    def __init__(self, database):
+        super().__init__(Read(database), name="split")
+        self.database = database
+
+    def write_batch(self, changes):
+        rows = [(table, key, row) for table, its in changes.items() for key, row in its.items()]
+        for at in range(0, len(rows), 1_000):
+            with Write(self.database) as txn:
+                for table, key, row in rows[at : at + 1_000]:
+                    txn.delete(table, key) if row is None else txn.put(table, key, row)
+                txn.commit()
+
+    def check_storage(self): ...
+    def release(self): ...
+
+"""
+
 STORAGE = [
+    Mistake(
+        "split_commit",
+        "test_large_commit_becomes_visible_at_once",
+        "must not be split into batches",
+        [("return Write(", "return SplitWrite("), ("def known(", f"{SPLIT_WRITE}def known(")],
+    ),
     Mistake(
         "unsynced_after_restore",
         "test_what_is_called_durable_was_synced",

@@ -156,6 +156,12 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
     ),
     (broken.StartsWithoutItsPort, "test_a_port_in_use_is_a_clear_error", {}, "must prevent the start"),
     (broken.ServesStrangers, "test_protection_keeps_strangers_out", {}, "credential; get was served"),
+    (broken.IgnoresSecurity, "test_client_without_a_token_is_refused", {"setting": "access"}, "enforce access"),
+    (broken.IgnoresSecurity, "test_client_without_a_token_is_refused", {"setting": "token_file"}, "enforce token"),
+    (broken.IgnoresSecurity, "test_clear_text_client_is_refused", {}, "enforce tls_cert_file"),
+    (broken.IgnoresClientCa, "test_client_without_a_certificate_is_refused", {}, "enforce tls_client_ca_file"),
+    (broken.MakesUsersAdmins, "test_user_cannot_access_keys_of_another_user", {}, "with put a user changed"),
+    (broken.LetsUsersReadEverything, "test_user_cannot_access_keys_of_another_user", {}, "with get a user read"),
     (broken.LooksIntoTheStore, "test_it_opens_no_storage", {}, "nothing of its store but Store"),
 ]
 
@@ -237,6 +243,26 @@ def test_a_broken_process_is_caught(program: str, test: str, asked: str, tmp_pat
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
     with pytest.raises(AssertionError, match=asked):
         _run(contract, test, tmp_path, {})
+
+
+def test_transport_that_refuses_a_security_setting_passes(tmp_path: Path) -> None:
+    """It need not support users, if it does not start with them."""
+    refusals = []
+
+    class WithoutUsers(broken.IgnoresSecurity):
+        def __init__(self, store: Any, settings: Any) -> None:
+            refusals.append(settings.access)
+            settings.tokens()
+
+    _contract(WithoutUsers).test_client_without_a_token_is_refused(tmp_path, "access")
+    assert refusals == ["names"]
+
+
+def test_permissions_are_unchecked_without_a_client_for_tokens(tmp_path: Path) -> None:
+    """A test class of an earlier release passes, and its summary names the missing method."""
+    contract = type("Old", (ReferenceContract,), {"connect_with_token": TransportContract.connect_with_token})()
+    contract.test_user_cannot_access_keys_of_another_user(tmp_path)
+    assert "implement `connect_with_token`" in contract.unchecked
 
 
 def test_what_is_not_claimed_is_not_tested() -> None:

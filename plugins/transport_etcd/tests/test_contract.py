@@ -85,6 +85,9 @@ class TestGrpc(TransportContract):
     def connect(self, address, *, credential):
         return EtcdClient(Grpc(address, token="secret" * credential))
 
+    def connect_with_token(self, address, token):
+        return EtcdClient(Grpc(address, token=token))
+
     @pytest.fixture(autouse=True)
     def _not_empty(self, shared):
         """A read of an empty store proposes its first revision, which would disturb the counts of commands."""
@@ -95,6 +98,9 @@ class TestGrpc(TransportContract):
 class TestJson(TestGrpc):
     def connect(self, address, *, credential):
         return EtcdClient(Json(address, ROUTES, token="secret" * credential))
+
+    def connect_with_token(self, address, token):
+        return EtcdClient(Json(address, ROUTES, token=token))
 
 
 @pytest.mark.long

@@ -135,6 +135,10 @@ class TestHttp(TransportContract):
         "test_it_can_be_started_again",
         "test_it_opens_no_storage",
         "test_protection_keeps_strangers_out",
+        "test_clear_text_client_is_refused",
+        "test_client_without_a_certificate_is_refused",
+        "test_client_without_a_token_is_refused",
+        "test_user_cannot_access_keys_of_another_user",
         "test_watchers_do_not_disturb_each_other",
     )
     settings: ClassVar[Mapping[str, Any]] = {
@@ -149,3 +153,6 @@ class TestHttp(TransportContract):
 
     def connect(self, address: Address, *, credential: bool) -> Client:
         return HttpClient(address, {"Authorization": "Bearer secret"} if credential else {})
+
+    def connect_with_token(self, address: Address, token: str) -> Client:
+        return HttpClient(address, {"Authorization": f"Bearer {token}"})
