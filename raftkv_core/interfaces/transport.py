@@ -20,7 +20,7 @@ Every transport must guarantee the following to its clients (`raftkv_testing.tra
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Protocol
+from typing import Any, ClassVar, Protocol
 
 from raftkv_core.interfaces.low_level_store import LeaderMonitor, PlumbingStore
 from raftkv_core.interfaces.store import ClusterStore, DataStore, Range, ReadInfo, Usage
@@ -64,6 +64,9 @@ class Store(DataStore, ClusterStore, PlumbingStore, Protocol):
 
 class InProcessTransport(ABC):
     """Base class of client-facing servers that run in the node's process, on its event loop."""
+
+    enforces_security: ClassVar[bool] = False
+    """Declares that the transport enforces `access`, `token_file` and the TLS settings, or refuses to start."""
 
     @abstractmethod
     def __init__(self, store: Store, settings: Any) -> None:

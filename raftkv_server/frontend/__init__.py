@@ -1,4 +1,4 @@
-"""Building blocks for a transport: its settings, its processes, and a base class for simple protocols.
+"""Building blocks for a transport: its settings, its processes, and base classes that secure it.
 
     class LinesSettings(ServingSettings):                  # [transport.lines]: bind, workers, token_file, …
         transport = "lines"
@@ -9,8 +9,8 @@
 
     LINES = in_workers(LinesSettings, load="raftkv_transport_lines:LinesTransport")   # the TransportPlugin
 
-Transports with a server of their own also use `worker`, `connections`, `requests`, `shared_metrics` and
-`prometheus`. The other modules of this package are private.
+`ProtocolTransport` wraps a server library. Transports with a server of their own also use `worker`, `connections`,
+`requests`, `shared_metrics` and `prometheus`. The other modules of this package are private.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -21,12 +21,14 @@ from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S, ListenerSet
 from raftkv_server.frontend.settings import ServingSettings, in_workers
 
 if TYPE_CHECKING:
+    from raftkv_server.frontend.protocol_transport import ProtocolTransport
     from raftkv_server.frontend.stream_transport import Client, StreamTransport
 
 __all__ = [
     "EXIT_TIMEOUT_S",
     "Client",
     "ListenerSettings",
+    "ProtocolTransport",
     "Seconds",
     "ServingSettings",
     "StreamTransport",
@@ -37,12 +39,12 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import `Client` and `StreamTransport` lazily.
+    """Import `Client` and the base classes lazily.
 
     Every command that reads a configuration imports this package's settings.
     """
-    if name not in ("Client", "StreamTransport"):
+    if name not in ("Client", "ProtocolTransport", "StreamTransport"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from raftkv_server.frontend import stream_transport  # noqa: PLC0415
+    from raftkv_server.frontend import protocol_transport, stream_transport  # noqa: PLC0415
 
-    return getattr(stream_transport, name)
+    return getattr(protocol_transport if name == "ProtocolTransport" else stream_transport, name)

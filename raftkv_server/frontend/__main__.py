@@ -11,13 +11,15 @@ import logging
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pkgutil import resolve_name
 from typing import Any
 
 import uvloop
 
 from raftkv_core._util.schema import convert_table
-from raftkv_core.errors import RaftkvError
+from raftkv_core.errors import RaftkvError, RequestError
+from raftkv_core.interfaces.transport import Finding, Store
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server.frontend.credential_file_cache import hold_files
 from raftkv_server.frontend.listener_settings import EXIT_TIMEOUT_S
@@ -28,6 +30,7 @@ from raftkv_server.frontend.sockets import listen
 from raftkv_server.frontend.worker import connect, node_registry, resolved_config
 from raftkv_server.process.children import follow_supervisor, wait_for_node
 from raftkv_server.process.heartbeat import start_heartbeat
+from raftkv_server.process.heartbeat_table import INTERVAL_S
 from raftkv_server.process.structured_logging import configure_logging, keep_logging
 
 
@@ -55,6 +58,8 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
         transport = make(store, settings)
         transport.listener, transport.figures = sockets[number], metrics
         await transport.start()
+        if not number and not getattr(transport, "enforces_security", False):
+            _reporting = asyncio.create_task(_report_unverified(store, settings, transport))  # noqa: RUF006
         tune_gc()
         await stop.wait()
         await transport.stop(settings.graceful_timeout_s)
@@ -75,6 +80,23 @@ def main(schema: type[ServingSettings], make: Callable[..., Any]) -> int:
             each.close()
 
     return run(count, work, refresh=refresh, stopping=close, stop_s=settings.graceful_timeout_s + EXIT_TIMEOUT_S / 2)
+
+
+async def _report_unverified(store: Store, settings: ServingSettings, transport: object) -> None:
+    """Report that credentials or TLS are configured for a transport that may ignore them."""
+    if not (settings.token_file or settings.tls_cert_file or settings.access == "names"):
+        return
+    summary = f"transport {settings.transport!r} has credentials or TLS configured, but may not enforce them"
+    remedy = (
+        "Run the plugin's contract tests. If they pass, its author can declare `enforces_security = True` in the "
+        f"class {type(transport).__name__}"
+    )
+    logging.getLogger("raftkv.transport").warning("%s. %s", summary, remedy)
+    note = Finding("unverified_listener", "note", summary, remedy)
+    while True:  # a restarted node process has forgotten the note
+        with suppress(RequestError):
+            await store.tell_findings(f"security.{settings.transport}", [note])
+        await asyncio.sleep(INTERVAL_S)
 
 
 def preload(*classes: str) -> None:

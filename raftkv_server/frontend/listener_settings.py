@@ -115,7 +115,7 @@ class ListenerSettings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True)
         return TlsFiles(self.tls_cert_file, self.tls_key_file, self.tls_client_ca_file)
 
     def tls(self) -> SSLContext | None:
-        """Return the TLS context, or None without a certificate. Raises ConfigError for unusable files."""
+        """Return a TLS context, which ignores later renewals, or None without a certificate. Raises ConfigError."""
         if not self.tls_cert_file:
             return None
         import ssl  # noqa: PLC0415  (slow to import, and rarely needed)

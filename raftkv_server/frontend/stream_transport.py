@@ -11,27 +11,20 @@ from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
-from socket import socket
 from typing import Any, ClassVar, Final
 
 from raftkv_core.errors import InvalidRequest, Overloaded, RequestError
-from raftkv_core.interfaces.transport import InProcessTransport, Store
+from raftkv_core.interfaces.transport import Store
 from raftkv_server._util.pause_detector import PauseDetector
 from raftkv_server._util.safe_logger import SafeLogger
-from raftkv_server.auth import Access, LimitedStore, SignInPending, subject_of
-from raftkv_server.frontend.accepting import Acceptor
-from raftkv_server.frontend.connection_fairness import Activity, Shares
+from raftkv_server.auth import LimitedStore, subject_of
+from raftkv_server.frontend.connection_fairness import Activity
 from raftkv_server.frontend.error_mapping import to_request_error
+from raftkv_server.frontend.secured_transport import SecuredTransport
 from raftkv_server.frontend.settings import ServingSettings
-from raftkv_server.frontend.shared_metrics import SharedMetrics
-from raftkv_server.frontend.sockets import listen
 
 __all__ = ["Client", "StreamTransport"]
 
-CHECK_INTERVAL_S: Final = 1.0
-"""Maximum time between checks of the deadlines."""
-REPORT_INTERVAL_S: Final = 1.0
-"""Time between reports of the metrics to the node."""
 LINGER_S: Final = 1.0
 """Time for which the socket of a refused client may stay open."""
 
@@ -77,6 +70,10 @@ class Client(asyncio.StreamReader):
         self.writer.transport.abort()
         self.forget(self)
 
+    def check_deadline(self, now: float) -> None:
+        if self.deadline is not None and self.deadline < now:
+            self.writer.transport.abort()
+
     def wait(self) -> None:
         """Mark the connection as idle, until the next request."""
         self.busy, self._idle = False, True
@@ -108,7 +105,7 @@ class Client(asyncio.StreamReader):
         self.deadline = None
 
 
-class StreamTransport(InProcessTransport):
+class StreamTransport(SecuredTransport):
     """Base class for simple request-response protocols over TCP.
 
     It runs in the node's process, or in the workers that `in_workers` describes.
@@ -120,18 +117,9 @@ class StreamTransport(InProcessTransport):
     limits_callers: ClassVar[bool] = False
     """Set this if `answer` uses only the `store` of the request's client. Otherwise, only admins are let in."""
 
-    listener: socket | None = None
-    """The socket to listen on; a worker sets it before `start`."""
-
     def __init__(self, store: Store, settings: Any) -> None:
+        super().__init__(store, settings)
         self.store = store
-        self.settings: ServingSettings = settings
-        self.figures = SharedMetrics(settings.figures())
-        self._access = Access(store)
-        self._authenticator = self._access.door(token_file=settings.token_file, names=settings.access == "names")
-        self._clients: set[Client] = set()
-        self._shares: Shares[Client] = Shares(self._clients)
-        self._tasks: list[asyncio.Task[None]] = []
         self._stopping = False
 
     # ---------------------------------------------------------------- implemented by each protocol
@@ -166,23 +154,7 @@ class StreamTransport(InProcessTransport):
             client = Client(settings, self.request_bytes_max, loop)
             return asyncio.StreamReaderProtocol(client, partial(self._accept, is_stale=is_stale), loop=loop)
 
-        self._acceptor = Acceptor(
-            settings,
-            connection,
-            self._clients,
-            self.figures.count_refused,
-            handshake_timeout_s=settings.request_timeout_s,
-            protocol_refuses=True,
-            make_room=self._shares.make_room,
-        )
-        if self.listener is None:
-            (self.listener,) = listen(f"transport.{settings.transport}.bind", settings.bind)
-        self._connections_max = self._acceptor.connections_max
-        self.figures["connections"] = 0
-        if not self._authenticator.is_open:
-            await self._access.start()
-        self._acceptor.start(self.listener)
-        self._tasks = [loop.create_task(self._check_deadlines()), loop.create_task(self._report_metrics())]
+        await self._start_accepting(connection, protocol_refuses=True)
 
     async def stop(self, deadline_s: float) -> None:
         self._stopping = True
@@ -249,10 +221,6 @@ class StreamTransport(InProcessTransport):
             client.abort()
             self.figures["connections"] -= 1
 
-    def _forget(self, client: Client) -> None:
-        self._clients.discard(client)
-        self._shares.release(client)
-
     def _malformed_request_error(self, error: Exception) -> RequestError:
         if isinstance(error, RequestError):
             return to_request_error(error)
@@ -284,30 +252,6 @@ class StreamTransport(InProcessTransport):
             client.watches = False
 
     async def _admit(self, client: Client) -> None:
-        while True:
-            try:
-                client.store = self._authenticator.enter(client.token, client.subject, client.address)
-                break
-            except SignInPending as pending:
-                await pending.wait()
-        if client in self._clients:
-            self._shares.assign(client, client.store.share)
+        client.store = await self._authenticate_client(client, client.token)
         if not self.limits_callers:
             client.store.require("admin")
-
-    async def _check_deadlines(self) -> None:
-        """Close connections at their deadlines, with one timer for all: one each would cost more than a request."""
-        settings, loop = self.settings, asyncio.get_running_loop()
-        shortest = min(settings.keepalive_s, settings.request_timeout_s, settings.write_timeout_s)
-        while True:
-            await asyncio.sleep(min(CHECK_INTERVAL_S, shortest / 4))
-            now = loop.time()
-            for client in self._clients:
-                if client.deadline is not None and client.deadline < now:
-                    client.writer.transport.abort()
-
-    async def _report_metrics(self) -> None:
-        while self.figures.is_reporter:
-            with suppress(RequestError):  # the node is down
-                await self.store.tell_figures(self.settings.transport, self.figures.totals())
-            await asyncio.sleep(REPORT_INTERVAL_S)

@@ -12,6 +12,8 @@ from urllib.parse import quote_from_bytes
 from raftkv_core import InvalidRequest, Register, RequestError, commands, hookimpl
 from raftkv_server.frontend import Client, ServingSettings, StreamTransport, in_workers, raise_for_status
 
+Request = tuple[Client, list[bytes]]
+
 
 class LinesSettings(ServingSettings):
     transport = "lines"
@@ -24,20 +26,24 @@ def unquote(word: bytes) -> bytes:
 
 
 class LinesTransport(StreamTransport):
-    async def read(self, client: Client) -> list[bytes] | None:
+    limits_callers = True  # admits every user, so `answer` must use `client.store`, never `self.store`
+
+    async def read(self, client: Client) -> Request | None:
         line = (await client.readuntil(b"\n")).rstrip(b"\r\n")
-        return [unquote(word) for word in line.split(b" ")] if line else None
+        return (client, [unquote(word) for word in line.split(b" ")]) if line else None
 
-    def token(self, request: list[bytes]) -> bytes | None:
-        return request[-1] if request[0] == b"token" else None
+    def token(self, request: Request) -> bytes | None:
+        _client, words = request
+        return words[-1] if words[0] == b"token" else None
 
-    async def answer(self, request: list[bytes]) -> bytes:
-        match request:
+    async def answer(self, request: Request) -> bytes:
+        client, words = request
+        match words:
             case [b"put", key, value]:
-                outcome = raise_for_status(await self.store.propose(commands.put(key, value)))
+                outcome = raise_for_status(await client.store.propose(commands.put(key, value)))
                 return b"ok %d\n" % outcome.revision
             case [b"get", key]:
-                record, info = await self.store.get(key)
+                record, info = await client.store.get(key)
                 if record is None:
                     return b"none %d\n" % info.revision
                 return f"ok {info.revision} {quote_from_bytes(record.value)}\n".encode()

@@ -43,3 +43,6 @@ class TestLines(TransportContract):
 
     def connect(self, address, *, credential):
         return LinesClient(address, b"token secret\n" if credential else b"")
+
+    def connect_with_token(self, address, token):
+        return LinesClient(address, f"token {token}\n".encode())

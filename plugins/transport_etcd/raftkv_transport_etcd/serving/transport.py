@@ -33,6 +33,7 @@ DRAIN_S: Final = 1.0
 
 
 class EtcdTransport(InProcessTransport):
+    enforces_security = True
     listener: socket.socket | None = None
     """The socket to listen on; a worker sets it, and `figures`, before `start`."""
     node_id = ""
