@@ -115,7 +115,12 @@ def lay_out(root: Path, wanted: ClusterOptions, registry: Registry, environ: Map
         _move_ports(directories, wanted, registry)
     else:
         directories = _create_cluster(root, wanted, registry)
-    return [_load(directory, registry, environ) for directory in directories]
+    added = _added_addresses(directories, registry, environ)
+    nodes = []
+    for number, directory in enumerate(directories):
+        own = {name: _shifted(address, number) for name, address in added.items()}
+        nodes.append(_load(directory, registry, {**environ, **own}))
+    return nodes
 
 
 def check_conflict(root: Path, wanted: ClusterOptions) -> bool:
@@ -363,6 +368,37 @@ def _addresses(values: Mapping[str, Any], wanted: ClusterOptions, number: int, r
     if values.get(_OBSERVER) or values.get("node.join_addr"):  # an earlier --restore has set that
         found["node.join_addr"] = _shifted(found[_MANAGEMENT], -number)
     return found
+
+
+def _added_addresses(directories: list[Path], registry: Registry, environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the first node's addresses for transports that only the environment selects, by their variables.
+
+    A default port moves with the cluster's other ports, and then in steps of 100 until it overlaps none of them.
+    """
+    if len(directories) == 1 or variable(("transport", "use")) not in environ:
+        return {}
+    first, files = _load(directories[0], registry, environ).config, [*map(_values, directories)]
+    binds = [(key, value) for values in files for key, value in values.items() if _is_bind(key) and value]
+    names = [each.name for each in first.transports if each.name not in files[0].get("transport.use", ())]
+    taken = {str(address).rpartition(":")[2] for _key, address in binds}
+    offset = Address.parse(first.node.raft_bind).port - Address.parse(_RAFT).port
+    found = {}
+    for name in names:
+        for key, default in _binds(registry.transport(name).settings, ("transport", name)):
+            source = variable(tuple(key.split(".")))
+            address = environ.get(source, default)
+            if key in dict(binds) or not address or Address.parse(address).port <= 0:
+                continue
+            address = _shifted(address, 0 if source in environ or key == _ETCD else offset)
+            while source not in environ and not taken.isdisjoint(_ports_from(address, len(directories))):
+                address = _shifted(address, 100)
+            taken.update(_ports_from(address, len(directories)))
+            found[source] = address
+    return found
+
+
+def _ports_from(address: str, count: int) -> list[str]:
+    return [str(Address.parse(address).port + number) for number in range(count)]
 
 
 def _binds(settings: type[Struct], path: tuple[str, ...]) -> list[tuple[str, str]]:

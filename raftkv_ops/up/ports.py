@@ -28,7 +28,7 @@ def check(nodes: Iterable[Node], registry: Registry) -> None:
         if here.address.overlaps(there.address):
             raise ConfigError(
                 f"{one} and {other} would both listen on port {here.address.port}; use fewer --nodes, or change "
-                "one of the ports in its raftkv.toml"
+                "one of the ports in its raftkv.toml, or in the option or variable that sets it"
             )
     for name, listener in found:
         address = listener.address

@@ -552,3 +552,27 @@ def test_moving_the_ports_lists_observers_that_have_joined(tmp_path: Path) -> No
     moved = laid_out(tmp_path, registry, http_port=9180)
     assert [node.config.cluster.members["node2"] for node in moved] == ["127.0.0.1:9189"] * 2
     assert laid_out(tmp_path, registry, nodes=1, observers=1) == moved
+
+
+class FakeLines(msgspec.Struct, forbid_unknown_fields=True):
+    bind: str = "127.0.0.1:8082"
+
+
+@pytest.mark.parametrize(
+    ("wanted", "variables", "expected"),
+    [
+        ({}, {}, [8182, 8183, 8184]),
+        ({"nodes": 2, "http_port": 9080}, {}, [9082, 9083]),
+        ({"http_port": 9080}, {"RAFTKV_TRANSPORT__LINES__BIND": "127.0.0.1:7500"}, [7500, 7501, 7502]),
+        ({"nodes": 1, "http_port": 9080}, {}, [8082]),
+    ],
+)
+def test_transport_from_the_environment_gets_a_port_on_each_node(
+    tmp_path: Path, wanted: dict[str, int], variables: dict[str, str], expected: list[int]
+) -> None:
+    """The ports avoid those of HTTP and stay the same, and the selection is not saved."""
+    lines = replace(HTTP, name="lines", settings=FakeLines, listeners=lambda chosen: [Listener("lines", chosen.bind)])
+    registry, environ = registry_of(HTTP, RAFT, lines), {"RAFTKV_TRANSPORT__USE": "http,lines", **variables}
+    for options in (wanted, {}):
+        assert ports_of(laid_out(tmp_path, registry, environ, **options), registry)["lines"] == expected
+    assert "lines" not in ports_of(laid_out(tmp_path, registry), registry)
