@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
 
+from raftkv_core._util.plugin_output import allow_diversion
 from raftkv_server.cli.errors import ExitCode, report
 
 __all__ = ["main"]
@@ -33,6 +34,7 @@ _YOUNG_OBJECTS: Final = 50_000
 def main(args: Sequence[str] | None = None) -> int:
     """Run `raftkv` with these arguments (the process's own by default) and return the exit code."""
     if args is None:  # the process is ours
+        allow_diversion()
         gc.set_threshold(_YOUNG_OBJECTS)
         atexit.register(gc.freeze)  # skips the collections at its end
     words = list(sys.argv[1:] if args is None else args)

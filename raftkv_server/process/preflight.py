@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 import raftkv_core
+from raftkv_core._util.plugin_output import diverting_stdout
 from raftkv_core.commands.key_permissions import check_rules
 from raftkv_core.config import Config, SecuritySettings, load_config
 from raftkv_core.config.checks import check_machine, load_selected
@@ -91,6 +92,7 @@ class Verdict(msgspec.Struct, frozen=True):
     """Why the node would not start."""
 
 
+@diverting_stdout()
 def check_start(config: Config, registry: Registry) -> list[str]:
     """Raise ConfigError for a missing library, or an unusable file that the configuration names. Returns warnings."""
     load_selected(config, registry)
@@ -120,6 +122,8 @@ def fingerprint(config: Config, file: str) -> str:
         file,
         sys.executable,
         raftkv_core.__file__,
+        site.getusersitepackages(),
+        *os.environ.get("PYTHONPATH", "").split(os.pathsep),
         *config.plugin_files,
         *_referenced_files(msgspec.to_builtins(config)),
     ]

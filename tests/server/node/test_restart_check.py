@@ -144,3 +144,21 @@ def test_notes_on_a_file_of_a_grown_cluster(tmp_path: Path, logger: Any, text: s
     check = restart_check.RestartCheck(config, registry, engine, context_for=pytest.fail, is_new=bool, logger=logger)
     check.origin = Origin.of(config, file, [])
     assert [(each.check, each.severity) for each in check.findings()] == [(name, "note") for name in checks]
+
+
+def test_removal_from_pythonpath_changes_the_fingerprint(tmp_path, monkeypatch, config_of) -> None:
+    """A plugin that is uninstalled from outside site-packages causes a new check at once."""
+    from raftkv_server.process.preflight import fingerprint
+    from raftkv_testing.waiting import wait_for
+
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    config, metadata = config_of(tmp_path), tmp_path / "plugin-1.0.dist-info"
+    metadata.mkdir()
+    before = fingerprint(config, "")
+
+    def notices_removal() -> bool:  # repeated, as the file system's clock is coarse
+        metadata.mkdir(exist_ok=True)
+        metadata.rmdir()
+        return fingerprint(config, "") != before
+
+    wait_for(notices_removal, "a new fingerprint")
