@@ -230,9 +230,12 @@ class ExtensionPlugin:
     """Raises ConfigError if this host lacks a resource that the settings name; see `TransportPlugin.check`."""
 
     def why_incomplete(self) -> str:
-        """Return a message with the pip command for any missing dependency in `requires`; "" if none is missing."""
+        """Return a message with the command that installs what `requires` lacks; "" if nothing is missing."""
         missing = {module: what for module, what in self.requires.items() if not _is_installed(module)}
-        command = shlex.join([sys.executable, "-m", "pip", "install", *dict.fromkeys(missing.values())])
+        install = [sys.executable, "-m", "pip", "install"]
+        if missing and not _is_installed("pip"):  # as after `uv tool install`
+            install = ["uv", "pip", "install", "--python", sys.executable]
+        command = shlex.join([*install, *dict.fromkeys(missing.values())])
         return f"module {next(iter(missing))!r} is missing; install it with: {command}" if missing else ""
 
 

@@ -240,7 +240,7 @@ def test_without_the_extra_the_error_names_it(tmp_path: Path) -> None:
     for words in (["list"], ["verify", "--key-file", "key"]):
         command = [sys.executable, "-c", program, "backups", *words, "--target", tmp_path]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert (ended.returncode, "-m pip install 'obstore" in ended.stderr) == (2, True), ended.stderr
+        assert (ended.returncode, " 'obstore" in ended.stderr.partition("pip install")[2]) == (2, True), ended.stderr
 
 
 @pytest.mark.long

@@ -63,7 +63,7 @@ def test_missing_library_is_reported_with_its_install_command(descriptor: type[E
     row = registry_of(plugin).find(plugin.kind, "mine")
     assert row is not None
     assert (row.status, "this" in sys.modules) == ("incomplete", False)
-    with pytest.raises(ConfigError, match=r"'no_such_library' is missing; .* -m pip install 'raftkv\[mine\]'"):
+    with pytest.raises(ConfigError, match=r"'no_such_library' is missing; .* pip install .*'raftkv\[mine\]'"):
         selecting(plugin)
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -121,4 +123,20 @@ def test_the_printed_schema_accepts_the_sample_files() -> None:
 def test_missing_part_of_a_namespace_package_is_detected() -> None:
     """OpenTelemetry's API alone does not count as its other distributions."""
     requires = {"opentelemetry.trace": "present", "opentelemetry.nothing": "absent"}
-    assert ServicePlugin("dump", "dump:run", requires=requires).why_incomplete().endswith("pip install absent")
+    assert (
+        ServicePlugin("dump", "dump:run", requires=requires)
+        .why_incomplete()
+        .endswith(("install absent", f"{shlex.quote(sys.executable)} absent"))
+    )
+
+
+@pytest.mark.parametrize(
+    ("installed", "command"),
+    [({"pip"}, "/env/python -m pip install"), (set(), "uv pip install --python /env/python")],
+)
+def test_install_advice_works_without_pip(monkeypatch: pytest.MonkeyPatch, installed: set[str], command: str) -> None:
+    """The environment of `uv tool install` has no pip."""
+    monkeypatch.setattr("raftkv_core.hookspecs._is_installed", installed.__contains__)
+    monkeypatch.setattr(sys, "executable", "/env/python")
+    advice = ServicePlugin("dump", "dump:run", requires={"jwt": "pyjwt>=2"}).why_incomplete()
+    assert advice.endswith(f"with: {command} 'pyjwt>=2'")
