@@ -26,7 +26,8 @@ def main() -> int:
         import typer.core  # noqa: PLC0415 - an optional dependency
     except ModuleNotFoundError:
         sys.stderr.write(
-            "raftkv: the commands need typer; in RaftKV's checkout, run `pip install './raftkv_client[cli]'`\n"
+            "raftkv: the commands need typer; in RaftKV's checkout, run `pip install './raftkv_client[cli]'`, "
+            "or the same with `uv tool install`\n"
         )
         return 2
 

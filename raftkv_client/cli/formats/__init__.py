@@ -112,5 +112,5 @@ def _module(chosen: Format) -> ModuleType:
     except ModuleNotFoundError as error:
         raise ClientError(
             f"the format {chosen.value} needs the module {error.name}; in RaftKV's checkout, run "
-            "`pip install './raftkv_client[cli]'`"
+            "`pip install './raftkv_client[cli]'`, or the same with `uv tool install`"
         ) from error

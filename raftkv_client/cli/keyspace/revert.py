@@ -81,7 +81,8 @@ def revert(
         if from_backups:
             if (backups := find_backups()) is None:
                 raise InvalidRequest(
-                    "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`"
+                    "--from-backups needs the server; in its checkout, run `pip install '.[backup]'`, "
+                    "or the same with `uv tool install --force`"
                 )
             preview = _compare(db, key, backups.read_entries(db, key, to, epoch), stack, exact=exact, err=as_json)
         else:
