@@ -12,6 +12,8 @@ from tools.docs.examples import RUN, Reader, blocks
 
 ELSEWHERE = {
     "docs/extend/plugins.md": "tests/packaging/test_outside_plugin.py",
+    "docs/extend/engines.md": "tests/packaging/test_outside_plugin.py",
+    "docs/extend/transports.md": "tests/packaging/test_outside_plugin.py",
     "docs/run/recovery.md": "tests/hosts/test_recovery_page.py",
     "docs/run/setup.md": "tests/hosts/test_setup_page.py",
     "docs/run/deploying-plugins.md": "tests/hosts/test_setup_page.py",

@@ -20,7 +20,7 @@ from tools.packaging.constraints import NO_WHEELS
 from tools.packaging.distributions import product
 
 ROOT = Path(__file__).resolve().parents[2]
-GUIDE = ROOT / "docs/extend/plugins.md"
+GUIDE = [ROOT / "docs/extend" / page for page in ("plugins.md", "engines.md", "transports.md")]
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(1200)]
 
@@ -36,7 +36,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Wheels of the guide's dependencies, so that `pip install` needs no index."""
     folder = tmp_path_factory.mktemp("wheels")
     project = product(ROOT).project
-    wanted = [*project["dependencies"], *project["optional-dependencies"]["testing"], "setuptools>=77"]
+    wanted = [*project["dependencies"], *project["optional-dependencies"]["testing"], "setuptools>=77", "aiohttp"]
     pins = ROOT / f"constraints/py{sys.version_info[0]}.{sys.version_info[1]}.txt"
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--only-binary", ":all:", *NO_WHEELS]
     options = ["--no-build-isolation", "--constraint", str(pins), "--wheel-dir", str(folder)]
@@ -65,7 +65,8 @@ def followed(wheels: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
         with Reader(home) as reader:
             for config in home.glob("raftkv/docs/examples/**/*.toml"):  # ports move like those in the commands
                 config.write_text(reader.ports.real(config.read_text("utf-8")), "utf-8")
-            reader.follow(GUIDE)
+            for page in GUIDE:
+                reader.follow(page)
     return home
 
 
@@ -94,6 +95,6 @@ def test_a_new_project_needs_no_index_that_has_raftkv(followed: Path) -> None:
 
 def test_nothing_of_the_guide_is_left_out() -> None:
     """Every command of it was typed above: a page that is followed to the letter has no exceptions."""
-    examples = blocks(GUIDE)
+    examples = [block for page in GUIDE for block in blocks(page)]
     assert len([block for block in examples if block.language == "console"]) > 10
     assert not [block.line for block in examples if block.mark == "not run"]

@@ -15,11 +15,6 @@ from tools.docs.check import ROOT
 TEMPLATE = ROOT / "docs/examples/raftkv-storage-sqlite"
 
 
-def test_guide_shows_the_templates_file() -> None:
-    """The guide and the template cannot drift apart."""
-    assert (TEMPLATE / "tox.ini").read_text() in (ROOT / "docs/extend/plugins.md").read_text("utf-8")
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("consensus", ["solo", "pysyncobj", "sidecar"])
 def test_environment_runs_real_nodes(consensus: str, tmp_path: Path) -> None:

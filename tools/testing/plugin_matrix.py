@@ -29,7 +29,7 @@ def find_tests(environment: str) -> list[str]:
         if factor not in known and not PYTHON_FACTOR.fullmatch(factor):
             sys.exit(
                 f"error: {environment} has the unknown factor {factor!r}; use {', '.join(known)} or a Python such as "
-                "py312. For a plugin of your own, see the tox.ini in docs/extend/plugins.md"
+                "py312. For a plugin of your own, see the tox.ini in docs/extend/engines.md"
             )
     storage, consensus = _find_plugin("storage", environment), _find_plugin("consensus", environment)
     contracts = [f"{PLUGINS[name].directory}/tests/test_contract.py" for name in (storage, consensus, "http")]
