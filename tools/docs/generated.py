@@ -41,6 +41,7 @@ MODULES = (
     "raftkv_core.interfaces.transport",
     "raftkv_core.interfaces.extensions",
     "raftkv_server.frontend.stream_transport",
+    "raftkv_server.frontend.protocol_transport",
     "raftkv_core.values",
     "raftkv_core.errors",
 )
