@@ -205,7 +205,7 @@ class AsyncPool:
             if rivals.resumed:
                 connection = cast("AsyncConnection", rivals.resumed)
             else:
-                kept = None if node.is_removed() else _take(node, idle)
+                kept = None if node.local and node.local.is_removed() else _take(node, idle)
                 connection = kept or await _connect(node, until - time.monotonic(), rivals)
             try:
                 answer = await self._send_request(connection, data, until - time.monotonic(), rivals)

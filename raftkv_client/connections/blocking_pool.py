@@ -226,7 +226,7 @@ class BlockingPool:
         if rivals.resumed:
             connection = cast("BlockingConnection", rivals.resumed)
         else:
-            kept = None if node.is_removed() else self._take(node)
+            kept = None if node.local and node.local.is_removed() else self._take(node)
             connection = kept or connect(node, min(timeout, rivals.silence_s), rivals)
         self._used.add(connection)
         answer = Response(connection.route)

@@ -3,6 +3,9 @@
 Silence may mean a hung member behind a load balancer, or a single node that is slow. A retry helps in the first case,
 and only waiting helps in the second. The client cannot tell them apart, so it does both and takes the first result.
 On an overloaded link or server a repeat only adds load, so repeats have a budget, as in gRPC's retry throttling.
+
+An outage spends that budget on repeats that cannot succeed. It differs from overload in that no request at all gets a
+response. So such a silence allows one trial repeat per timeout, and earns tokens if a quick response ends it.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ _CONCLUSIVE: Final = (404, 412)
 TOKENS_MAX: Final = 8
 REFILL_INTERVAL_S: Final = 10.0
 QUICK_WIN_S: Final = 1.0
+TRIAL_INTERVAL_SHARE: Final = 0.9
+"""The time between trial repeats, as a part of the timeout. Below 1, so that a caller's next request gets one."""
 SLOW_LINK_BYTES_PER_S: Final = 10_000
 UPLOAD_SHARE_MAX: Final = 0.8
 UPLINK_PROBE_INTERVAL_S: Final = 3.0
@@ -54,6 +59,11 @@ class RepeatBudget:
 
     def __init__(self) -> None:
         self._full_at = 0.0
+        self.last_served = -math.inf
+        """When the newest request was sent that the address has served."""
+        self._repeat_needs_s = 0.0
+        self.trial_at = 0.0
+        """While the address responds to nothing, when a repeat without a token is next allowed; otherwise 0."""
         self.probe_uplink: Callable[[RepeatBudget], None] = lambda _budget: None
         self.byte_s = math.inf
         """The time to send one byte, once the latest probe of the uplink has measured it."""
@@ -61,7 +71,7 @@ class RepeatBudget:
 
     def take(self, repeat: Repeat, request_bytes: int, timeout_s: float, left_s: float) -> bool:
         """Return whether a silent request with `left_s` of its `timeout_s` may be repeated now, and count that."""
-        if repeat in ("always", "never"):
+        if repeat in ("always", "never") or left_s < min(self._repeat_needs_s, timeout_s / 4):
             return repeat == "always"
         waited_s = timeout_s - left_s
         if waited_s < min(request_bytes / SLOW_LINK_BYTES_PER_S, timeout_s * UPLOAD_SHARE_MAX):
@@ -71,10 +81,22 @@ class RepeatBudget:
             if waited_s < request_bytes * self.byte_s:  # the request may still be in transit
                 return False
         with process_mutex():
-            if self._full_at - clock() > (TOKENS_MAX - 1) * REFILL_INTERVAL_S:
-                return False
-            self._full_at = max(self._full_at, clock()) + REFILL_INTERVAL_S
+            now = clock()
+            is_trial = 0 < self.trial_at <= now
+            if is_trial or (not self.trial_at and self.last_served < now - waited_s):
+                self.trial_at = now + timeout_s * TRIAL_INTERVAL_SHARE
+            if self._full_at - now > (TOKENS_MAX - 1) * REFILL_INTERVAL_S:
+                return is_trial
+            self._full_at = max(self._full_at, now) + REFILL_INTERVAL_S
             return True
+
+    def end_silence(self, latency_s: float, *, is_write: bool) -> None:
+        """Record the first response after a silence. A quick read earns one token only, as writes may be slow."""
+        with process_mutex():
+            self.trial_at = 0.0
+            if latency_s < QUICK_WIN_S:
+                self._repeat_needs_s = latency_s + 3 * POLL_INTERVAL_S  # with backoff; a late repeat wastes its token
+                self._full_at -= (TOKENS_MAX / 2 if is_write else 1) * REFILL_INTERVAL_S
 
     def note_win(self, latency_s: float, *, has_overtaken: bool) -> None:
         """Refund a repeat that overtook its first attempt. A quick response shows spare capacity, and earns more."""

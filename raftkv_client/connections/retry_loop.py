@@ -45,6 +45,7 @@ from raftkv_client.connections.tracing import is_tracing, trace_attempt
 from raftkv_client.connections.wrong_url_diagnosis import diagnose
 from raftkv_client.errors import InvalidRequest, OutcomeUnknown, RequestError, Unavailable, error_of
 from raftkv_client.system import clock
+from raftkv_client.values import Seconds, seconds
 
 __all__ = ["ATTEMPT_MAX_S", "Call", "Exchange", "Pause", "Steps", "attempts", "clock", "no_answer_error", "settle"]
 
@@ -104,7 +105,7 @@ class Call(Generic[T]):
         request: Request,
         read: Callable[[Response], T],
         *,
-        timeout: float | None,
+        timeout: Seconds | None,
         is_sequenced: bool = False,
         absent: Mapping[str, T] | None = None,
         waits: float = 0.0,
@@ -151,7 +152,7 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
     if nodes.local and sys.is_finalizing():
         raise Unavailable(f"{nodes} was closed at interpreter exit; make final calls in `atexit`", code="cannot_open")
     began = clock()
-    until = began + (timeout if call.timeout is None else call.timeout)
+    until = began + (timeout if call.timeout is None else seconds(call.timeout))
     # Releasing a lock lets others write, so it counts as a write here.
     if nodes.sequence_numbers.abandoned and (call.is_sequenced or call.request.method == "DELETE"):
         yield from settle(nodes, until - began, clock)
@@ -167,7 +168,8 @@ def attempts(nodes: Nodes, call: Call[T], timeout: float, clock: Callable[[], fl
                     answer = yield from _observe_exchange(exchange, call, progress)
                 else:
                     answer = yield exchange
-                progress.check_origin(answer)
+                if progress.overdue or nodes.refused_epochs:
+                    progress.check_origin(answer)
             except Overtaken as raised:
                 progress.follow_rival(raised.winner)
                 continue
@@ -196,11 +198,12 @@ class _RetryState:
     error: RequestError
     """The error of the last attempt, until `prepare_retry` has judged it."""
 
-    # These defaults change only when an attempt fails, so they are not set for each request.
+    # These defaults change only during an attempt, so the constructor does not set them for each request.
     refusals = 0
     """The number of attempts that were rate-limited."""
     _has_unknown_attempt = False
     """Whether an attempt other than `overdue` may have been applied."""
+    _is_in_flight = False
     _timeouts = 0
     _response_s = 0.0
     """The least time for a further attempt, once a node has refused the write."""
@@ -214,7 +217,6 @@ class _RetryState:
         self._rivals = nodes.rivals
         self.sequence = nodes.sequence_numbers.acquire() if call.is_sequenced else None
         self.overdue: Overdue | None = None
-        self._is_in_flight = False
 
     @property
     def _may_be_applied(self) -> bool:
@@ -300,16 +302,23 @@ class _RetryState:
 
     def note_answer(self, answer: Response) -> None:
         self._node.has_answered = True
-        if answer.status in _NODE_FAILURES:
+        nodes, sent = self._nodes, self._call.sent
+        if (repeats := nodes.repeats).trial_at:
+            latency_s = self._clock() - sent if answer.status < 429 else math.inf
+            repeats.end_silence(latency_s, is_write=self._call.is_sequenced)
+        if answer.status < 429:
+            if sent > repeats.last_served:  # noqa: PLR1730 - `max` would slow down every request
+                repeats.last_served = sent
+            if nodes.outage_log.is_failing:
+                nodes.outage_log.note_success("%s serves requests again", self._node.url)
+        elif answer.status in _NODE_FAILURES:
             self._node.routes.retire(answer.route)
-        elif self._nodes.outage_log.is_failing and answer.status < 429:
-            self._nodes.outage_log.note_success("%s serves requests again", self._node.url)
         if "raftkv-impaired" in answer.headers:
-            self._nodes.leave_impaired(self._node, answer.route, self._clock())
+            nodes.leave_impaired(self._node, answer.route, self._clock())
         if "raftkv-succeeds" in answer.headers:
-            self._nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
+            nodes.refuse_epoch(answer.headers["raftkv-succeeds"])
         if self.sequence and answer.status < 300:
-            self._nodes.sequence_numbers.release(self.sequence)
+            nodes.sequence_numbers.release(self.sequence)
 
     def abandon(self) -> None:
         """Record a cancelled write that may still be applied, so that it cannot overtake the client's next write.
