@@ -29,7 +29,7 @@ from raftkv_client.cli.printing import printable
 from raftkv_client.client import Client
 from raftkv_client.connections.http_codec import NotSent, Request, Response, document
 from raftkv_client.connections.local import SERVE_IT, CannotOpen
-from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL
+from raftkv_client.connections.nodes import CERTIFICATE_FILE, DEFAULT_URL, mask_passwords
 from raftkv_client.connections.retry_loop import ATTEMPT_MAX_S, Call, attempts, no_answer_error, settle
 from raftkv_client.steps.bulk import in_parts
 from raftkv_client.steps.quotas import Quota, known_quotas
@@ -184,7 +184,7 @@ class CliClient(Client):
             word
             for name, text in given.items()
             if text and text != os.environ.get(f"RAFTKV_{name.upper()}", DEFAULT_URL)
-            for word in (f"--{name.replace('_', '-')}", text)
+            for word in (f"--{name.replace('_', '-')}", mask_passwords(text) if name == "url" else text)
         ]
         """The options with which another command in this environment reaches the same cluster."""
 

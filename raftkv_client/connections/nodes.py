@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -19,13 +20,19 @@ from raftkv_client.connections.request_log import OUTAGE_MIN_S, REMINDER_S, Outa
 from raftkv_client.connections.tls import CERTIFICATE_FILE, TlsFiles
 from raftkv_client.system import clock
 
-__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals"]
+__all__ = ["CERTIFICATE_FILE", "DEFAULT_URL", "NO_RIVALS", "Node", "Nodes", "Overtaken", "Rivals", "mask_passwords"]
 
 DEFAULT_URL: Final = "http://127.0.0.1:8080"
 _REFUSED_EPOCHS_MAX: Final = 8
 _RECONNECTS: Final = 4
 """How often to reconnect to leave an impaired member behind one address, where a load balancer may choose it
 again.
+"""
+_USERINFO: Final = r"""(?x)
+    ( (?:^|,|://) [^:/@,\[]* : )   # the user
+    (?! // | \d+/*\s*, )           # that colon is not part of a scheme, or of a port in a list
+    (?: (?!://) [^@] )* @          # the password, which may have unescaped commas and slashes
+    (?: [^,]* @ )?                 # its rest, if it has an @
 """
 
 
@@ -48,12 +55,8 @@ class Node:
         """The shortest time that a connect has taken, which estimates the latency of the idle link."""
         self.routes = Routes()
 
-    def is_removed(self) -> bool:
-        """Return whether this is a `file:` store whose files were deleted while it was open."""
-        return self.local is not None and self.local.is_removed()
-
     def may_want_tls(self, answer: Response) -> bool:
-        """Whether a broken connection may mean that the node expects TLS; `diagnosis.speaks_tls` finds out."""
+        """Whether a broken connection may mean that the node expects TLS; `speaks_tls` finds out."""
         return not (answer.status or self.tls or self.local or self.has_answered)
 
 
@@ -104,14 +107,14 @@ class Nodes:
         OSError for an unreadable file."""
         if urls is None:
             urls = os.environ.get("RAFTKV_URL") or DEFAULT_URL
-        given = urls.split(",") if isinstance(urls, str) else urls
+        given = mask_passwords(urls).split(",") if isinstance(urls, str) else urls
         if isinstance(given, os.PathLike):
             raise TypeError(f"expected URLs, not a path; for a store in that folder, write {f'file:{given}'!r}")
         self._token = None if token is None else _to_header_value(token)
         self._token_file = None if token else token_file or os.environ.get("RAFTKV_TOKEN_FILE")
         self._ca_file = ca_file or os.environ.get("RAFTKV_CA_FILE") or None
         self._tls: TlsFiles | None = None
-        self.all = [self._node(url.strip().rstrip("/")) for url in given if url.strip()]
+        self.all = [self._node(mask_passwords(url).strip().rstrip("/")) for url in given if url.strip()]
         if not self.all:
             raise ValueError(f"no node URL given; expected one like {DEFAULT_URL}")
         if len(self.all) > 1 and any(node.local for node in self.all):
@@ -207,7 +210,7 @@ class Nodes:
     def _update_headers(self) -> None:
         refused = f"raftkv-refused-epochs: {','.join(self.refused_epochs)}\r\n" if self.refused_epochs else ""
         for node in self.all:
-            host = "localhost" if node.local else node.url.partition("://")[2]
+            host = "localhost" if node.local else node.url.partition("://")[2].rpartition("@")[2]
             node.head = f"host: {host}\r\n{self._authorization}{refused}"
 
     def _node(self, given: str) -> Node:
@@ -234,6 +237,11 @@ class Nodes:
         if self._tls is None:
             self._tls = TlsFiles(self._ca_file, os.environ.get(CERTIFICATE_FILE))
         return self._tls
+
+
+def mask_passwords(urls: str) -> str:
+    """Replace the passwords in comma-separated URLs, so that no message shows them. The client uses only tokens."""
+    return re.sub(_USERINFO, r"\1***@", urls) if "@" in urls and not is_local(urls.strip()) else urls
 
 
 def _limit_silence(budget: RepeatBudget, silence_s: float, repeat: Repeat) -> Rivals:
