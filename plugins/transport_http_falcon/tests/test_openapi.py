@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -11,6 +12,7 @@ from typing import Any
 
 import pytest
 import raftkv_transport_http_falcon
+from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK
 from raftkv_transport_http_falcon.api.route_decorators import ERRORS
 from raftkv_transport_http_falcon.serving.routes import ROUTES
 
@@ -128,3 +130,13 @@ def test_a_generated_client_puts_and_gets(served: Any, tmp_path: Path) -> None:
             [sys.executable, *arguments], cwd=tmp_path, env={**os.environ, "PYTHONPATH": tools}, check=True
         )
     assert served.get("/v1/kv/app/a%20b").body == bytes(range(256))
+
+
+def test_generated_clients_get_wide_numbers_and_typed_bodies(shared: Any) -> None:
+    """Each number has a 64-bit format, and msgpack has the schema of its JSON alternative."""
+    for endpoint in (shared, shared.management):
+        parts: list[dict[str, Any]] = []
+        json.loads(endpoint.get("/openapi.json").body, object_hook=lambda part, to=parts: to.append(part) or part)
+        numbers = {(part["type"], part.get("format")) for part in parts if part.get("type") in ("integer", "number")}
+        assert numbers == {("integer", "int64"), ("number", "double")}
+        assert {part[MSGPACK] == part[JSON] for part in parts if MSGPACK in part} == {True}

@@ -14,7 +14,7 @@ import raftkv_core
 from raftkv_transport_http_falcon.api.handler_context import Resource
 from raftkv_transport_http_falcon.api.messages.parameters import HEADERS, PARAMETERS
 from raftkv_transport_http_falcon.api.messages.requests import Request
-from raftkv_transport_http_falcon.api.messages.responses import JSON, OCTETS
+from raftkv_transport_http_falcon.api.messages.responses import JSON, MSGPACK, OCTETS
 from raftkv_transport_http_falcon.api.messages.schemas import Problem, Status
 from raftkv_transport_http_falcon.api.route_decorators import ANY_REQUEST, ERRORS, Answer, Operation, reports
 from raftkv_transport_http_falcon.problems import CONTENT_TYPE, title_of
@@ -127,8 +127,11 @@ def _describe_response(answer: Answer, method: str) -> dict[str, Any]:
 def _content(content: Mapping[str, Any]) -> dict[str, Any]:
     """Build an OpenAPI `content` object with a schema for every media type.
 
-    Client generators drop a body that has no schema, or no concrete media type.
+    Client generators drop a body that has no schema, or no concrete media type. They also unite the types of all
+    media, so msgpack gets the schema of JSON.
     """
+    if MSGPACK in content:
+        content = {**content, MSGPACK: content[MSGPACK] or content.get(JSON)}
     return {
         name: {"schema": _raw_schema(name) if shape is None else _schema(shape)} for name, shape in content.items()
     }
@@ -146,7 +149,20 @@ def _schema(kind: Any) -> dict[str, Any]:
 
 def _schemas(kinds: tuple[Any, ...]) -> tuple[tuple[dict[str, Any], ...], dict[str, Any]]:
     """The schema of each type, and the schemas that they refer to by name."""
-    return msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    schemas = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    _add_number_formats(schemas)
+    return schemas
+
+
+def _add_number_formats(part: Any) -> None:
+    """Declare all numbers in a schema as 64 bits wide, because client generators assume 32."""
+    if isinstance(part, dict):
+        if part.get("type") in ("integer", "number"):
+            part.setdefault("format", "int64" if part["type"] == "integer" else "double")
+        part = list(part.values())
+    if isinstance(part, list | tuple):
+        for each in part:
+            _add_number_formats(each)
 
 
 def _strip_links(text: str) -> str:
