@@ -104,6 +104,11 @@ def place(contents: Contents, prefix: bytes, *, prune: bool, allow_empty: bool) 
                 "export that prefix alone",
                 outside[0].line,
             )
+        elif all(row.key.startswith(outside[0].key.partition(b"/")[0] + b"/") for row in contents.rows):
+            contents.notes.append(
+                f"warning: the keys keep their folder, so {key_name(outside[0].key)} becomes "
+                f"{key_name(prefix + outside[0].key)}. To leave it out, export with --format json or --typed"
+            )
     check_prefix(prefix)
     rows: dict[bytes, Row] = {}
     for row in contents.rows:

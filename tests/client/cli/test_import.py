@@ -283,3 +283,21 @@ def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     assert run("import", str(tmp_path / "etcd.json")).stdout == b"3 added, 0 changed, 0 unchanged, revision 1\n"
     assert stored(db) == {"/app/colour": b"blue", "empty": b"", "\udcfe": b"\xff\0"}
     assert b"it is an etcd snapshot" in run("import", str(tmp_path / "snapshot.db")).stderr
+
+
+@pytest.mark.parametrize(("kind", "key"), [("ndjson", "prod/staging/db/port"), ("json", "prod/db/port")])
+def test_import_warns_if_it_nests_an_exported_folder(run: Run, db: Client, kind: str, key: str) -> None:
+    """The format that the warning recommends promotes the folder, without a warning."""
+    db.put_many({"staging/db/port": "1", "prod/old": "2"})
+    exported = run("export", "staging/", "--format", kind).stdout
+    result = run("import", "--prefix", "prod/", "--prune", "--yes", stdin=exported)
+    assert [entry.key for entry in db.range("prod/")] == [key]
+    assert (b"'staging/db/port' becomes 'prod/staging/db/port'" in result.stderr) == (kind == "ndjson")
+
+
+@pytest.mark.parametrize("name", ["pool-size", "pool.size", "pool_size"])
+def test_env_export_warns_of_names_that_a_shell_cannot_set(run: Run, db: Client, name: str) -> None:
+    """The name is still written, as python-dotenv reads it."""
+    db.put(f"my-app/{name}", "5")
+    result = run("export", "my-app/", "--format", "env")
+    assert (result.stdout.decode(), b"a shell cannot set" in result.stderr) == (f"{name}=5\n", name != "pool_size")
