@@ -12,12 +12,16 @@ from raftkv_client.cli.connection_options import CliClient, Connect, client_comm
 from raftkv_client.cli.durations import duration_option
 from raftkv_client.cli.locks.child_process import run
 from raftkv_client.cli.missing_store import IfMissing
+from raftkv_client.client import Lease
 from raftkv_client.connections.local import background_work
-from raftkv_client.errors import ClientError
+from raftkv_client.errors import ClientError, Forbidden, RequestError
+from raftkv_client.system import clock
 
 __all__ = ["lease"]
 
 _POLL_INTERVAL_S: Final = 1.0
+_CHECK_INTERVAL_S: Final = 3.0
+_CHECK_TIMEOUT_S: Final = 2.0
 
 
 @client_command
@@ -34,7 +38,8 @@ def lease(
     """Keep a leased key alive while a command runs, so that others can find the service.
 
     If the store becomes unreachable, the command keeps running, and the key is
-    set again as soon as possible. The exit code is that of the command.
+    set again as soon as possible. It is also set again if a second instance
+    takes it over and then exits. The exit code is that of the command.
     """
     with connect(if_missing=IfMissing.CREATE) as db:
         registration = _Registration(db, os.fsencode(key), os.fsencode(value), ttl)
@@ -70,13 +75,32 @@ class _Registration:
         while not self._is_over.is_set():
             try:
                 with background_work(self._has_begun.is_set()), self._db.lease(self._ttl) as held:
-                    self._db.put(self._key, self._value, lease=held)
+                    revision = self._db.put(self._key, self._value, lease=held)
                     self._has_begun.set()
+                    check_at = 0.0
                     while not held.lost and not self._is_over.wait(_POLL_INTERVAL_S):
-                        pass
+                        if revision and clock() >= check_at:
+                            revision, check_at = self._restore_key(held, revision), clock() + _CHECK_INTERVAL_S
             except ClientError as error:
                 if not self._has_begun.is_set():
                     self._error = error
                     self._has_begun.set()
                     return
                 self._is_over.wait(_POLL_INTERVAL_S)
+
+    def _restore_key(self, held: Lease, revision: int) -> int:
+        """Set the key again if it was removed after another client had overwritten our write at `revision`.
+
+        Returns the revision of our last write, or 0 to stop checking. A watch would count against the user's limit.
+        """
+        try:
+            if entry := self._db.get(self._key, level="stale", timeout=_CHECK_TIMEOUT_S):
+                return entry.revision if entry.lease == held.lease else revision
+            match self._db.history(self._key, limit=2, timeout=_CHECK_TIMEOUT_S):
+                case [last, previous] if last.value is None:
+                    if previous.revision == revision:  # our own key was deleted on purpose
+                        return 0
+                    return self._db.put(self._key, self._value, lease=held, if_revision=0)
+        except RequestError as error:  # the next check retries, unless the user may only write
+            return 0 if isinstance(error, Forbidden) else revision
+        return revision

@@ -294,3 +294,32 @@ def test_a_key_stays_for_as_long_as_a_command_runs(
     assert served.get("/v1/kv/web").status == 404
     assert run("lease", "", "x", "--", "touch", f"{started}.never").returncode == ExitCode.CONFIGURATION
     assert not Path(f"{started}.never").exists()
+
+
+def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served: Any, monkeypatch: Any) -> None:
+    """The key is left to the second instance while that runs, and stays removed after a deliberate delete."""
+    monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(cli_lease, "_CHECK_INTERVAL_S", 0.0)
+    first = cli_lease._Registration(db, b"web", b"first", 600)
+    restore, checks = first._restore_key, []
+
+    def check(*arguments: Any) -> int:
+        checks.append(restore(*arguments))
+        return checks[-1]
+
+    monkeypatch.setattr(first, "_restore_key", check)
+    first.begin()
+    try:
+        with db.lease(600) as second:
+            db.put("web", "second", lease=second)
+            served.store.compact(db.put("other", ""))
+            count = len(checks)
+            wait_for(lambda: len(checks) > count + 1, "a check")
+            assert db.get("web").text == "second"
+        wait_for(lambda: db.get("web"), "the key is set again")
+        assert db.get("web").text == "first"
+        db.delete("web")
+        wait_for(lambda: checks[-1] == 0, "the last check")
+        assert db.get("web") is None
+    finally:
+        first.end()
