@@ -260,6 +260,9 @@ def _if_complete(row: PluginRow) -> PluginRow:
 
 def _with_conflicts(rows: list[PluginRow]) -> list[PluginRow]:
     """Mark plugins with the same kind and name as conflicting, until all but one are disabled."""
+    runs = [row for row in rows if (row.kind, row.name, row.status) == ("command", "run", "ok")]
+    if len(runs) > 1:  # plugins could use this name before RaftKV did, so their command replaces ours
+        rows = [row for row in rows if row not in runs or row.package != "raftkv_transport_http_falcon"]
     result = []
     for row in rows:
         rivals = [other for other in rows if (other.kind, other.name, other.status) == (row.kind, row.name, "ok")]

@@ -88,7 +88,7 @@ def find_client_command(name: str) -> Any:
 
     Also returns None if any plugin is disabled, because that plugin may be the one that provides the command.
     """
-    if os.environ.get(_DISABLED):
+    if os.environ.get(_DISABLED) or name == "run":  # a plugin's own `run` replaces ours
         return None
     for known, load, _help in _client_commands():
         if known == name:
