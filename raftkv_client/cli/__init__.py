@@ -21,6 +21,7 @@ _BY_GROUP: Final = {
         ("incr", "keyspace.keys:incr", "Add to the number in a key."),
         ("txn", "keyspace.keys:txn", "Change several keys at once, if conditions hold."),
         ("watch", "keyspace.watch:watch", "Print changes, or run a command for each."),
+        ("run", "keyspace.run:run", "Run a command with keys as environment variables."),
     ),
     "History and files": (
         ("history", "keyspace.history:history", "List the kept versions of a key, or the changes of many."),

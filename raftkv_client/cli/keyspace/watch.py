@@ -1,19 +1,25 @@
-"""`raftkv watch`: prints changes as they happen, or runs a command for each."""
+"""`raftkv watch`: delivers each change of a prefix, or its whole state, to standard output or to a command."""
 
 from __future__ import annotations
 
 import json
 import os
+import threading
+import time
 from base64 import b64encode
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
-from raftkv_client.cli.connection_options import Connect, JsonLines, client_command
+from raftkv_client.cli.connection_options import CliClient, Connect, JsonLines, client_command
 from raftkv_client.cli.printing import one_line, write
+from raftkv_client.errors import InvalidRequest
 from raftkv_client.values import Change, octets, put_octets
 
 __all__ = ["watch"]
+
+_STATE_INTERVAL_S: Final = 1.0
+_BACKOFF_MAX_S: Final = 30.0
 
 
 @client_command
@@ -30,8 +36,12 @@ def watch(
         typer.Option("--after", help="Start after this revision; default: now.", min=0),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option("--limit", help="Exit after this number of changes.", min=1, show_default=False)
+        int | None,
+        typer.Option("--limit", help="Exit after this number of changes or states.", min=1, show_default=False),
     ] = None,
+    state: Annotated[
+        bool, typer.Option("--state", help="Deliver all keys as one JSON object, at the start and after changes.")
+    ] = False,
     as_json: JsonLines = False,
 ) -> None:
     """Print changes as they happen, or run a command for each, one after the other.
@@ -40,8 +50,16 @@ def watch(
     (put or delete), RAFTKV_KEY and RAFTKV_REVISION. A key with a zero byte is in
     RAFTKV_KEY_BASE64 instead. If the command fails, the watch ends with its exit
     code, and prints how to continue.
+
+    With --state, the command gets the JSON object on standard input, and
+    RAFTKV_REVISION. It runs at most once a second, and is retried if it fails.
     """
+    if state and after is not None:
+        raise InvalidRequest("--state starts with the current keys; leave --after out")
     with connect() as db:
+        if state:
+            _follow_state(db, os.fsencode(prefix), command, limit)
+            return
         for number, change in enumerate(db.watch(os.fsencode(prefix), after=after), 1):
             if command:
                 _run(command, change)
@@ -49,6 +67,48 @@ def watch(
                 write((_json(change) if as_json else _text(change)) + b"\n")
             if number == limit:
                 return
+
+
+def _follow_state(db: CliClient, prefix: bytes, command: list[str] | None, limit: int | None) -> None:
+    """Deliver the newest state whenever it differs from the last one delivered."""
+    has_changed = threading.Event()
+    delivered, count, backoff_s = b"", 0, 0.0
+    with db.view(prefix, decode=lambda value: value.decode("utf-8", "surrogateescape")) as view:
+        view.on_change(lambda _names: has_changed.set())
+        while True:
+            has_changed.clear()
+            snapshot = view.snapshot()
+            document = json.dumps(dict(snapshot), sort_keys=True).encode() + b"\n"
+            if document != delivered:
+                if status := _deliver_state(command, document, snapshot.revision):
+                    delivered, backoff_s = b"", min(2 * backoff_s or _STATE_INTERVAL_S, _BACKOFF_MAX_S)
+                    typer.echo(f"raftkv watch: the command failed with {status}; retrying", err=True)
+                else:
+                    delivered, count, backoff_s = document, count + 1, 0.0
+            if count == limit:
+                return
+            time.sleep(_STATE_INTERVAL_S)
+            has_changed.wait(backoff_s - _STATE_INTERVAL_S if backoff_s else None)
+
+
+def _deliver_state(command: list[str] | None, document: bytes, revision: int) -> int:
+    """Print a state or pass it to the command, and return the exit status. Raises Exit after a signal to stop."""
+    if not command:
+        write(document)
+        return 0
+    status, is_stopped = _run_child(command, {"RAFTKV_REVISION": str(revision)}, document)
+    if is_stopped:
+        raise typer.Exit(status)
+    return status
+
+
+def _run_child(command: list[str], environ: dict[str, str], stdin_data: bytes) -> tuple[int, bool]:
+    """Return the command's exit status, and whether a signal has asked this process to exit meanwhile."""
+    from raftkv_client.cli.locks.child_process import run  # noqa: PLC0415 - not needed to print, and slow to import
+
+    signals: list[int] = []
+    status = run(command, environ, stdin_data, on_stop=signals.append)
+    return status, bool(signals)
 
 
 def _json(change: Change) -> bytes:
@@ -68,18 +128,18 @@ def _text(change: Change) -> bytes:
 
 
 def _run(command: list[str], change: Change) -> None:
-    """Run the command for one change. If it fails, raises Exit with its status."""
-    from raftkv_client.cli.locks.child_process import run  # noqa: PLC0415 - not needed to print changes, and slow to import
-
+    """Run the command for one change. Raises Exit with its status if it fails, or after a signal to stop."""
     environ = {"RAFTKV_TYPE": change.type, "RAFTKV_REVISION": str(change.revision)}
     if "\0" in change.key:  # not allowed in environment variables
         environ["RAFTKV_KEY_BASE64"] = b64encode(octets(change.key)).decode()
     else:
         environ["RAFTKV_KEY"] = change.key
-    if status := run(command, environ, change.value):
+    status, is_stopped = _run_child(command, environ, change.value)
+    if status:
         typer.echo(
             f"raftkv watch: the command failed with {status} at revision {change.revision}; to repeat it and "
             f"continue, use --after {change.revision - 1}",
             err=True,
         )
+    if status or is_stopped:
         raise typer.Exit(status)

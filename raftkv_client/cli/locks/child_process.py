@@ -47,6 +47,7 @@ def run(
     *,
     lost: Flag | None = None,
     ttl: float = math.inf,
+    on_stop: Callable[[int], None] = lambda _number: None,
 ) -> int:
     """Run a command. Returns its exit status, or 128 plus the number of the signal that killed it.
 
@@ -55,13 +56,14 @@ def run(
     terminated because of `lost`.
 
     environ: variables to add to its environment. stdin_data: its standard input; by default, ours. lost, ttl:
-    describe the lock that it needs. All its processes end before the time to live is over.
+    describe the lock that it needs. All its processes end before the time to live is over. on_stop: called with each
+    signal that asks this process to exit; the command gets the signal too.
     """
     if not system.IS_LINUX:
-        return _run_without_reaper(command, environ, stdin_data, lost, ttl)
+        return _run_without_reaper(command, environ, stdin_data, lost, ttl, on_stop=on_stop)
     has_terminal = _is_in_foreground()
     ours, theirs = socket.socketpair()
-    with ours, _signals(ours):
+    with ours, _signals(ours, on_stop):
         with theirs:
             options = [str(theirs.fileno()), str(_GRACE_S), str(has_terminal)]
             blocked = signal.pthread_sigmask(signal.SIG_BLOCK, reaper.PASSED_ON)
@@ -95,7 +97,13 @@ def _write_stdin(stdin: IO[bytes], stdin_data: bytes | None) -> None:
 
 
 def _run_without_reaper(
-    command: Sequence[str], environ: Mapping[str, str], stdin_data: bytes | None, lost: Flag | None, ttl: float
+    command: Sequence[str],
+    environ: Mapping[str, str],
+    stdin_data: bytes | None,
+    lost: Flag | None,
+    ttl: float,
+    *,
+    on_stop: Callable[[int], None],
 ) -> int:
     """Like `run`, for systems other than Linux: only the command's own process is awaited or terminated."""
     if lost is not None:
@@ -107,9 +115,13 @@ def _run_without_reaper(
             process.wait(wait_s)
         return process.returncode is not None
 
+    def stop(number: int, _frame: object) -> None:
+        on_stop(number)
+        process.terminate()
+
     with ExitStack() as undo:
         for number in (signal.SIGINT, signal.SIGTERM):
-            undo.callback(signal.signal, number, signal.signal(number, lambda _number, _frame: process.terminate()))
+            undo.callback(signal.signal, number, signal.signal(number, stop))
         was_lost = lost is not None and _terminate_when_lost(lost, ttl, has_ended, process.terminate, process.kill)
         return _exit_status(process.wait(), was_lost=was_lost)
 
@@ -174,13 +186,18 @@ def _read_all(reaping: socket.socket) -> bytes:
 
 
 @contextmanager
-def _signals(reaping: socket.socket) -> Iterator[None]:
+def _signals(reaping: socket.socket, on_stop: Callable[[int], None]) -> Iterator[None]:
     """While the block runs, Python forwards the number of each signal to the reaper, whichever thread gets it.
     Ignored signals stay ignored, for example under nohup."""
+
+    def note_signal(number: int, _frame: object) -> None:
+        if number in reaper.STOPPING:
+            on_stop(number)
+
     reaping.setblocking(False)
     woken = signal.set_wakeup_fd(reaping.fileno(), warn_on_full_buffer=False)
     heard = [number for number in reaper.PASSED_ON if signal.getsignal(number) not in (signal.SIG_IGN, None)]
-    before = {number: signal.signal(number, lambda _number, _frame: None) for number in heard}
+    before = {number: signal.signal(number, note_signal) for number in heard}
     try:
         yield
     finally:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from plugins.transport_http_falcon.tests.conftest import Run
+from raftkv_client import Client
+from raftkv_client.cli.keyspace import watch
+from raftkv_core.errors import Unavailable
 from raftkv_server.cli.errors import ExitCode
 
 
@@ -57,3 +61,62 @@ def test_no_change_is_passed_over_when_the_command_fails(run: Run) -> None:
     assert b"failed with 9 at revision 2" in result.stderr
     assert b"--after 1" in result.stderr
     assert run("watch", "", "--after", "0", "--", "no-such-command").returncode == ExitCode.CONFIGURATION
+
+
+@pytest.mark.usefixtures("changes")
+@pytest.mark.parametrize(
+    ("option", "name", "status", "runs"),
+    [("--after=0", "TERM", 0, 1), ("--after=0", "USR1", 0, 2), ("--state", "TERM", 0, 1), ("--state", "TERM", 3, 1)],
+)
+def test_sigterm_stops_the_watch_whatever_the_command_returns(run, tmp_path, option, name, status, runs) -> None:
+    """A command that handles SIGTERM is not run again, whereas SIGUSR1 is only passed on."""
+    out = tmp_path / "out"
+    script = f"trap 'exit {status}' {name}; echo >>{out}; kill -{name} {os.getpid()}; while :; do sleep 0.01; done"
+    assert run("watch", "", option, "--limit", "2", "--", "sh", "-c", script).returncode == status
+    assert out.read_text() == "\n" * runs
+
+
+def test_state_is_printed_at_the_start(run: Run, db: Client) -> None:
+    """Keys are relative, values stay text, and a prefix without keys is an empty object."""
+    words = ("watch", "app/", "--state", "--limit", "1")
+    assert run(*words).stdout == b"{}\n"
+    db.put_many({"app/db/port": "5432", "app/raw": b"\xff", "other": ""})
+    assert json.loads(run(*words).stdout) == {"db/port": "5432", "raw": "\udcff"}
+    assert run(*words, "--after", "0").returncode == ExitCode.CONFIGURATION
+
+
+def test_state_retries_a_failed_command(run: Run, db: Client, tmp_path: Path, monkeypatch: Any) -> None:
+    """The command gets the same state again, although no key has changed."""
+    monkeypatch.setattr(watch, "_STATE_INTERVAL_S", 0.01)
+    db.put("a", "1")
+    script = 'echo "$RAFTKV_REVISION $(cat)" >>$0; [ $(wc -l <$0) = 2 ]'
+    result = run("watch", "", "--state", "--limit", "1", "--", "sh", "-c", script, tmp_path / "out")
+    assert (result.returncode, result.stderr.count(b"failed with 1; retrying")) == (0, 1)
+    assert (tmp_path / "out").read_text() == '1 {"a": "1"}\n' * 2
+
+
+def test_state_delivers_whole_transactions_across_an_outage(
+    run: Run, db: Client, served: Any, monkeypatch: Any
+) -> None:
+    """Ten keys of one transaction are one delivery, and so are the changes that were compacted during an outage."""
+    keys, states = dict.fromkeys("0123456789", "x"), []
+
+    def change_during_outage() -> None:
+        served.store.set_up(a=b"1", b=b"2")
+        served.store.compact(3)
+        served.store.error = Unavailable("no leader")
+        for connection in list(served.state.connections):
+            connection.shutdown()
+        served.loop.call_later(0.1, setattr, served.store, "error", None)
+
+    def receive(document: bytes) -> None:
+        states.append(json.loads(document))
+        if len(states) == 1:
+            db.put_many(keys)
+        elif len(states) == 2:
+            served.call(change_during_outage)
+
+    monkeypatch.setattr(watch, "_STATE_INTERVAL_S", 0.01)
+    monkeypatch.setattr(watch, "write", receive)
+    assert run("watch", "", "--state", "--limit", "3").returncode == 0
+    assert states == [{}, keys, {**keys, "a": "1", "b": "2"}]

@@ -1,0 +1,90 @@
+"""`raftkv run`: executes a program with keys as its environment variables."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+import signal
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Annotated, Final
+
+import typer
+
+from raftkv_client.cli.connection_options import Connect, client_command
+from raftkv_client.cli.formats.shared_types import check_prefix
+from raftkv_client.cli.locks import child_process
+from raftkv_client.cli.missing_store import IfMissing
+from raftkv_client.errors import InvalidRequest
+from raftkv_client.values import Entry
+
+__all__ = ["run"]
+
+_REFUSED_NAMES: Final = re.compile(r"(LD|DYLD)_.*|PATH|BASH_ENV|PYTHONPATH|NODE_OPTIONS")
+
+
+@client_command
+def run(
+    connect: Connect,
+    command: Annotated[list[str], typer.Argument(help="The command to run, after --.", show_default=False)],
+    *,
+    prefixes: Annotated[list[str], typer.Option("--env", help="A prefix, such as app/. Later ones override.")],
+) -> None:
+    """Run a command with keys as environment variables, all as of one revision.
+
+    With --env app/, the key app/db/pool-size sets DB_POOL_SIZE. Variables that
+    are already set keep their values. The command replaces this process.
+    """
+    for prefix in prefixes:
+        if not prefix:
+            raise InvalidRequest("--env is empty; pass a prefix, such as app/")
+        check_prefix(os.fsencode(prefix))
+    variables, revision = dict[str, str](), None
+    with connect(if_missing=IfMissing.REFUSE) as db:
+        for prefix in prefixes:
+            entries = db.range(os.fsencode(prefix), revision=revision)
+            variables |= _to_variables(prefix, entries)
+            revision = entries.revision
+    _execute(command, {**variables, **os.environ})
+
+
+def _to_variables(prefix: str, entries: Iterable[Entry]) -> dict[str, str]:
+    by_name: dict[str, Entry] = {}
+    for entry in entries:
+        name = re.sub(r"[^A-Za-z0-9]", "_", entry.key.removeprefix(prefix)).upper()
+        if not name or (entry.key.endswith("/") and not entry.value):  # a folder, as Consul stores it
+            continue
+        if _REFUSED_NAMES.fullmatch(name):
+            raise InvalidRequest(f"{entry.key!r} would set {name}, which selects code to run; rename the key")
+        if name in by_name:
+            raise InvalidRequest(f"both {by_name[name].key!r} and {entry.key!r} would set {name}; rename one")
+        by_name[name] = entry
+    if not by_name:
+        raise InvalidRequest(f"there are no keys below {prefix!r}; check the prefix with `raftkv ls`")
+    return {name: _to_text(entry) for name, entry in by_name.items()}
+
+
+def _to_text(entry: Entry) -> str:
+    value = entry.value
+    if entry.content_type.partition(";")[0] == "application/json" and value.lstrip().startswith(b'"'):
+        with suppress(ValueError):  # a value that is not valid JSON is passed as it is stored
+            value = json.loads(value).encode()
+    if b"\0" in value:
+        raise InvalidRequest(f"the value of {entry.key!r} has a NUL byte, which variables cannot hold; encode it")
+    return os.fsdecode(value)
+
+
+def _execute(command: list[str], environ: dict[str, str]) -> None:
+    if sys.platform == "win32":  # its `exec` would return to the shell while the command runs
+        raise typer.Exit(child_process.run(command, environ))
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the command would inherit that
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvpe(command[0], command, environ)  # noqa: S606 - the user's own
+    except (OSError, ValueError) as error:
+        is_too_large = isinstance(error, OSError) and error.errno == errno.E2BIG
+        reason = "its environment is too large; move long values out of the prefix" if is_too_large else error
+        raise InvalidRequest(f"{command[0]} cannot be run: {reason}") from error
