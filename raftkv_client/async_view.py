@@ -14,6 +14,7 @@ from raftkv_client.connections.local import background_work
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.snapshots import Snapshot
 from raftkv_client.steps.view_sync import Follower
+from raftkv_client.values import Seconds, seconds
 
 __all__ = ["AsyncView"]
 
@@ -86,9 +87,10 @@ class AsyncView(BaseView[V]):
             raise RuntimeError("the view has not read its keys yet; use it in `async with`, or await `begin()`")
         return super().snapshot()
 
-    async def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
+    async def wait_for(self, revision: int | None = None, timeout: Seconds = 30.0) -> None:
         """Wait until the view has reached `revision`, and its callbacks have run. See `View.wait_for`."""
         self.snapshot()
+        timeout = seconds(timeout)
         is_reached = self._goal(revision, is_in_callback=asyncio.current_task() is self._callback)
         loop = asyncio.get_running_loop()
         until = loop.time() + timeout

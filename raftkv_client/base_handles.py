@@ -14,11 +14,21 @@ from raftkv_client.context_managers import Block
 from raftkv_client.lock_ownership import TASK_RECORD, Acquisition, Ledger, NeverAcquired
 from raftkv_client.steps.leases import Claim, Hold, LostFlag
 from raftkv_client.transactions import Compare
+from raftkv_client.values import Seconds, seconds
 
-__all__ = ["FencedHandle", "Handle"]
+__all__ = ["FencedHandle", "Handle", "parse_timeout"]
 
 F = TypeVar("F", bound=LostFlag[Any])
 H = TypeVar("H", bound="Handle[Any]")
+
+
+def parse_timeout(timeout: Seconds | None, *, blocking: bool) -> float | None:
+    """Return the `timeout` of `acquire` in seconds, or None if it has none. As in `threading.Lock`, -1 means none."""
+    if timeout is None or timeout == -1:
+        return None
+    if not blocking:
+        raise ValueError("pass either blocking=False or a timeout, not both")
+    return max(0.0, seconds(timeout))  # the caller's deadline may have passed
 
 
 class Handle(Generic[F]):

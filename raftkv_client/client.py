@@ -44,7 +44,8 @@ class Client:
         token: str | None = None,
         token_file: str | None = None,
         ca_file: str | None = None,
-        timeout: float = 30.0,
+        timeout: Seconds = 30.0,
+        namespace: str = "",
     ) -> None:
         """Connects on first use. Raises ValueError for an invalid URL or token, and OSError for an unreadable file.
 
@@ -53,7 +54,9 @@ class Client:
             `file:FOLDER` and `memory:` are stores without a cluster; they need the package `raftkv`.
         token, token_file: the access token, or a file that holds it. Default: the file named by RAFTKV_TOKEN_FILE.
         ca_file: CA certificates to trust instead of the system's. Default: the file named by RAFTKV_CA_FILE.
-        timeout: seconds for each call, including its retries.
+        timeout: seconds, or a `timedelta`, for each call, including its retries.
+        namespace: a folder, such as "staging", for all keys and for the names of locks, elections and semaphores.
+            Results have relative keys. Only `usage` and the methods for quotas take and return full keys.
         """
         nodes = Nodes(urls, token, token_file, ca_file)
         nodes.check_avoided = start_checks
@@ -62,12 +65,14 @@ class Client:
         self._recreate = partial(
             type(self), urls, token=token, token_file=token_file, ca_file=ca_file, timeout=timeout
         )
-        self._operations = Operations(nodes, timeout)
+        if namespace:  # a subclass may lack this parameter
+            self._recreate = partial(self._recreate, namespace=namespace)
+        self._operations = Operations(nodes, timeout, namespace)
         self._pool = BlockingPool()
         self._renewers = Renewers(self._operations, partial(renew_on_thread, self._pool), THREAD_LIFE_MIN_S)
 
     def __repr__(self) -> str:
-        return f"Client({str(self._operations.nodes)!r})"
+        return f"Client({self._operations.describe()})"
 
     def __reduce__(self) -> tuple[Callable[[], Client], tuple[()]]:
         """Pickling and copying create a new client: two clients must never share idempotency keys."""
@@ -94,7 +99,7 @@ class Client:
         level: Level | None = None,
         revision: int | None = None,
         min_revision: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Entry | None:
         """Read a key. Returns None if it does not exist.
 
@@ -104,18 +109,20 @@ class Client:
         """
         nodes = self._operations.nodes
         if nodes.local and not nodes.has_token and level is None and revision is None and min_revision is None:
-            found = None if is_logging_requests() else nodes.local.get(bytes(octets(key)))
+            namespace = self._operations.namespace
+            full_key = namespace.expand_key(key) if namespace.prefix else octets(key)
+            found = None if is_logging_requests() else nodes.local.get(bytes(full_key))
             if found is not None:
-                return found[0]
+                return namespace.strip_keys([found[0]])[0] if namespace.prefix and found[0] else found[0]
         return self._pool.run(
             self._operations.get(key, level=level, revision=revision, min_revision=min_revision, timeout=timeout)
         )
 
-    def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> list[Entry | None]:
+    def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> list[Entry | None]:
         """Read up to 1,024 keys as of one revision. Returns their entries in order, with None for missing keys."""
         return self._pool.run(self._operations.get_many(keys, timeout=timeout))
 
-    def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> float | None:
+    def ttl(self, key: Data, *, level: Level | None = None, timeout: Seconds | None = None) -> float | None:
         """Return the seconds until a key expires: `math.inf` if it has no lease, None if it does not exist."""
         return self._pool.run(self._operations.ttl(key, level=level, timeout=timeout))
 
@@ -129,7 +136,7 @@ class Client:
         lease: str | Leased | None = None,
         if_revision: int | None = None,
         content_type: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Set a key. Returns the new revision.
 
@@ -160,7 +167,7 @@ class Client:
         *,
         if_revision: int | None = None,
         return_revision: Literal[False] = False,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> bool: ...
 
     @overload
@@ -170,7 +177,7 @@ class Client:
         *,
         if_revision: int | None = None,
         return_revision: Literal[True],
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int: ...
 
     def delete(
@@ -179,7 +186,7 @@ class Client:
         *,
         if_revision: int | None = None,
         return_revision: bool = False,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Remove a key. Returns whether it existed. `if_revision` works as in `put`.
 
@@ -189,7 +196,7 @@ class Client:
             self._operations.delete(key, if_revision=if_revision, return_revision=return_revision, timeout=timeout)
         )
 
-    def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> int:
+    def add(self, key: Data, delta: int = 1, *, timeout: Seconds | None = None) -> int:
         """Add to the number in a key, 0 if the key does not exist. Returns the sum; raises Conflict for other
         values."""
         return self._pool.run(self._operations.add(key, delta, timeout=timeout))
@@ -200,12 +207,12 @@ class Client:
         then: Iterable[Operation] = (),
         otherwise: Iterable[Operation] = (),
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Transacted:
         """Execute `then` if all conditions in `when` hold, else `otherwise`; atomically, as one revision."""
         return self._pool.run(self._operations.txn(when, then, otherwise, timeout=timeout))
 
-    def batch(self, changes: Iterable[Operation], *, timeout: float | None = None) -> list[Any]:
+    def batch(self, changes: Iterable[Operation], *, timeout: Seconds | None = None) -> list[Any]:
         """Execute any number of transaction operations, in order. Returns their results.
 
         This is not atomic: it sends transactions of up to 256 operations. If it fails, the first ones may be applied
@@ -219,7 +226,7 @@ class Client:
         entries: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
         *,
         lease: str | Leased | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> int:
         """Set any number of keys, given as a mapping or as pairs. Returns the revision of the last change.
 
@@ -229,7 +236,7 @@ class Client:
         return self._pool.run(bulk.put_many(self._operations, entries, lease=lease, timeout=timeout))
 
     def delete_range(
-        self, prefix: Data = "", *, start: Data | None = None, end: Data | None = None, timeout: float | None = None
+        self, prefix: Data = "", *, start: Data | None = None, end: Data | None = None, timeout: Seconds | None = None
     ) -> int:
         """Remove all keys that begin with `prefix`, or from `start` up to `end`, exclusive. Returns their number.
 
@@ -250,7 +257,7 @@ class Client:
         keys_only: bool = False,
         level: Level | None = None,
         revision: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Stream[Entry]:
         """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
 
@@ -295,11 +302,11 @@ class Client:
         watch.begin()
         return watch
 
-    def history(self, key: Data, *, limit: int | None = None, timeout: float | None = None) -> list[Version]:
+    def history(self, key: Data, *, limit: int | None = None, timeout: Seconds | None = None) -> list[Version]:
         """Return the kept versions of a key, newest first."""
         return self._pool.run(history.history(self._operations, key, limit=limit, timeout=timeout))
 
-    def revision_at(self, time: Time, *, timeout: float | None = None) -> int:
+    def revision_at(self, time: Time, *, timeout: Seconds | None = None) -> int:
         """Return the revision that the store had at a time, to about a second.
 
         time: a datetime, local unless it has a zone; or a timedelta for how long ago. Raises Compacted if the history
@@ -307,11 +314,11 @@ class Client:
         """
         return self._pool.run(history.revision_at(self._operations, time, timeout=timeout))
 
-    def plan_revert(self, prefix: Data, to: int | Time, *, timeout: float | None = None) -> RevertPlan:
+    def plan_revert(self, prefix: Data, to: int | Time, *, timeout: Seconds | None = None) -> RevertPlan:
         """Find out how the keys of a prefix differ from an older revision or time. This changes nothing."""
         return self._pool.run(history.plan_revert(self._operations, prefix, to, timeout=timeout))
 
-    def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: float | None = None) -> int:
+    def revert(self, plan: RevertPlan, *, in_parts: bool = False, timeout: Seconds | None = None) -> int:
         """Apply a plan from `plan_revert`, writing the old values as a new change. Returns the revision.
 
         Raises PreconditionFailed if a key with the prefix was created, changed or deleted since the plan was made.
@@ -321,29 +328,29 @@ class Client:
         """
         return self._pool.run(history.revert(self._operations, plan, in_parts=in_parts, timeout=timeout))
 
-    def usage(self, prefix: Data = "", *, timeout: float | None = None) -> list[Usage]:
-        """Return the keys and bytes of each folder below a prefix.
+    def usage(self, prefix: Data = "", *, timeout: Seconds | None = None) -> list[Usage]:
+        """Return the keys and bytes of each folder below a prefix. Prefixes are full keys, even with a `namespace`.
 
         Keys in no folder count under `prefix` itself. The sums are not of one revision. `timeout` is for each page.
         """
         return self._pool.run(quotas.usage(self._operations, prefix, timeout=timeout))
 
-    def quotas(self, *, timeout: float | None = None) -> list[Quota]:
-        """Return the quotas with their usage. A non-admin user gets only the quotas on its own keys."""
+    def quotas(self, *, timeout: Seconds | None = None) -> list[Quota]:
+        """Return the quotas with their usage, by full keys. A non-admin user gets only those on its own keys."""
         return self._pool.run(quotas.quotas(self._operations, timeout=timeout))
 
     def set_quota(
-        self, prefix: Data, *, keys_max: Limit = ..., bytes_max: Limit = ..., timeout: float | None = None
+        self, prefix: Data, *, keys_max: Limit = ..., bytes_max: Limit = ..., timeout: Seconds | None = None
     ) -> None:
-        """Create a quota or change its limits, as an admin.
+        """Create a quota or change its limits, as an admin. `prefix` is a full key, even with a `namespace`.
 
         A limit that is left out stays, and None lifts it. Writes beyond a limit raise QuotaExceeded.
         """
         steps = quotas.set_quota(self._operations, prefix, keys_max=keys_max, bytes_max=bytes_max, timeout=timeout)
         self._pool.run(steps)
 
-    def remove_quota(self, prefix: Data, *, timeout: float | None = None) -> bool:
-        """Remove a quota, as an admin. Returns whether it existed."""
+    def remove_quota(self, prefix: Data, *, timeout: Seconds | None = None) -> bool:
+        """Remove a quota, as an admin. Returns whether it existed. `prefix` is a full key, as in `set_quota`."""
         return self._pool.run(quotas.remove_quota(self._operations, prefix, timeout=timeout))
 
     @overload
@@ -436,7 +443,7 @@ class Client:
         hold = Hold(self._operations, ttl)
         return Lease(self._pool, self._renewers, hold)
 
-    def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> bool:
+    def keep_alive(self, lease: str | Leased, *, timeout: Seconds | None = None) -> bool:
         """Renew a lease for its full time to live. Returns whether it still existed.
 
         Leases and locks held by a `with` block are renewed automatically.
@@ -444,11 +451,15 @@ class Client:
         return self._pool.run(self._operations.keep_alive(lease, timeout=timeout))
 
     def line(
-        self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
+        self,
+        name: str,
+        *,
+        kind: Literal["locks", "elections", "semaphores"] = "locks",
+        timeout: Seconds | None = None,
     ) -> Line:
         """Return the holders of a lock, election or semaphore, and those waiting for it."""
         return self._pool.run(self._operations.line(name, kind=kind, timeout=timeout))
 
-    def leader(self, election: str, *, timeout: float | None = None) -> str | None:
+    def leader(self, election: str, *, timeout: Seconds | None = None) -> str | None:
         """Return the name of an election's leader, or None if there is none."""
         return self._pool.run(self._operations.leader(election, timeout=timeout))

@@ -1,8 +1,8 @@
 """Decides which acquisition a caller means, when threads and tasks share one lease or lock object.
 
 Each attempt to acquire is an `Acquisition`. When ownership is unclear, a lock is kept rather than released. The rules
-are listed in `docs/use/client.md`, under "Rules of the shared object". They are frozen: `tests/released/usage` has
-programs that depend on each of them. A caller is a thread or task in one `contextvars` context.
+are listed in `docs/reference/client-behaviour.md`. They are frozen: `tests/released/usage` has programs
+that depend on each of them. A caller is a thread or task in one `contextvars` context.
 
 In `await asyncio.to_thread(LOCK.acquire)`, nothing that the thread records returns to the task. But the task itself
 evaluates `LOCK.acquire`, so the attempt is recorded then. Likewise, the rules are applied when a task evaluates

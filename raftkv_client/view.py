@@ -17,6 +17,7 @@ from raftkv_client.connections.retry_loop import clock
 from raftkv_client.connections.tracing import leave_trace
 from raftkv_client.forks import is_uwsgi_master, start_daemon
 from raftkv_client.steps.view_sync import Follower
+from raftkv_client.values import Seconds, seconds
 
 __all__ = ["View"]
 
@@ -72,7 +73,7 @@ class View(BaseView[V]):
             raise TypeError(f"callback {callback!r} is async; pass a plain function, or use a view of AsyncClient")
         return super().on_change(callback)
 
-    def wait_for(self, revision: int | None = None, timeout: float = 30.0) -> None:
+    def wait_for(self, revision: int | None = None, timeout: Seconds = 30.0) -> None:
         """Wait until the view has reached `revision`, and its callbacks have run.
 
         Raises Unavailable at the timeout.
@@ -81,6 +82,7 @@ class View(BaseView[V]):
             takes up to the view's `interval`, and so does a revision that changed no key of the view.
         """
         self._notice_fork()
+        timeout = seconds(timeout)
         is_reached = self._goal(revision, is_in_callback=self._role.is_follower)
         if is_uwsgi_master():
             self._follow_here(is_reached, timeout)
@@ -94,8 +96,18 @@ class View(BaseView[V]):
         """The condition's lock. It is acquired directly, as Ctrl-C in a Condition's `with` can leave it locked."""
         self._progress = threading.Condition(self._mutex)
         self._role = _ThreadRole()
+        self._follower_lock = threading.Lock()
         if not (self._is_closed or is_uwsgi_master()):
             start_daemon(partial(self._follow, pool), f"view of {self._follower.prefix!r}")
+
+    def _reload(self) -> None:
+        """Interrupt the current poll, and wait until a new thread has listed the keys again. For test fixtures."""
+        with self._mutex:  # delays the new thread's request until the wait has begun
+            self._pool.stop()
+            self._pool = BlockingPool()
+            self._progress.notify_all()
+            start_daemon(partial(self._follow, self._pool, must_list=True), f"view of {self._follower.prefix!r}")
+            self.wait_for()
 
     def _after_fork(self) -> None:
         """Restart the update thread right after a fork, since a worker may be idle for hours before its first
@@ -116,15 +128,16 @@ class View(BaseView[V]):
                 )
             self._catch_up_until = 0.0
 
-    def _follow(self, pool: BlockingPool) -> None:
+    def _follow(self, pool: BlockingPool, *, must_list: bool = False) -> None:
         leave_trace()
         self._role.is_follower = True
         try:
-            with suppress(Stopped):
+            with suppress(Stopped), self._follower_lock:
+                self._follower.must_list |= must_list
                 while not self._is_closed and pool is self._pool:
                     self._run_callbacks()
                     with background_work():
-                        pool.run(self._follower.advance(), self._pause)
+                        pool.run(self._follower.advance(), partial(self._pause, pool))
         finally:
             pool.close()
 
@@ -153,7 +166,7 @@ class View(BaseView[V]):
             self._announced = state
             self._progress.notify_all()
 
-    def _pause(self, seconds: float) -> None:
+    def _pause(self, pool: BlockingPool, pause_s: float) -> None:
         with self._mutex:
-            if self._progress.wait_for(lambda: self._is_closed, seconds):
+            if self._progress.wait_for(lambda: self._is_closed or pool is not self._pool, pause_s):
                 raise Stopped

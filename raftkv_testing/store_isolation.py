@@ -82,7 +82,7 @@ class Redirection:
             try:
                 for view in list(VIEWS.values()):
                     if isinstance(view, View) and not view._is_closed and view._follower._operations.nodes is target:
-                        view.wait_for()  # until then, it shows the other store
+                        view._reload()  # until then, it shows the other store
                 yield
             finally:
                 self._targets.remove(target)

@@ -218,11 +218,13 @@ class LiveSettings(Generic[S]):
         return settings
 
     def _read(self, client: Client | None, prefix: str) -> Mapping[str, bytes]:
+        operations = getattr(client, "_operations", None)  # a mock may have none
+        full_prefix = operations.namespace.prefix + prefix if operations else prefix
         if self._view is None:
-            self._view, self._prefix = (client or Client()).view(prefix, decode=bytes), prefix
+            self._view, self._prefix = (client or Client()).view(prefix, decode=bytes), full_prefix
             self._view.on_change(self._rebuild)
-        if prefix != self._prefix:
-            raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {prefix!r}")
+        if full_prefix != self._prefix:
+            raise TypeError(f"live settings follow one prefix, not both {self._prefix!r} and {full_prefix!r}")
         if self._snapshot is None:
             self._snapshot = self._view.snapshot()
         return self._snapshot

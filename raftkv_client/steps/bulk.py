@@ -15,7 +15,7 @@ from raftkv_client.errors import InvalidRequest, RequestError
 from raftkv_client.steps.operations import Operations
 from raftkv_client.steps.pagination import PAGE, Pages, bounds
 from raftkv_client.transactions import Operation
-from raftkv_client.values import Data, Leased, octets
+from raftkv_client.values import Data, Leased, Seconds
 
 __all__ = ["PART", "TOO_LARGE", "batch", "delete_range", "in_parts", "put_many"]
 
@@ -27,7 +27,9 @@ TOO_LARGE: Final = ("too_large", "txn_too_large", "command_too_large", "body_too
 """The codes of refusals that a smaller transaction may avoid."""
 
 
-def batch(operations: Operations, changes: Iterable[Operation], *, timeout: float | None = None) -> Steps[list[Any]]:
+def batch(
+    operations: Operations, changes: Iterable[Operation], *, timeout: Seconds | None = None
+) -> Steps[list[Any]]:
     results: list[Any] = []
     yield from in_parts(operations, changes, results, timeout)
     return results
@@ -38,7 +40,7 @@ def put_many(
     entries: Mapping[Any, Data] | Iterable[tuple[Data, Data]],
     *,
     lease: str | Leased | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
 ) -> Steps[int]:
     pairs = entries.items() if isinstance(entries, Mapping) else entries
     changes = (transactions.put(key, value, lease=lease) for key, value in pairs)
@@ -51,11 +53,11 @@ def delete_range(
     *,
     start: Data | None = None,
     end: Data | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
 ) -> Steps[int]:
     if not prefix and start is None and end is None:
         raise ValueError("this would remove every key; pass start='' if you mean that")
-    options = {**bounds(prefix, start, end), "keys_only": "true"}
+    options = {**bounds(operations.namespace, prefix, start, end), "keys_only": "true"}
     removed, after = 0, None
     try:
         while True:
@@ -66,7 +68,7 @@ def delete_range(
                 return removed
             deletions = (transactions.delete(entry.key) for entry in page)
             removed += sum((yield from batch(operations, deletions, timeout=timeout)))
-            after = octets(page[-1].key)
+            after = operations.namespace.expand_key(page[-1].key)
     except RequestError as error:
         if removed:
             error.outcome = "unknown"  # "not applied" is true only of the last page
@@ -74,7 +76,7 @@ def delete_range(
 
 
 def in_parts(
-    operations: Operations, changes: Iterable[Operation], results: list[Any] | deque[Any], timeout: float | None
+    operations: Operations, changes: Iterable[Operation], results: list[Any] | deque[Any], timeout: Seconds | None
 ) -> Steps[int]:
     """Execute any number of `changes` in size-limited transactions, appending their results to `results`.
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 from raftkv_client.connections.http_codec import Request, document
 from raftkv_client.connections.retry_loop import Call, Steps, attempts
 from raftkv_client.errors import Compacted, RequestError
-from raftkv_client.steps.operations import Operations, query, quoted
+from raftkv_client.steps.operations import Operations, query
 from raftkv_client.steps.pagination import PAGE
 from raftkv_client.steps.quotas import Quota, known_quotas, require_room
-from raftkv_client.values import Data, field_of, octets, warn_of_truth
+from raftkv_client.values import Data, Seconds, field_of, warn_of_truth
 
 __all__ = [
     "KeyRevert",
@@ -77,11 +77,11 @@ class RevertPlan(NamedTuple):
         return True
 
 
-def history(operations: Operations, key: Data, *, limit: int | None, timeout: float | None) -> Steps[list[Version]]:
+def history(operations: Operations, key: Data, *, limit: int | None, timeout: Seconds | None) -> Steps[list[Version]]:
     if limit is not None and limit < 1:
         raise ValueError(f"limit must be at least 1, not {limit}")
     versions: list[Version] = []
-    target = f"/v1/history/{quoted(key)}?limit={min(limit or PAGE, PAGE)}"
+    target = f"/v1/history/{operations.quote_key(key)}?limit={min(limit or PAGE, PAGE)}"
     while target and (limit is None or len(versions) < limit):
         page = yield from _get(operations, target, timeout, is_patient=bool(versions))
         versions += map(_version_of, page["versions"])
@@ -89,7 +89,7 @@ def history(operations: Operations, key: Data, *, limit: int | None, timeout: fl
     return versions[:limit]
 
 
-def revision_at(operations: Operations, time: Time, *, timeout: float | None) -> Steps[int]:
+def revision_at(operations: Operations, time: Time, *, timeout: Seconds | None) -> Steps[int]:
     if isinstance(time, timedelta):
         if time < timedelta(0):
             raise ValueError(f"a timedelta says how long ago, so it must not be negative: {time!r}")
@@ -111,12 +111,14 @@ def revision_at(operations: Operations, time: Time, *, timeout: float | None) ->
     return int(answer["revision"])
 
 
-def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout: float | None) -> Steps[RevertPlan]:
+def plan_revert(
+    operations: Operations, prefix: Data, to: int | Time, *, timeout: Seconds | None
+) -> Steps[RevertPlan]:
     to = index(to) if isinstance(to, int) else (yield from revision_at(operations, to, timeout=timeout))
     changes: list[KeyRevert] = []
     leased: list[str] = []
     needs: list[Mapping[str, int]] = []
-    target = f"/v1/revert{query(prefix=octets(prefix), to=to)}"
+    target = f"/v1/revert{query(prefix=operations.namespace.expand_prefix(prefix), to=to)}"
     for number in count():
         part = yield from _get(operations, target, timeout, is_patient=number > 0)
         changes += (
@@ -132,6 +134,8 @@ def plan_revert(operations: Operations, prefix: Data, to: int | Time, *, timeout
         for unit, room in part["history_room"].items()
         if (amount := sum(need[unit] for need in needs[:-1]) - room) > 0
     }
+    changes = operations.namespace.strip_keys(changes)
+    leased = [key.removeprefix(operations.namespace.prefix) for key in leased]
     return RevertPlan(prefix, to, part["revision"], changes, leased, len(needs), missing)
 
 
@@ -153,14 +157,16 @@ def check_quotas(plan: RevertPlan, quotas: list[Quota]) -> None:
         require_room(quotas, zip(plan.changes), "the final state would fit, so first revert the folders that shrink")
 
 
-def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: float | None) -> Steps[int]:
+def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout: Seconds | None) -> Steps[int]:
     if plan.transactions > 1 and not in_parts:
         raise ValueError(f"this revert needs {plan.transactions} transactions; pass in_parts=True to allow that")
     check_room(plan)
     if plan.transactions > 1:
-        check_quotas(plan, (yield from known_quotas(operations, timeout=timeout)))
+        changes = [each._replace(key=operations.namespace.prefix + each.key) for each in plan.changes]
+        check_quotas(plan._replace(changes=changes), (yield from known_quotas(operations, timeout=timeout)))
     revision, written = plan.revision, 0
-    target = f"/v1/revert{query(prefix=octets(plan.prefix), to=plan.to, revision=plan.revision)}"
+    prefix = operations.namespace.expand_prefix(plan.prefix)
+    target = f"/v1/revert{query(prefix=prefix, to=plan.to, revision=plan.revision)}"
     while target and written < len(plan.changes):
         call = Call(Request("POST", target), document, timeout=timeout, is_sequenced=True)
         call.is_patient = timeout is None or written > 0
@@ -175,7 +181,7 @@ def revert(operations: Operations, plan: RevertPlan, *, in_parts: bool, timeout:
     return revision
 
 
-def _get(operations: Operations, target: str, timeout: float | None, *, is_patient: bool = False) -> Steps[Any]:
+def _get(operations: Operations, target: str, timeout: Seconds | None, *, is_patient: bool = False) -> Steps[Any]:
     call = Call(Request("GET", target), document, timeout=timeout, is_patient=is_patient)
     return attempts(operations.nodes, call, operations.timeout)
 

@@ -34,7 +34,7 @@ from raftkv_client.values import Seconds, entry_of, seconds
 if TYPE_CHECKING:
     from asyncio import Task
 
-__all__ = ["GIVE_UP_S", "INHERITED_POLL_S", "Claim", "Hold", "LostFlag", "clock", "renew"]
+__all__ = ["GIVE_UP_S", "INHERITED_POLL_S", "Claim", "Hold", "LostFlag", "WouldBlockLoop", "clock", "renew"]
 
 WAIT_MAX_S: Final = 3_600.0
 UNRENEWED_MIN: Final = 2 / 3
@@ -113,15 +113,17 @@ class Hold:
         """Whether the lease was given up locally but may still exist on the server."""
         return bool(self._unreleased)
 
-    def copy_for(self, block: FrameType | None) -> Hold:
+    def copy_for(self, block: FrameType | None, wait: float | None = None) -> Hold:
         """Return an unacquired copy of this lease or lock request, to use for one acquisition.
 
-        `block` is the frame of the `with` statement, if any.
+        `block` is the frame of the `with` statement, if any. `wait` overrides that of the lock object.
         """
         hold = object.__new__(type(self))
         vars(hold).update(vars(self))
         hold._process, hold._until = os.getpid(), shared_float(-math.inf)
         hold.block = block
+        if wait is not None:
+            hold.wait = wait
         return hold
 
     def has_ended(self) -> bool:
@@ -265,6 +267,8 @@ class Claim(Hold):
         `wait` is in seconds, or None for no limit; `holders` is a semaphore's capacity.
         """
         super().__init__(operations, ttl)
+        if name and operations.namespace.prefix:  # the store refuses an empty name
+            name = operations.namespace.prefix + name
         self.what = repr(name)
         self.places = int(holders or 1)
         self.is_exclusive = self.places == 1 and not shared

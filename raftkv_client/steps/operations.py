@@ -21,6 +21,7 @@ from raftkv_client import transactions
 from raftkv_client.connections.http_codec import Request, Response, document
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.retry_loop import Call, Steps, attempts
+from raftkv_client.namespace import Namespace
 from raftkv_client.transactions import Compare, Operation
 from raftkv_client.values import Data, Entry, Leased, Line, Seconds, Transacted, lease_id, octets, seconds, value_of
 
@@ -37,9 +38,19 @@ class Operations:
     pool.
     """
 
-    def __init__(self, nodes: Nodes, timeout: float) -> None:
+    def __init__(self, nodes: Nodes, timeout: Seconds, namespace: str = "") -> None:
         self.nodes = nodes
-        self.timeout = float(timeout)
+        self.timeout = seconds(timeout)
+        self.namespace = Namespace(namespace)
+
+    def describe(self) -> str:
+        """Return the arguments that a client's `repr` shows."""
+        urls, prefix = repr(str(self.nodes)), self.namespace.prefix
+        return f"{urls}, namespace={prefix!r}" if prefix else urls
+
+    def quote_key(self, key: Data) -> str:
+        """Return the full form of a key or lock name, quoted for a URL's path."""
+        return quote_from_bytes(self.namespace.expand_key(key) if self.namespace.prefix else octets(key), safe="")
 
     def get(
         self,
@@ -48,10 +59,10 @@ class Operations:
         level: Level | None = None,
         revision: int | None = None,
         min_revision: int | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Steps[Entry | None]:
         name = octets(key)
-        target = f"/v1/kv/{quote_from_bytes(name, safe='')}"
+        target = f"/v1/kv/{self.quote_key(name) if self.namespace.prefix else quote_from_bytes(name, safe='')}"
         if level is not None or revision is not None or min_revision is not None:
             target += query(level=level, revision=revision, min_revision=min_revision)
 
@@ -68,7 +79,7 @@ class Operations:
         call = Call(Request("GET", target), read, timeout=timeout, absent={"key_not_found": None})
         return attempts(self.nodes, call, self.timeout)
 
-    def get_many(self, keys: Iterable[Data], *, timeout: float | None = None) -> Steps[list[Entry | None]]:
+    def get_many(self, keys: Iterable[Data], *, timeout: Seconds | None = None) -> Steps[list[Entry | None]]:
         if isinstance(keys, str | bytes):
             raise TypeError("get_many takes a list of keys; to read all keys with a prefix, use range()")
         reads = [transactions.get(key) for key in keys]
@@ -81,11 +92,11 @@ class Operations:
         done = yield from self.txn(then=reads, timeout=timeout)
         return [entries[0] if entries else None for entries in done.results]
 
-    def ttl(self, key: Data, *, level: Level | None = None, timeout: float | None = None) -> Steps[float | None]:
+    def ttl(self, key: Data, *, level: Level | None = None, timeout: Seconds | None = None) -> Steps[float | None]:
         def read(answer: Response) -> float:
             return float(answer.headers.get("raftkv-left", math.inf))
 
-        request = Request("GET", f"/v1/kv/{quoted(key)}{query(left='true', level=level)}")
+        request = Request("GET", f"/v1/kv/{self.quote_key(key)}{query(left='true', level=level)}")
         call = Call(request, read, timeout=timeout, absent={"key_not_found": None})
         return attempts(self.nodes, call, self.timeout)
 
@@ -99,7 +110,7 @@ class Operations:
         lease: str | Leased | None = None,
         if_revision: int | None = None,
         content_type: str | None = None,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Steps[int]:
         headers = {} if if_revision is None else conditions(if_revision)
         if content_type is not None:
@@ -108,7 +119,7 @@ class Operations:
             headers["content-type"] = content_type
         elif json is not ...:
             headers["content-type"] = "application/json"
-        target = f"/v1/kv/{quoted(key)}"
+        target = f"/v1/kv/{self.quote_key(key)}"
         if ttl is not None or lease is not None:
             target += query(ttl_s=None if ttl is None else seconds(ttl), lease=lease_id(lease))
         request = Request("PUT", target, headers, value_of(value, json))
@@ -121,19 +132,19 @@ class Operations:
         *,
         if_revision: int | None = None,
         return_revision: bool = False,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
     ) -> Steps[int]:
         headers = {} if if_revision is None else conditions(if_revision)
 
         def was_there(answer: Response) -> bool:
             return answer.headers.get("raftkv-deleted") != "0"
 
-        request = Request("DELETE", f"/v1/kv/{quoted(key)}", headers)
+        request = Request("DELETE", f"/v1/kv/{self.quote_key(key)}", headers)
         call = Call(request, _revision if return_revision else was_there, timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
-    def add(self, key: Data, delta: int = 1, *, timeout: float | None = None) -> Steps[int]:
-        request = Request("POST", f"/v1/counters/{quoted(key)}?add={index(delta)}")
+    def add(self, key: Data, delta: int = 1, *, timeout: Seconds | None = None) -> Steps[int]:
+        request = Request("POST", f"/v1/counters/{self.quote_key(key)}?add={index(delta)}")
         call = Call(request, lambda answer: int(answer.body), timeout=timeout, is_sequenced=True)
         return attempts(self.nodes, call, self.timeout)
 
@@ -143,40 +154,52 @@ class Operations:
         then: Iterable[Operation] = (),
         otherwise: Iterable[Operation] = (),
         *,
-        timeout: float | None = None,
+        timeout: Seconds | None = None,
         is_patient: bool = False,
     ) -> Steps[Transacted]:
         headers = {"content-type": "application/json"}
         transaction = {"compare": list(when), "then": list(then), "else": list(otherwise)}
+        read = self._read_relative_results if self.namespace.prefix else transactions.decode
+        if self.namespace.prefix:
+            transaction = {part: list(map(self.namespace.expand_row, rows)) for part, rows in transaction.items()}
         request = Request("POST", "/v1/txn", headers, dumps(transaction).encode())
         only_reads = transactions.only_reads(transaction)
-        call = Call(request, transactions.decode, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
+        call = Call(request, read, timeout=timeout, is_sequenced=not only_reads, only_reads=only_reads)
         call.is_patient = is_patient
         return attempts(self.nodes, call, self.timeout)
 
-    def keep_alive(self, lease: str | Leased, *, timeout: float | None = None) -> Steps[bool]:
+    def _read_relative_results(self, answer: Response) -> Transacted:
+        done = transactions.decode(answer)
+        results = [self.namespace.strip_keys(each) if isinstance(each, list) else each for each in done.results]
+        return done._replace(results=results)
+
+    def keep_alive(self, lease: str | Leased, *, timeout: Seconds | None = None) -> Steps[bool]:
         request = Request("POST", f"/v1/leases/{quoted(lease_id(lease) or '')}")
         call = Call(request, lambda _answer: True, timeout=timeout, absent={"lease_not_found": False})
         return attempts(self.nodes, call, self.timeout)
 
     def line(
-        self, name: str, *, kind: Literal["locks", "elections", "semaphores"] = "locks", timeout: float | None = None
+        self,
+        name: str,
+        *,
+        kind: Literal["locks", "elections", "semaphores"] = "locks",
+        timeout: Seconds | None = None,
     ) -> Steps[Line]:
 
         def read(answer: Response) -> Line:
             found = document(answer)
             return Line(*([str(claim["holder"]) for claim in found[part]] for part in ("holders", "waiting")))
 
-        call = Call(Request("GET", f"/v1/{kind}/{quoted(name)}"), read, timeout=timeout)
+        call = Call(Request("GET", f"/v1/{kind}/{self.quote_key(name)}"), read, timeout=timeout)
         return attempts(self.nodes, call, self.timeout)
 
-    def leader(self, election: str, *, timeout: float | None = None) -> Steps[str | None]:
+    def leader(self, election: str, *, timeout: Seconds | None = None) -> Steps[str | None]:
 
         def read(answer: Response) -> str | None:
             holders = document(answer)["holders"]
             return str(holders[0]["holder"]) if holders else None
 
-        call = Call(Request("GET", f"/v1/elections/{quoted(election)}"), read, timeout=timeout)
+        call = Call(Request("GET", f"/v1/elections/{self.quote_key(election)}"), read, timeout=timeout)
         return attempts(self.nodes, call, self.timeout)
 
 

@@ -9,10 +9,11 @@ from typing import Any, Final, Protocol, TypeVar
 from raftkv_client.connections.http_codec import Request, Response, document
 from raftkv_client.connections.retry_loop import Call, Pause, Steps, attempts, clock
 from raftkv_client.errors import Compacted, RequestError
+from raftkv_client.namespace import Namespace
 from raftkv_client.steps.operations import Level, Operations, query
-from raftkv_client.values import Change, Data, Entry, entry_of, field_of, octets
+from raftkv_client.values import Change, Data, Entry, Seconds, entry_of, field_of, octets
 
-__all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "range", "watch"]
+__all__ = ["PAGE", "RETRY_INTERVAL_S", "WAIT_S", "Batches", "Pages", "bounds", "change_of", "emit", "range", "watch"]
 
 T = TypeVar("T")
 PAGE: Final = 1_000
@@ -57,7 +58,7 @@ class Pages:
         options: Mapping[str, object],
         *,
         limit: int | None,
-        timeout: float | None,
+        timeout: Seconds | None,
         is_patient: bool = False,
     ) -> None:
         """Prepare a range read. With `is_patient`, rate limit waits do not count towards the first page's timeout.
@@ -93,7 +94,7 @@ class Pages:
         target = self._target or f"/v1/kv{query(**self._options, limit=min(self._left or PAGE, PAGE))}"
         call = Call(Request("GET", target), self._read_page, timeout=self._timeout, is_patient=self._is_patient)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
-        entries = [entry_of(row) for row in page["rows"]][: self._left]
+        entries = self._operations.namespace.strip_keys([entry_of(row) for row in page["rows"]][: self._left])
         self.revision, self.has_begun = page["revision"], True
         self._target, self._is_patient = page.get("next"), True
         if self._left is not None:
@@ -142,8 +143,8 @@ class WatchBatches:
 
     def next_batch(self, wait: float = math.inf) -> Steps[list[Change] | None]:
         self.revision = self._next
-        until = clock() + wait
-        while (left := until - clock()) > 0:
+        until, left = clock() + wait, max(wait, 0.001)  # a wait of 0 still sends one request
+        while left > 0:
             attempt_timeout = min(self._operations.timeout, left + ANSWER_S) if left < math.inf else None
             try:
                 if not self.has_begun or (self._catch_up and self._keys is None):
@@ -158,6 +159,7 @@ class WatchBatches:
                 if not self._may_retry(error):
                     raise
                 yield Pause(max(0.0, min(RETRY_INTERVAL_S, until - clock())))
+            left = until - clock()
         return []
 
     def _may_retry(self, error: RequestError) -> bool:
@@ -191,7 +193,7 @@ class WatchBatches:
         timeout = min(wait + self._operations.timeout, left + ANSWER_S)
         call = Call(request(wait), document, timeout=timeout, waits=wait, with_wait=request)
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
-        changes = [change_of(row) for row in page["changes"]]
+        changes = self._operations.namespace.strip_keys([change_of(row) for row in page["changes"]])
         if self._keys is not None:
             for change in changes:
                 if change.type == "put":
@@ -228,10 +230,10 @@ def range(
     keys_only: bool = False,
     level: Level | None = None,
     revision: int | None = None,
-    timeout: float | None = None,
+    timeout: Seconds | None = None,
 ) -> Batches[Entry]:
     flags = {name: "true" for name, is_set in (("reverse", reverse), ("keys_only", keys_only)) if is_set}
-    options = {**bounds(prefix, start, end), **flags, "level": level, "revision": revision}
+    options = {**bounds(operations.namespace, prefix, start, end), **flags, "level": level, "revision": revision}
     return Pages(operations, options, limit=limit, timeout=timeout)
 
 
@@ -249,16 +251,24 @@ def watch(
         if prefix or start is not None or end is not None:
             raise ValueError("pass either a key or a range, not both")
         start, end = octets(key), octets(key) + b"\0"
-    return WatchBatches(operations, bounds(prefix, start, end), after=after, catch_up=catch_up)
+    return WatchBatches(operations, bounds(operations.namespace, prefix, start, end), after=after, catch_up=catch_up)
 
 
-def bounds(prefix: Data, start: Data | None, end: Data | None) -> dict[str, bytes]:
+def bounds(namespace: Namespace, prefix: Data, start: Data | None, end: Data | None) -> dict[str, bytes]:
     """Return the query options for a range. Raises ValueError if `prefix` is combined with `start` or `end`."""
-    if start is None and end is None:
-        return {"prefix": octets(prefix)} if prefix else {}
+    if prefix and start is None and end is None:
+        return {"prefix": namespace.expand_prefix(prefix)}
     if prefix:
         raise ValueError("pass either a prefix, or start and end, not both")
-    return {name: octets(bound) for name, bound in (("start", start), ("end", end)) if bound}
+    start, end = namespace.expand_range(start or "", end or "")
+    return {name: bound for name, bound in (("start", start), ("end", end)) if bound}
+
+
+def emit(source: Batches[T], item: T) -> T:
+    """Return an item for the caller, and advance a watch's revision to just before it, as its handler may fail."""
+    if isinstance(item, Change) and not item.caught_up:  # a catch-up is complete only as a whole
+        source.revision = item.revision - 1
+    return item
 
 
 def change_of(row: dict[str, Any]) -> Change:

@@ -12,7 +12,7 @@ from raftkv_client.connections.http_codec import Request, document
 from raftkv_client.connections.retry_loop import Call, Steps, attempts
 from raftkv_client.errors import QuotaExceeded, RequestError
 from raftkv_client.steps.operations import Operations, query
-from raftkv_client.values import Data, field_of, octets
+from raftkv_client.values import Data, Seconds, field_of, octets
 
 __all__ = ["Limit", "Quota", "Usage", "known_quotas", "quotas", "remove_quota", "require_room", "set_quota", "usage"]
 
@@ -40,13 +40,13 @@ class Quota(NamedTuple):
     """True while a new quota's usage is still being counted. Until then the quota is not enforced."""
 
 
-def quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota]]:
+def quotas(operations: Operations, *, timeout: Seconds | None) -> Steps[list[Quota]]:
     call = Call(Request("GET", "/v1/quotas"), document, timeout=timeout)
     rows = (yield from attempts(operations.nodes, call, operations.timeout))["quotas"]
     return [Quota(_prefix_of(row), *(row[name] for name in Quota._fields[1:])) for row in rows]
 
 
-def known_quotas(operations: Operations, *, timeout: float | None) -> Steps[list[Quota]]:
+def known_quotas(operations: Operations, *, timeout: Seconds | None) -> Steps[list[Quota]]:
     """Return the quotas, or an empty list if the node predates quotas (0.1.4)."""
     try:
         return (yield from quotas(operations, timeout=timeout))
@@ -57,20 +57,20 @@ def known_quotas(operations: Operations, *, timeout: float | None) -> Steps[list
 
 
 def set_quota(
-    operations: Operations, prefix: Data, *, keys_max: Limit, bytes_max: Limit, timeout: float | None
+    operations: Operations, prefix: Data, *, keys_max: Limit, bytes_max: Limit, timeout: Seconds | None
 ) -> Steps[None]:
     given = {name: most for name, most in (("keys_max", keys_max), ("bytes_max", bytes_max)) if most is not ...}
     request = Request("PUT", _target(prefix), {"content-type": "application/json"}, dumps(given).encode())
     return attempts(operations.nodes, Call(request, lambda _answer: None, timeout=timeout), operations.timeout)
 
 
-def remove_quota(operations: Operations, prefix: Data, *, timeout: float | None) -> Steps[bool]:
+def remove_quota(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> Steps[bool]:
     request = Request("DELETE", _target(prefix))
     call = Call(request, lambda _answer: True, timeout=timeout, absent={"no_such_quota": False})
     return attempts(operations.nodes, call, operations.timeout)
 
 
-def usage(operations: Operations, prefix: Data, *, timeout: float | None) -> Steps[list[Usage]]:
+def usage(operations: Operations, prefix: Data, *, timeout: Seconds | None) -> Steps[list[Usage]]:
     folders: dict[str, Usage] = {}
     target = f"/v1/usage{query(prefix=octets(prefix))}"
     while target:

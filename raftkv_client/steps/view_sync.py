@@ -70,7 +70,7 @@ class Follower(Generic[V]):
             raise ValueError(f"interval must be between 0.001 and {WAIT_S:g} seconds, not {interval}")
         self._operations = operations
         self._decode = decode
-        self._bounds = bounds(prefix, None, None)
+        self._bounds = bounds(operations.namespace, prefix, None, None)
         self._prefix_bytes = len(octets(prefix))
         self.prefix = octets(prefix).decode("utf-8", "surrogateescape")
         self.state = State(Snapshot(0, {}, {}, {}), "", -math.inf, frozenset())
@@ -78,7 +78,7 @@ class Follower(Generic[V]):
         """The error that interrupted the updates; None again once the cache has caught up."""
         self.changes_in_place = False
         """Whether updates modify the current snapshot instead of copying it. Safe only for readers of single keys."""
-        self._must_list = False
+        self.must_list = False
         self._check_at = 0.0
         self._checks: deque[tuple[int, float]] = deque(maxlen=100)
         """Store revisions that the local cache has not reached yet, each with the time of its request."""
@@ -104,15 +104,15 @@ class Follower(Generic[V]):
     def advance(self) -> Steps[None]:
         """Poll the store once and update `state`, within about `interval`. Request errors are stored in `error`."""
         try:
-            if self._must_list:
+            if self.must_list:
                 yield from self._read_revision()  # a cheap request, which fails sooner than a list would
                 yield from self._list()
             else:
                 yield from self._follow()
         except _Diverged:
-            self._must_list = True
+            self.must_list = True
         except RequestError as error:
-            was_listing, self._must_list = self._must_list, True
+            was_listing, self.must_list = self.must_list, True
             if not was_listing and (isinstance(error, Compacted) or error.code == "future_revision"):
                 return
             if self.error is None:
@@ -127,7 +127,7 @@ class Follower(Generic[V]):
         asked_at = clock()
         draft = Draft(self.state.snapshot, self._decode)
         gone = set(draft.stored)
-        pages = Pages(self._operations, self._bounds, limit=None, timeout=None, is_patient=self._must_list)
+        pages = Pages(self._operations, self._bounds, limit=None, timeout=None, is_patient=self.must_list)
         while (entries := (yield from pages.next_batch())) is not None:
             for entry in entries:
                 name = self._name(entry.key)
@@ -137,7 +137,7 @@ class Follower(Generic[V]):
             draft.delete(name)
         self._checks.clear()
         self._publish(State(draft.finish(pages.revision), pages.epoch, asked_at, frozenset(draft.changed)))
-        self._must_list, self._check_at = False, asked_at + self.interval
+        self.must_list, self._check_at = False, asked_at + self.interval
         if self.error is not None:
             self.error = None
             log.warning("view of %r has reconnected, at revision %d", self.prefix, pages.revision)
@@ -163,7 +163,7 @@ class Follower(Generic[V]):
             self.state = State(snapshot._at(page.revision), epoch or page.epoch, fresh_at, frozenset())
             return
         draft = Draft(snapshot, self._decode, in_place=self.changes_in_place)
-        for change in page.changes:  # a page ends with a whole revision
+        for change in self._operations.namespace.strip_keys(page.changes):  # a page ends with a whole revision
             if change.type == "put":
                 draft.put(self._name(change.key), change.value)
             else:
@@ -195,7 +195,7 @@ class Follower(Generic[V]):
         call = Call(Request("GET", target), _read_page, timeout=wait + ANSWER_S, waits=wait, is_patient=True)
         call.absent = {"too_many_watches": unchanged}
         page = yield from attempts(self._operations.nodes, call, self._operations.timeout)
-        if call.tried > 1 and not self._must_list:
+        if call.tried > 1 and not self.must_list:
             raise _Diverged
         if page is unchanged:  # without a watch, the view still learns of changes once in each interval
             yield Pause(wait)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from datetime import timedelta
 from itertools import islice
 from typing import Any
 
 import pytest
 
-from raftkv_client import Change, Client, Compacted
+from raftkv_client import AsyncClient, Change, Client, Compacted
 from raftkv_client import transactions as t
 from raftkv_client.connections.retry_loop import Pause
 from raftkv_client.steps import pagination
@@ -165,3 +167,37 @@ def test_another_thread_can_close_a_watch(db: Client, served: Any) -> None:
     watching.join()
     assert (seen, list(watch), watch.wait(DEADLINE_S)) == ([], [], None)
     assert db.get("a") is None
+
+
+def test_saved_revision_repeats_only_the_last_revision(db: Client, store_url: str) -> None:
+    """In both clients, the revision advances within a batch, but never past the change that is being handled."""
+    for keys in ("a", "bc", "d"):
+        db.put_many(dict.fromkeys(keys, ""))
+
+    async def read_revisions() -> list[tuple[str, int]]:
+        async with AsyncClient(store_url) as client, client.watch(after=0) as watch:
+            return [((await anext(watch)).key, watch.revision) for _ in range(4)]
+
+    with db.watch(after=0) as watch:
+        saved = [(change.key, watch.revision) for change in islice(watch, 4)]
+        assert (watch.wait(0), watch.revision) == (None, 3)
+    assert saved == asyncio.run(read_revisions()) == [("a", 0), ("b", 1), ("c", 1), ("d", 2)]
+
+
+def test_revision_does_not_advance_during_a_catch_up(db: Client, served: Any) -> None:
+    """Deletions come first with the newest revision, so resuming there would skip the puts."""
+    start = db.put("gone", "")
+    with db.watch() as watch:
+        db.put("new", "")
+        served.store.compact(db.delete("gone", return_revision=True))
+        assert (next(watch).type, watch.revision) == ("delete", start)
+
+
+@pytest.mark.parametrize("timeout", [0, timedelta(0)])
+def test_polling_without_a_wait_sees_changes(db: Client, timeout: Any) -> None:
+    """`wait(0)` queries the store, until the end of the `with` block closes the watch."""
+    with db.watch() as watch:
+        assert watch.wait(timeout) is None
+        db.put("a", "x")
+        wait_for(lambda: watch.wait(timeout) == Change("put", "a", b"x", 1), "the change")
+    assert list(watch) == []

@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from raftkv_client import Client
+from raftkv_client.connections.retry_loop import Pause
+from raftkv_client.steps.view_sync import Follower
 from raftkv_testing.local_cluster import LocalCluster
+from raftkv_testing.store_isolation import Redirection
 
 pytestmark = pytest.mark.long
 
@@ -19,6 +23,7 @@ from raftkv_client import AsyncClient, Client, InvalidRequest
 
 db, awaited, named, other = Client(), AsyncClient(), Client(os.environ["RAFTKV_URL"]), Client("127.0.0.1:1")
 flags = db.view("flags/", interval=0.05)
+staging = Client(namespace="staging")
 
 @pytest.fixture
 def outside():
@@ -43,6 +48,7 @@ def test_with_the_fixture(outside, raftkv):
     assert [entry.key for entry in raftkv.client.range()] == ["a", "b", "c", "flags/test"]
     with pytest.raises(InvalidRequest, match="without a URL"):
         other.put("d", "1")
+    assert staging.put("e", "1") == raftkv.client.get("staging/e").revision
 
 def test_without_it():
     db.put("left-alone", "1")
@@ -58,3 +64,21 @@ def test_clients_made_at_import_reach_the_fixture_or_fail(raftkv: LocalCluster, 
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
     assert "2 passed in" in done.stdout, done.stdout
     assert [entry.key for entry in raftkv.client.range()] == ["flags/real", "left-alone"]
+
+
+@pytest.mark.parametrize("activity", ["poll", "backoff"])
+def test_open_view_switches_stores_without_finishing_its_wait(monkeypatch: pytest.MonkeyPatch, activity: str) -> None:
+    """The view shows the test's store and runs its callbacks, although its current wait would never end."""
+
+    def wait_forever(follower):
+        while True:
+            yield from follower._read_changes(60) if activity == "poll" else [Pause(3_600)]
+
+    monkeypatch.setattr(Follower, "_follow", wait_forever)
+    monkeypatch.setenv("RAFTKV_URL", f"memory:real-{activity}")
+    changes = []
+    with Client() as real, Client(f"memory:test-{activity}") as test, real.view() as view:
+        view.on_change(changes.append)
+        test.put("a", "1")
+        with Redirection().to(f"memory:test-{activity}"):
+            assert (dict(view), changes) == ({"a": "1"}, [{"a"}])

@@ -445,3 +445,19 @@ def test_job_whose_record_a_proxy_fails_does_not_stop_other_jobs(
     monkeypatch.setattr(db, "txn", fail_once)
     scheduler.turn()
     assert [*runs.queue] == [(scheduler, "small")]
+
+
+def test_job_runs_in_the_clients_namespace(db: Client, store_url: str) -> None:
+    """The job and its election get the prefix, and the fenced record of its run succeeds."""
+    has_run = threading.Event()
+    with Client(store_url, namespace="staging") as staging:
+        scheduler = BackgroundScheduler(jobstores={"default": JobStore("jobs/", staging, ttl=600)})
+        scheduler.add_listener(lambda _event: has_run.set(), EVENT_JOB_EXECUTED)
+        scheduler.add_job(JOB, "interval", hours=1, id="a", next_run_time=now(), misfire_grace_time=None)
+        scheduler.start()
+        try:
+            assert has_run.wait(DEADLINE_S)
+            assert db.get("staging/jobs/a")
+            assert db.leader("staging/jobs")
+        finally:
+            scheduler.shutdown()

@@ -317,3 +317,14 @@ def test_task_whose_record_a_proxy_fails_does_not_stop_other_tasks(
     for minutes in (0, 61):
         hosts.tick(minutes, beat, beat)
     assert sent == expected
+
+
+def test_each_namespace_has_its_own_leader(hosts: Hosts, db: Client, store_url: str) -> None:
+    """Both beats send the run, and record it in their own folder."""
+    production = hosts.start()
+    with Client(store_url, namespace="staging") as hosts.db:
+        staging = hosts.start()
+        for minutes in (0, 61):
+            hosts.tick(minutes, production, staging)
+    assert hosts.sent == [production, staging]
+    assert db.get(f"staging/{RECORD}").json()["total_run_count"] == 1

@@ -257,3 +257,15 @@ def test_settings_made_at_import_are_testable(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text("import test_project")
     (tmp_path / "test_project.py").write_text(PROJECT)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, check=True)
+
+
+def test_live_settings_follow_the_clients_namespace(db: Client, store_url: str) -> None:
+    """The same prefix in a second namespace is refused, instead of being read from the first."""
+    with Client(store_url, namespace="staging") as staging:
+        db.put_many({"shop/pool_size": "1", "staging/shop/pool_size": "2"})
+        assert settings_of(staging, "shop/")().pool_size == 2
+        with LiveSettings(settings_of(staging, "shop/")) as live:
+            live.view.wait_for(staging.put("shop/pool_size", "3"))
+            assert live.current.pool_size == 3
+        with pytest.raises(TypeError, match="not both 'shop/' and 'staging/shop/'"):
+            LiveSettings(lambda: [settings_of(each, "shop/")() for each in (db, staging)])
