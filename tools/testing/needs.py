@@ -122,6 +122,7 @@ MACHINE: Mapping[str, Need] = {
     "conda": Need("needs micromamba, mamba or conda", lambda: find_conda(os.environ) is not None),
     "wine": Need("needs Wine", lambda: all(map(shutil.which, ("wine", "wineserver")))),
     "npm": Need("needs Node.js and npm", lambda: shutil.which("npm") is not None),
+    "nginx": Need("needs nginx and jq", lambda: all(map(shutil.which, ("nginx", "jq")))),
     "nft": Need("needs nftables", lambda: shutil.which("nft") is not None),
     "zsh": Need("needs zsh", lambda: shutil.which("zsh") is not None),
     "fish": Need("needs fish", lambda: shutil.which("fish") is not None),
