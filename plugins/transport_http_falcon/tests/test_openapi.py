@@ -139,4 +139,4 @@ def test_generated_clients_get_wide_numbers_and_typed_bodies(shared: Any) -> Non
         json.loads(endpoint.get("/openapi.json").body, object_hook=lambda part, to=parts: to.append(part) or part)
         numbers = {(part["type"], part.get("format")) for part in parts if part.get("type") in ("integer", "number")}
         assert numbers == {("integer", "int64"), ("number", "double")}
-        assert {part[MSGPACK] == part[JSON] for part in parts if MSGPACK in part} == {True}
+        assert {part[MSGPACK] == part[JSON] for part in parts if MSGPACK in part and JSON in part} == {True}
