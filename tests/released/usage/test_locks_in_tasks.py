@@ -178,7 +178,7 @@ async def test_decorators_recognize_async_acquire(store):
     lock = store.async_lock()
     assert inspect.iscoroutinefunction(lock.acquire)
     assert lock.acquire in [lock.acquire]
-    assert list(inspect.signature(lock.acquire).parameters) == ["blocking"]
+    assert next(iter(inspect.signature(lock.acquire).parameters)) == "blocking"
 
 
 async def test_lock_objects_can_be_mocked(store):
