@@ -12,6 +12,7 @@ from tests.support.commands import said_here
 
 FAULTS = """
 import os
+from raftkv_core import hookimpl
 from raftkv_core.errors import Unavailable
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server.process import failure_streaks
@@ -20,6 +21,10 @@ from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessContro
 
 failure_streaks.DURATION_MIN_S = 0
 failure_streaks.QUIET_S = 3_600
+
+@hookimpl
+def raftkv_register_storage():
+    return []
 
 def plant(owner, name):
     real = getattr(owner, name)
