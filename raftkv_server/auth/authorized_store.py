@@ -30,6 +30,7 @@ from raftkv_core.interfaces.transport import (
     Usage,
 )
 from raftkv_core.values import Finding, Outcome, Quota, Status
+from raftkv_server._util.failure_streaks import failures_of
 from raftkv_server._util.pause_detector import boottime
 from raftkv_server._util.prefixes import above_prefix
 from raftkv_server._util.renamed_arguments import renamed_arguments
@@ -41,7 +42,6 @@ from raftkv_server.auth.write_checks import checks_of
 from raftkv_server.fsm.keys.read_only_txn import only_reads
 from raftkv_server.fsm.parsed_command import Command
 from raftkv_server.locks import Claims
-from raftkv_server.process.failure_streaks import failures_of
 from raftkv_server.rates.costs import BYTES_PER_READ, STATUS_READS, cost_of, reads_of_values
 from raftkv_server.rates.messages import Use
 from raftkv_server.rates.metered_store import SKIPPED_PER_READ, begin_request

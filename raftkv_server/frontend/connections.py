@@ -10,6 +10,7 @@ fail before they reach the store.
 """
 
 from raftkv_core.errors import node_stopping
+from raftkv_server._util.failure_streaks import failures_of
 from raftkv_server._util.pause_detector import DISTRUST_S, PAUSE_MIN_S, PauseDetector
 from raftkv_server._util.safe_logger import SafeLogger
 from raftkv_server._util.slow_log import slow_requests
@@ -21,7 +22,6 @@ from raftkv_server.frontend.http_upgrade import head_without_upgrade
 from raftkv_server.frontend.send_buffer_limit import Backlog, UnreadBudget
 from raftkv_server.frontend.sockets import allow_files, listen, listen_again
 from raftkv_server.frontend.tcp_state import ESTABLISHED, RESET, STATE_CACHE_S, state_of
-from raftkv_server.process.failure_streaks import failures_of
 
 __all__ = [
     "CROWDED",

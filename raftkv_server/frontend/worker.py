@@ -38,6 +38,7 @@ from raftkv_core.interfaces.transport import (
 )
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding, History, Outcome, Quota
+from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server._util.gc_tuning import tune_gc
 from raftkv_server._util.resolved_config import node_registry, resolved_config
 from raftkv_server._util.threads import switch_threads_often
@@ -51,7 +52,6 @@ from raftkv_server.ipc.messages import PROTOCOL
 from raftkv_server.process.children import PARENT_PID, die_with_parent, follow_supervisor, notify_ready, wait_for_node
 from raftkv_server.process.datadir import Layout
 from raftkv_server.process.error_forwarding import report
-from raftkv_server.process.failure_streaks import FailureStreaks
 from raftkv_server.process.heartbeat import beat, liveness_failure, send_heartbeats, shared_memory, start_heartbeat
 from raftkv_server.process.structured_logging import configure_logging, keep_logging
 from raftkv_server.process.writable_temp_dirs import temporary_places

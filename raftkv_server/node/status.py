@@ -22,6 +22,7 @@ from raftkv_core.interfaces.consensus import Consensus, ConsensusStatus
 from raftkv_core.limits import FORMATS_REPORTED
 from raftkv_core.registry import Registry
 from raftkv_core.values import Finding
+from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server.fsm.apply import MOVING, SEALED
 from raftkv_server.fsm.revision_times import TIMES_FORMAT
 from raftkv_server.fsm.size_limits import largest, reported
@@ -44,7 +45,6 @@ from raftkv_server.node.storage.incoming_snapshot_monitor import SnapshotReceive
 from raftkv_server.node.storage.space import SpaceMonitor
 from raftkv_server.node.storage.sync_times import Durations, RecentSyncs
 from raftkv_server.process.build_info import installed_commit
-from raftkv_server.process.failure_streaks import FailureStreaks
 from raftkv_server.process.python_build import this_python
 from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.reads.status_fields import ClusterStatus, NodeFacts, StoreStatus

@@ -18,6 +18,7 @@ from raftkv_core.interfaces.consensus import Level
 from raftkv_core.interfaces.storage import ReadTransaction
 from raftkv_core.interfaces.transport import ChangesPage, Lease, Range, ReadInfo, Record, Store, Usage
 from raftkv_core.values import History, Outcome, Quota, new
+from raftkv_server._util.failure_streaks import Streak
 from raftkv_server.fsm.keys.read_only_txn import Query
 from raftkv_server.fsm.quotas import read_quotas
 from raftkv_server.fsm.snapshots.incremental_backup_pages import decode_request, read_page
@@ -26,7 +27,6 @@ from raftkv_server.fsm.storage.history import read_history
 from raftkv_server.fsm.storage.meta import read_meta
 from raftkv_server.fsm.storage.prefix_usage import read_usage
 from raftkv_server.fsm.storage.range_counts import RangeCounter
-from raftkv_server.process.failure_streaks import Streak
 from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_server.reads.watch_feed import Feed
 

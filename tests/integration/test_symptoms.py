@@ -12,10 +12,10 @@ from tests.support.commands import said_here
 
 FAULTS = """
 import os
-from raftkv_core import hookimpl
+from raftkv_core import CommandPlugin, hookimpl
 from raftkv_core.errors import Unavailable
 from raftkv_server.ipc.client import NodeClient
-from raftkv_server.process import failure_streaks
+from raftkv_server._util import failure_streaks
 from raftkv_server.reads.scheduler import ReadScheduler
 from raftkv_transport_http_falcon.api.auth_and_origin_checks import AccessControl
 
@@ -23,8 +23,8 @@ failure_streaks.DURATION_MIN_S = 0
 failure_streaks.QUIET_S = 3_600
 
 @hookimpl
-def raftkv_register_storage():
-    return []
+def raftkv_register_commands(register):
+    register(CommandPlugin("unused", f"{__name__}:plant"))  # a plugin must register something
 
 def plant(owner, name):
     real = getattr(owner, name)
@@ -62,7 +62,8 @@ def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path
             (switch := tmp_path / f"faults.py.{place}").touch()
             assert [node.request(method, "/v1/kv/a").status for _ in range(3)] == [503] * 3
             switch.unlink()
-            assert node.request("GET", "/v1/kv/a?level=stale").status == node.ready_status() == 200
+            assert node.request("GET", "/v1/kv/absent?level=stale").status == 404  # served, but ends no streak
+            assert node.ready_status() == 200
             doctor = said_here("doctor", "--url", f"http://127.0.0.1:{node.port}")
             assert (doctor.returncode, quoted in doctor.stdout) == (1, True), doctor.stdout
             assert f'{{check="{check}",severity="critical"}} 1' in node.served("GET", "/metrics").body.decode()

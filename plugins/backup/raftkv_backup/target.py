@@ -92,14 +92,14 @@ class Target:
 
     def get(self, name: str) -> bytes | None:
         """Return an object; None if it does not exist. Raises Archived."""
-        with self._reading(name):
+        with self._reading(name), suppress(FileNotFoundError):
             return bytes(self._store.get(name).bytes())
         return None
 
     def is_archived(self, name: str) -> bool:
         """Return whether an object is archived, without downloading it."""
         try:
-            with self._reading(name):
+            with self._reading(name), suppress(FileNotFoundError):
                 self._store.get(name)
         except Archived:
             return True
@@ -107,7 +107,7 @@ class Target:
 
     @contextmanager
     def _reading(self, name: str) -> Iterator[None]:
-        with self._translate_errors("read from"), suppress(FileNotFoundError):
+        with self._translate_errors("read from"):
             try:
                 yield
             except BaseError as error:

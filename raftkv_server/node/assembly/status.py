@@ -7,6 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from raftkv_core.config.checks import config_warnings, insecure_listeners
+from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server.node.assembly.consensus import ConsensusParts
 from raftkv_server.node.assembly.reads import ReadParts
 from raftkv_server.node.assembly.state import StateParts
@@ -22,7 +23,6 @@ from raftkv_server.node.removal_detection import RemovalCheck
 from raftkv_server.node.restart_check import RestartCheck
 from raftkv_server.node.status import NodeStatus, exposed_listeners, needs_named_admin
 from raftkv_server.node.writes.proposer import Proposer
-from raftkv_server.process.failure_streaks import FailureStreaks
 from raftkv_server.process.heartbeat import shared_memory
 from raftkv_server.rates.token_buckets import Ledger
 from raftkv_server.tls.monitor import TlsMonitor

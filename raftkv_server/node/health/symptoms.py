@@ -11,8 +11,8 @@ from typing import Final
 
 from raftkv_core.interfaces.consensus import ConsensusStatus
 from raftkv_core.values import Finding
+from raftkv_server._util.failure_streaks import FailureStreaks, Streak
 from raftkv_server.process.error_forwarding import WINDOW_S
-from raftkv_server.process.failure_streaks import FailureStreaks, Streak
 
 __all__ = ["FailingRequests", "RepeatedElections"]
 

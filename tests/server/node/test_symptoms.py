@@ -10,9 +10,9 @@ import pytest
 
 from raftkv_core import errors
 from raftkv_core.values import Finding
+from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server.auth import Forbidden
 from raftkv_server.node.health.symptoms import FailingRequests, RepeatedElections
-from raftkv_server.process.failure_streaks import FailureStreaks
 
 DOWN = errors.Unavailable("it is down")
 
