@@ -172,7 +172,8 @@ class OnlyStore:
         self.__store = store
         self.__misused = misused
         self.applied_user_changes = store.applied_user_changes
-        """`raftkv_server.auth` uses it if the store has it."""
+        self.failure_streaks = None
+        """`raftkv_server.auth` uses these if the store has them."""
 
     def __getattr__(self, name: str) -> Any:
         if name in self._METHODS:
