@@ -16,10 +16,10 @@ micromamba or conda but lacks the newest supported Python, the gate fetches it: 
 so faster than pyenv's. The generated code is checked on the oldest Python (`protocol`), because the pinned protocol
 compiler has no wheels for the newest.
 
-The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest all but those of
-the test kit, with fewer random examples (`brief`), and the others start a node (`mid`). A supported Python that the
-machine lacks comes from conda-forge, for the matrix and for an environment that is named. The matrix skips the
-environments that have passed on this commit; delete .tox/passed to run them again.
+The matrix runs everything, before a release. The newest Python runs all tests (`full`), the oldest the gate's and
+the version-sensitive long ones (`brief`), and the others start a node (`mid`). A supported Python that the machine
+lacks comes from conda-forge, for the matrix and for an environment that is named. The matrix skips the environments
+that have passed on this commit; delete .tox/passed to run them again.
 
 The last line has the totals of all environments: `N passed, N failed, N skipped`. A check without tests of its own
 (lint, types, docs) counts as one, and so does an environment that could not start.
@@ -144,7 +144,7 @@ def find_host(environment: str) -> tuple[str, list[str]]:
     if suite in ("quick", "rest"):
         return f"{python}{dash}gate", ["--", "--suite", suite]
     if suite == "brief":
-        return f"{python}{dash}full", ["--", "--hypothesis-profile=short", "--deselect=tests/testing/"]
+        return f"{python}{dash}full", ["--", "--suite", suite]
     return environment, []
 
 

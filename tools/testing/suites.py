@@ -3,6 +3,7 @@
     pytest                  the suite `quick`, which `make test` runs
     pytest --suite rest     what `make check` adds
     pytest --suite gate     both
+    pytest --suite brief    both, and the long tests that depend on the version of Python
     pytest PATH, -k, -m     no suite: every test that these name, long ones too
 
 Whole files belong to `quick` or to `rest`, so a run need not import the files of the other suite.
@@ -16,7 +17,7 @@ from typing import Final
 
 import pytest
 
-__all__ = ["QUICK", "suite_of"]
+__all__ = ["QUICK", "VERSION_SENSITIVE", "suite_of"]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -63,12 +64,28 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
 }
 """The test paths of the suite `quick`, by the feature that they cover. All other files belong to `rest`."""
 
+VERSION_SENSITIVE: Final[Mapping[str, Sequence[str]]] = {
+    "asyncio's cancellation and timeouts, frames, typing": ["tests/client", "tests/released/usage"],
+    "eager tasks, and asyncio's transports and TLS": [
+        "plugins/transport_http_falcon",
+        "plugins/transport_etcd",
+        "tests/server/frontend",
+        "tests/server/reads",
+        "tests/integration/test_encryption.py",
+    ],
+    "forks, signals and the interpreter's exit": ["tests/server/process", "tests/ops/local", "tests/ops/up"],
+    "tomllib, importlib, and the syntax of examples": ["tests/core", "tests/server/cli", "tests/docs"],
+}
+"""The paths whose long tests belong to the suite `brief`, by what differs between versions of Python."""
+
+_SENSITIVE_PATHS: Final = {ROOT / path for paths in VERSION_SENSITIVE.values() for path in paths}
 _QUICK_PATHS: Final = {path for patterns in QUICK.values() for pattern in patterns for path in ROOT.glob(pattern)}
 _SLOWEST: Final = {ROOT / "tests/integration", ROOT / "tests/robustness"}
 _LEFT_OUT: Final = {
     "quick": "`make check` also runs the other files, and `make matrix` the long tests",
     "rest": "`make test` runs the other files, and `make matrix` the long tests",
     "gate": "`make matrix` also runs the long tests",
+    "brief": "`make matrix` runs the other long tests on the newest Python",
 }
 
 
@@ -78,7 +95,10 @@ def suite_of(file: Path) -> str:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    about = "quick: as `make test`; rest: what `make check` adds; gate: both. Default without a path, -k or -m: quick"
+    about = (
+        "quick: as `make test`; rest: what `make check` adds; gate: both; brief: also version-sensitive long tests. "
+        "Default without a path, -k or -m: quick"
+    )
     parser.addoption("--suite", choices=list(_LEFT_OUT), help=about)
 
 
@@ -124,15 +144,21 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """If a suite is selected, deselect the tests marked `long` or `install`, unless their full id is an argument.
+    """If a suite is selected, deselect the other tests, unless their full id is an argument.
 
     Real clusters run first. They mostly wait, and at the end the other workers would be idle.
     """
-    if config.option.suite:
-        left_out = {item for item in items if not _is_ordinary(item) and item.nodeid not in config.args}
+    if suite := config.option.suite:
+        left_out = {item for item in items if not _belongs_to(suite, item) and item.nodeid not in config.args}
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]
         items.sort(key=lambda item: item.path.parent not in _SLOWEST)
+
+
+def _belongs_to(suite: str, item: pytest.Item) -> bool:
+    if suite == "brief" and _SENSITIVE_PATHS.intersection([item.path, *item.path.parents]):
+        return item.get_closest_marker("install") is None
+    return _is_ordinary(item)
 
 
 def _is_ordinary(item: pytest.Item) -> bool:

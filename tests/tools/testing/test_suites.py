@@ -6,7 +6,7 @@ import pytest
 
 from tools.testing import suites
 from tools.testing.needs import PLUGINS
-from tools.testing.suites import QUICK, ROOT, suite_of
+from tools.testing.suites import QUICK, ROOT, VERSION_SENSITIVE, suite_of
 
 TESTS = "import pytest\ndef test_{0}(): pass\n@pytest.mark.long\ndef test_{0}_slowly(): assert False"
 
@@ -17,6 +17,11 @@ def test_quick_suite_names_existing_files_of_every_part() -> None:
     packages = ["tests/core", "tests/server", "tests/client", "tests/ops"]
     for folder in [*packages, *(plugin.directory for plugin in PLUGINS.values())]:
         assert "quick" in map(suite_of, (ROOT / folder).rglob("test_*.py")), folder
+
+
+def test_version_sensitive_paths_exist() -> None:
+    """A renamed folder cannot drop out of the tests on the oldest Python."""
+    assert [each for paths in VERSION_SENSITIVE.values() for each in paths if not (ROOT / each).exists()] == []
 
 
 class OptionOfHypothesis:
@@ -32,6 +37,7 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
     pytester.makeini("[pytest]\ntestpaths = cases\nmarkers = long")
     pytester.makepyfile(**{f"cases/test_{name}": TESTS.format(name) for name in ("first", "other")})
     monkeypatch.setattr(suites, "_QUICK_PATHS", {pytester.path / "cases/test_first.py"})
+    monkeypatch.setattr(suites, "_SENSITIVE_PATHS", {pytester.path / "cases/test_other.py"})
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
     def run(words: str) -> list[str]:
@@ -47,6 +53,7 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
         ("", ["first"]),
         ("--suite rest", ["other"]),
         ("--suite gate", ["first", "other"]),
+        ("--suite brief", ["first", "other", "other_slowly"]),
         ("cases/test_other.py", ["other", "other_slowly"]),
         ("-k other_slowly", ["other_slowly"]),
         ("-m long", ["first_slowly", "other_slowly"]),
