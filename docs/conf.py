@@ -1,16 +1,18 @@
 """How `make docs` turns the Markdown of this repository into a site.
 
 The pages are plain Markdown and read well on a code host too. The site adds the tree of contents, from the lists of
-docs/index.md, and the reference of commands and interfaces, from the code. Sources are taken from the repository's
-root, so that the changelog and the guide for contributors are pages where they stand.
+docs/index.md, and the reference of commands, client and interfaces, from the code. Sources are taken from the
+repository's root, so that the changelog and the guide for contributors are pages where they stand.
 """
 
 from __future__ import annotations
 
+import builtins
 import re
 from typing import Any
 
 from markdown_it import MarkdownIt
+from sphinx import addnodes
 
 from raftkv_core import __version__
 from tools.docs.generated import built
@@ -19,7 +21,7 @@ project = "RaftKV"
 author = "the RaftKV authors"
 version = release = __version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx_copybutton", "tools.docs.source_pages"]
 root_doc = "docs/index"
 include_patterns = [
     "docs/*.md",
@@ -65,11 +67,14 @@ html_show_sphinx = False
 html_additional_pages = {"index": "redirect.html"}
 html_static_path = ["_static"]
 html_css_files = ["raftkv.css"]
+copybutton_exclude = ".gp, .go"  # prompts and output
 pygments_style = "friendly"
 pygments_dark_style = "github-dark"
 
 _SECTION = re.compile(r"^## (?P<caption>.+)\n(?P<body>(?:(?!## ).*\n?)*)", re.MULTILINE)
 _OF_NAMED_TUPLES = re.compile(r"^(Alias for field number|Create new instance of) .*")
+_ARGUMENT = re.compile(r"(?:(?<=\n\n)|(?<=\.\n))([a-z_]+(?:, [a-z_]+)*): ")
+"""The start of an argument's description. Markdown would join such lines into one paragraph."""
 _PAGE = re.compile(r"^- \[[^\]]+\]\((?P<page>[^)#:]+)\.md\)", re.MULTILINE)
 
 
@@ -94,7 +99,8 @@ def _complete(_app: Any, name: str, source: list[str]) -> None:
 
 def _render_docstring(_app: Any, _what: str, _name: str, _object: Any, _options: Any, lines: list[str]) -> None:
     """Docstrings are Markdown, and autodoc expects reStructuredText."""
-    html = MarkdownIt("js-default").render(_OF_NAMED_TUPLES.sub("", "\n".join(lines)))
+    text = _OF_NAMED_TUPLES.sub("", "\n".join(lines))
+    html = MarkdownIt("js-default").render(_ARGUMENT.sub(r"- **\1**: ", text))
     lines[:] = [".. raw:: html", "", *(f"   {line}" for line in html.splitlines()), ""] if html else []
 
 
@@ -105,8 +111,16 @@ def _tidy_signature(*arguments: Any) -> tuple[str, str] | None:
     return (re.sub(r"<function \S+>|<factory>", "...", signature), returned) if signature else None
 
 
+def _unlink_builtins(_app: Any, doctree: Any) -> None:
+    """Sphinx would link the type `bytes` to a field of that name."""
+    for reference in list(doctree.findall(addnodes.pending_xref)):
+        if reference["refdomain"] == "py" and hasattr(builtins, reference["reftarget"]):
+            reference.replace_self(reference.children)
+
+
 def setup(app: Any) -> dict[str, bool]:
     app.connect("source-read", _complete)
+    app.connect("doctree-read", _unlink_builtins)
     app.connect("autodoc-process-docstring", _render_docstring)
     app.connect("autodoc-process-signature", _tidy_signature)
     return {"parallel_read_safe": True, "parallel_write_safe": True}

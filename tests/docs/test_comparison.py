@@ -7,25 +7,60 @@ import re
 from tools.docs.check import ROOT
 
 PAGE = (ROOT / "docs/use/comparison.md").read_text("utf-8")
-TABLES = [
-    {cells[0]: cells[1:] for line in table.splitlines()[2:] for cells in [line.strip("| ").split(" | ")]}
-    for table in re.findall(r"(?:^\|.*\n)+", PAGE, re.MULTILINE)
-]
+ROWS = [line.strip("| ").split(" | ") for line in re.findall(r"^\| \w.*", PAGE, re.MULTILINE)]
+CLAIMS = {cells[0]: cells[1:] for cells in ROWS}
+TESTS = {
+    "a read sees": [
+        "tests/simulation/test_seeds.py::test_invariants_hold_under_simulated_faults",
+        "tests/robustness/test_cluster.py::test_networks_with_partitions_and_packet_loss",
+    ],
+    "an acknowledged write survives": [
+        "tests/robustness/test_power_loss.py::test_power_loss_in_the_middle_of_writes"
+    ],
+    "after a failed write you know": [
+        "tests/server/node/writes/test_proposer.py::test_engine_refusal_is_reported_as_not_applied",
+        "tests/client/test_client.py::test_a_retry_is_applied_once",
+    ],
+    "leases": ["tests/server/node/writes/test_ticker.py::test_no_lease_expires_early"],
+    "locks with fencing": [
+        "tests/simulation/test_seeds.py::test_locks_leases_and_counters_keep_their_promises",
+        "tests/client/test_sharing.py::test_six_processes_share_a_lock",
+    ],
+    "transactions": ["tests/server/fsm/test_undo.py::test_refused_commands_change_no_state"],
+    "watches": [
+        "tests/server/node/test_runtime.py::test_watch_delivers_every_change_in_order",
+        "tests/client/test_watch.py::test_watch_reports_the_net_effect_of_compacted_changes",
+    ],
+    "history": ["tests/server/node/test_runtime.py::test_older_revisions_can_be_read"],
+    "sizes": ["tests/integration/test_bad_input.py::test_sizes_at_their_limits"],
+    "from Python": [
+        "tests/client/test_aio.py::test_sync_and_async_clients_have_the_same_api",
+        "tests/client/test_failover.py::test_callers_wait_while_a_new_leader_is_elected",
+    ],
+    "etcd's protocol": [
+        "tests/etcd/test_same_answers.py::test_random_requests_get_the_same_responses",
+        "tests/etcd/test_etcdctl.py::test_keys_are_shared_with_http",
+    ],
+    "replaceable parts": [
+        "tests/packaging/test_outside_plugin.py::test_example_storage_keeps_writes_through_kills",
+        "tests/integration/test_mixed_storage.py::test_different_storages_agree_through_kills",
+    ],
+    "licence": ["tests/packaging/test_wheels.py::test_wheels_carry_the_licence"],
+}
+"""Some of the tests behind each row of the comparison."""
 
 
 def test_each_line_of_ours_is_held_by_a_test() -> None:
     """Renaming a test requires updating its claim."""
-    claims, held = TABLES
-    assert list(claims) == list(held)
-    for claim, (tests,) in held.items():
-        named = re.findall(r"`([\w/]+\.py)::(\w+)`", tests)
-        assert named, claim
-        for path, name in named:
+    assert list(CLAIMS) == list(TESTS)
+    for claim, tests in TESTS.items():
+        assert tests, claim
+        for path, name in (test.split("::") for test in tests):
             assert f"\ndef {name}(" in (ROOT / path).read_text("utf-8"), f"{path}::{name}"
 
 
 def test_each_word_on_others_has_a_source() -> None:
     """Each claim cites a source, or says that there is none to cite."""
-    for claim, (_ours, *theirs) in TABLES[0].items():
+    for claim, (_ours, *theirs) in CLAIMS.items():
         assert len(theirs) == 4
         assert all("](https://" in cell or cell == "—" for cell in theirs), claim

@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from raftkv_core.registry import Registry
-from tools.docs import command_line_reference, configuration_reference, http_reference
+from tools.docs import client_reference, command_line_reference, configuration_reference, http_reference
 from tools.packaging import chart
 
 __all__ = ["MODULES", "built", "outdated"]
@@ -52,6 +52,7 @@ _PLACE = re.compile(r"(<!-- (?P<kind>table|http): (?P<name>\S+) -->\n).*?(<!-- e
 
 _BUILT = re.compile(r"<!-- built: (?P<name>\w+) -->\n.*?<!-- end -->", re.DOTALL)
 _REFERENCES = {
+    "client": client_reference.reference,
     "commands": command_line_reference.reference,
     "interfaces": lambda: "\n".join(map(_AUTODOC.format, MODULES)),
     "options": configuration_reference.reference,

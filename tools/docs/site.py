@@ -1,7 +1,7 @@
 """Build the documentation as a site: run `make docs`, then open site/index.html in a browser.
 
 Sphinx treats every warning as an error, so a broken link or anchor fails the build. The site must work on a machine
-without a network, so no page may load anything from elsewhere.
+without a network, so no page may load anything from elsewhere. Every public name of the client must have an entry.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
+
+from tools.docs.client_reference import missing_names
 
 __all__ = ["build", "outside_fetches"]
 
@@ -106,7 +108,7 @@ class _Loads(HTMLParser):
 
 def main() -> int:
     built = build(SITE)
-    faults = list(outside_fetches(SITE))
+    faults = [*outside_fetches(SITE), *missing_names(SITE)]
     print(
         "\n".join(
             [*faults, f"{SITE.relative_to(ROOT)}/index.html: {'built' if built and not faults else 'has errors'}"]

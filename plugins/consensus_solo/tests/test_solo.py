@@ -1,4 +1,4 @@
-"""Behaviour specific to the solo engine. test_solo_contract.py tests the contract."""
+"""Behaviour specific to the solo engine. test_contract.py tests the contract."""
 
 from __future__ import annotations
 
