@@ -201,3 +201,11 @@ def test_polling_without_a_wait_sees_changes(db: Client, timeout: Any) -> None:
         db.put("a", "x")
         wait_for(lambda: watch.wait(timeout) == Change("put", "a", b"x", 1), "the change")
     assert list(watch) == []
+
+
+def test_wait_after_a_passed_deadline_fetches_nothing(db: Client) -> None:
+    """A loop over `wait(deadline - now)` ends even under steady writes, and loses no change."""
+    with db.watch() as watch:
+        db.put("a", "x")
+        assert watch.wait(-0.001) is None
+        assert watch.wait(DEADLINE_S) == Change("put", "a", b"x", 1)
