@@ -20,7 +20,7 @@ from raftkv_client.system import clock
 __all__ = ["lease"]
 
 _POLL_INTERVAL_S: Final = 1.0
-_CHECK_INTERVAL_S: Final = 3.0
+_CHECK_INTERVAL_MAX_S: Final = 30.0
 _CHECK_TIMEOUT_S: Final = 2.0
 
 
@@ -75,12 +75,12 @@ class _Registration:
         while not self._is_over.is_set():
             try:
                 with background_work(self._has_begun.is_set()), self._db.lease(self._ttl) as held:
-                    revision = self._db.put(self._key, self._value, lease=held)
+                    self._db.put(self._key, self._value, lease=held)
                     self._has_begun.set()
-                    check_at = 0.0
+                    checked_at, needs_checks = clock(), True
                     while not held.lost and not self._is_over.wait(_POLL_INTERVAL_S):
-                        if revision and clock() >= check_at:
-                            revision, check_at = self._restore_key(held, revision), clock() + _CHECK_INTERVAL_S
+                        if needs_checks and clock() - checked_at >= min(self._ttl, _CHECK_INTERVAL_MAX_S):
+                            checked_at, needs_checks = clock(), self._restore_key(held)
             except ClientError as error:
                 if not self._has_begun.is_set():
                     self._error = error
@@ -88,19 +88,20 @@ class _Registration:
                     return
                 self._is_over.wait(_POLL_INTERVAL_S)
 
-    def _restore_key(self, held: Lease, revision: int) -> int:
-        """Set the key again if it was removed after another client had overwritten our write at `revision`.
+    def _restore_key(self, held: Lease) -> bool:
+        """Set the key again if it was removed while it had another lease. Returns whether to keep checking.
 
-        Returns the revision of our last write, or 0 to stop checking. A watch would count against the user's limit.
+        The key is polled, as a watch would count against the user's limit.
         """
         try:
-            if entry := self._db.get(self._key, level="stale", timeout=_CHECK_TIMEOUT_S):
-                return entry.revision if entry.lease == held.lease else revision
-            match self._db.history(self._key, limit=2, timeout=_CHECK_TIMEOUT_S):
-                case [last, previous] if last.value is None:
-                    if previous.revision == revision:  # our own key was deleted on purpose
-                        return 0
-                    return self._db.put(self._key, self._value, lease=held, if_revision=0)
+            if self._db.get(self._key, level="stale", timeout=_CHECK_TIMEOUT_S):
+                return True
+            match self._db.history(self._key, limit=1, timeout=_CHECK_TIMEOUT_S):
+                case [last] if last.value is None:
+                    removed = self._db.get(self._key, revision=last.revision - 1, timeout=_CHECK_TIMEOUT_S)
+                    if not removed or removed.lease in (None, held.lease):  # a deliberate delete
+                        return False
+                    self._db.put(self._key, self._value, lease=held, if_revision=0, timeout=_CHECK_TIMEOUT_S)
         except RequestError as error:  # the next check retries, unless the user may only write
-            return 0 if isinstance(error, Forbidden) else revision
-        return revision
+            return not isinstance(error, Forbidden)
+        return True

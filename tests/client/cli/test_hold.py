@@ -299,11 +299,11 @@ def test_a_key_stays_for_as_long_as_a_command_runs(
 def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served: Any, monkeypatch: Any) -> None:
     """The key is left to the second instance while that runs, and stays removed after a deliberate delete."""
     monkeypatch.setattr(cli_lease, "_POLL_INTERVAL_S", 0.01)
-    monkeypatch.setattr(cli_lease, "_CHECK_INTERVAL_S", 0.0)
+    monkeypatch.setattr(cli_lease, "_CHECK_INTERVAL_MAX_S", 0.0)
     first = cli_lease._Registration(db, b"web", b"first", 600)
     restore, checks = first._restore_key, []
 
-    def check(*arguments: Any) -> int:
+    def check(*arguments: Any) -> bool:
         checks.append(restore(*arguments))
         return checks[-1]
 
@@ -319,7 +319,18 @@ def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served
         wait_for(lambda: db.get("web"), "the key is set again")
         assert db.get("web").text == "first"
         db.delete("web")
-        wait_for(lambda: checks[-1] == 0, "the last check")
+        wait_for(lambda: not checks[-1], "the last check")
         assert db.get("web") is None
     finally:
         first.end()
+
+
+@pytest.mark.parametrize("keeps_lease", [False, True])
+def test_lease_leaves_a_key_deleted_after_an_edit(db: Client, keeps_lease: bool) -> None:
+    """An operator who drains a service and then deletes its key is not mistaken for a second instance."""
+    with db.lease(600) as held:
+        db.put("web", "up", lease=held)
+        db.put("web", "draining", lease=held if keeps_lease else None)
+        db.delete("web")
+        assert not cli_lease._Registration(db, b"web", b"up", 600)._restore_key(held)
+        assert db.get("web") is None
