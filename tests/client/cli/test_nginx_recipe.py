@@ -42,7 +42,8 @@ def test_nginx_follows_leased_keys(served, db, tmp_path):
         script.replace("nginx -s", f"{nginx} -s").replace("/etc/nginx", str(tmp_path))
     )
     (tmp_path / "nginx.conf").write_text(CONFIG % (front, back))
-    db.put("services/web/bad", "127.0.0.1:1;\nnonsense")
+    for number, value in enumerate(["127.0.0.1:1;\nnonsense", "127.0.0.1:0", "127.0.0.1:80800"]):
+        db.put(f"services/web/bad-{number}", value)
 
     @contextmanager
     def running(line):
