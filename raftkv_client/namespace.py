@@ -8,10 +8,14 @@ from typing import Any, Final, TypeVar
 
 from raftkv_client.values import Data, field_of, octets, put_octets
 
-__all__ = ["Namespace"]
+__all__ = ["Namespace", "RelativeCondition", "is_fence"]
 
 R = TypeVar("R", bound=Any)
 _CLAIM_KEY: Final = r"(locks|elections)/[^/]+/[0-9a-f]{8,16}"
+
+
+class RelativeCondition(dict[str, Any]):
+    """A condition on a user's key that resembles a claim, such as `locks/day/20250101`. It gets the prefix."""
 
 
 class Namespace:
@@ -44,7 +48,7 @@ class Namespace:
 
     def expand_row(self, row: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return a condition or operation of a transaction with full keys."""
-        if not isinstance(row, Mapping) or not _has_field(row, "key") or _is_fence(row):
+        if not isinstance(row, Mapping) or not _has_field(row, "key") or is_fence(row):
             return row  # the store reports what a malformed row lacks
         expanded = {name: field for name, field in row.items() if name.removesuffix("_base64") not in ("key", "end")}
         if _has_field(row, "end"):
@@ -66,11 +70,11 @@ def _has_field(row: Mapping[str, Any], name: str) -> bool:
     return row.get(name) is not None or row.get(f"{name}_base64") is not None
 
 
-def _is_fence(row: Mapping[str, Any]) -> bool:
+def is_fence(row: Mapping[str, Any]) -> bool:
     """Return whether a condition is a lock's fence, whose key is outside all namespaces.
 
     A fence has no marker, which the store would refuse. So a copy of it works in any client, and over plain HTTP.
     """
     if (row.get("target"), row.get("operator")) != ("create_revision", "=") or not row.get("value"):
         return False
-    return re.fullmatch(_CLAIM_KEY, row.get("key") or "") is not None
+    return not isinstance(row, RelativeCondition) and re.fullmatch(_CLAIM_KEY, row.get("key") or "") is not None

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal
 
 from raftkv_client.connections.http_codec import Response, document
 from raftkv_client.errors import OutcomeUnknown
+from raftkv_client.namespace import RelativeCondition, is_fence
 from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, lease_id, put_octets, seconds, value_of
 
 __all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
@@ -32,7 +33,8 @@ def compare(
     value: Data | int,
 ) -> Compare:
     """Make a condition. For a key that does not exist, the revisions and the version are 0."""
-    return _row(key, target=target, operator=operator, value=value)
+    row = _row(key, target=target, operator=operator, value=value)
+    return RelativeCondition(row) if is_fence(row) else row
 
 
 def put(

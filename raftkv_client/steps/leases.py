@@ -289,7 +289,7 @@ class Claim(Hold):
     def fence(self) -> Compare:
         """Return a transaction condition that is true only while the caller still holds this lock."""
         revision = self.token or 1  # 0 would match the missing key of a claim that was never granted
-        return compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision)
+        return dict(compare(f"{self._prefix}{self.lease}", "create_revision", "=", revision))  # no RelativeCondition
 
     def is_locked(self) -> Steps[bool]:
         """Query the store for whether any client holds the lock."""

@@ -215,7 +215,14 @@ def test_fence_works_in_any_client_after_a_json_round_trip(db, store_url):
                 fence = json.loads(json.dumps(held.fence))
                 assert [each.txn([fence]).succeeded for each in clients] == [True] * 3
             assert [each.txn([fence]).succeeded for each in clients] == [False] * 3
-        assert first.txn([t.compare("locks/door/1", "create_revision", "=", first.put("locks/door/1", ""))]).succeeded
+
+
+@pytest.mark.parametrize("key", ["locks/door/1", "elections/us/20241105", "locks/x/0123abcd0123abcd"])
+def test_key_that_resembles_a_claim_is_compared_inside_the_namespace(db, store_url, key):
+    """A key of the same name outside the namespace does not satisfy the condition."""
+    with Client(store_url, namespace="staging") as staging:
+        assert not staging.txn([t.compare(key, "create_revision", "=", db.put(key, ""))]).succeeded
+        assert staging.txn([t.compare(key, "create_revision", "=", staging.put(key, ""))]).succeeded
 
 
 def test_team_token_permits_all_calls_in_its_namespace(serve, tmp_path, monkeypatch):
