@@ -21,7 +21,9 @@ from raftkv_client.values import Data, Leased, Seconds, Transacted, entry_of, le
 __all__ = ["Compare", "Operation", "add", "compare", "delete", "get", "put"]
 
 Compare = Mapping[str, Any]
+"""A condition: the result of `compare`, or the `fence` of a lock."""
 Operation = Mapping[str, Any]
+"""The result of `put`, `delete`, `get` or `add`."""
 _TEXT_BYTES_MAX: Final = 256 << 10
 """Longer values are sent as base64: JSON's escapes can make text six times as long, and too large for a request."""
 
