@@ -261,7 +261,7 @@ class Client:
     ) -> Stream[Entry]:
         """Iterate over the entries whose keys begin with `prefix`, or from `start` up to `end`, exclusive.
 
-        They are sorted by the bytes of their keys, and all as of one revision. `timeout` is for each page.
+        They are of one revision, and sorted by key bytes: descending with `reverse`. `timeout` is for each page.
         """
         source = pagination.range(
             self._operations,

@@ -33,7 +33,7 @@ def _render_pages(app: Any) -> Iterator[tuple[str, dict[str, str], str]]:
     for path in sorted(_linked):
         file = Path(app.srcdir, path)
         code = app.builder.highlighter.highlight_block(file.read_text("utf-8"), _LEXERS.get(file.suffix, "text"))
-        body = f"<h1>{escape(file.name)}</h1><p><code>{escape(path)}</code></p>{code}"
+        body = f'<h1>{escape(file.name)}</h1><p><code>{escape(path)}</code></p><div class="source-file">{code}</div>'
         yield f"source/{path}", {"title": file.name, "body": body}, "page.html"
 
 
