@@ -111,6 +111,7 @@ class ConsensusStatus:
     - `peer_probes`: a counter of requests that every peer sends each second, on a connection that the peer opened.
     - `bulk_bytes_received`: a counter that grows while large entries or a snapshot arrive.
     - `unrequested_term`: the term of the last election that this member took part in, leadership transfers aside.
+    - `transfer_term`: the last term in which this member asked another to take over its leadership.
 
     The etcd API listener exports the counters `peer_sent_bytes` and `peer_received_bytes`, and a histogram from the
     number `peer_round_trips` and their total duration `peer_round_trip_seconds`.

@@ -74,11 +74,11 @@ def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
 def test_lost_leaders_raise_the_elections_warning_but_transfers_do_not(tmp_path, engine):
-    """Six transfers cause no finding. Pausing one leader after another does."""
+    """Six transfers cause no finding. After five paused leaders, every member reports it."""
     cluster = Cluster(tmp_path, engine=engine)
 
-    def is_reported():
-        return any("elections" in findings(node) for node in cluster.nodes.values())
+    def count_reports():
+        return sum("elections" in findings(node) for node in cluster.nodes.values())
 
     def wait_for_poll(node):
         uptime_s = node.status()["uptime_s"]
@@ -100,7 +100,7 @@ def test_lost_leaders_raise_the_elections_warning_but_transfers_do_not(tmp_path,
             leader = cluster.leader()
             assert leader.request("POST", "/v1/leader", port=leader.management_port).status < 300
             wait_for_poll(leader)
-        assert not is_reported()
-        for _ in range(6):
+        assert count_reports() == 0
+        for _ in range(5):
             pause_leader()
-        wait_for(is_reported, "the warning", PATIENCE_S)
+        wait_for(lambda: count_reports() == len(cluster.nodes), "the warning", PATIENCE_S)

@@ -267,6 +267,7 @@ class ConfChanger:
                 target = node_id or max(others, key=lambda peer: (peer not in asked, engine.raft.match(peer), peer))
                 await engine.until(partial(self._has_whole_log, target, term), deadline)
                 if engine.leads_in(term) and self._has_whole_log(target, term):
+                    engine.replicator.transfer_term = term
                     engine.send(target, Takeover(term))
                     asked.add(target)  # members that did not take over come last in the next try
                     await engine.until(

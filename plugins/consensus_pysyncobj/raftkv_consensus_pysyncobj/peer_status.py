@@ -75,6 +75,7 @@ class PeerStatus:
             "round": engine.replicator.rounds_begun,
             "elections": engine.replicator.elections,
             "unrequested_term": engine.replicator.unrequested_term,
+            "transfer_term": engine.replicator.transfer_term,
             "terms_led": engine.replicator.terms_led,
             "committed_unapplied": max(0, engine.raft.commit - engine.machine.applied.index),
             "send_queue_bytes": sum(map(engine.peers.queued_bytes, engine.peers.links)),

@@ -59,6 +59,8 @@ class Votes(ABC):
         """Number of elections that this node has started."""
         self.unrequested_term = 0
         """The term of the last election that was no leadership transfer."""
+        self.transfer_term = 0
+        """The last term in which this node asked another to take over."""
         self._heard_at = context.clock.boottime()  # a vote given before a restart may still back a leader's lease
         self._takeover = False
         """Whether this election is part of a leadership transfer."""

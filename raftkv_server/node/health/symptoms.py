@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from math import inf
 from typing import Final
 
 from raftkv_core.interfaces.consensus import ConsensusStatus
@@ -61,14 +62,19 @@ class RepeatedElections:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._counted_term: int | None = None
+        self._led_term = 0
+        """The term of the last known leader if that was this member; otherwise 0."""
         self._times: deque[float] = deque(maxlen=ELECTIONS_MIN)
 
     def poll(self, status: ConsensusStatus) -> None:
         if status.leader is None:
             return
+        # A leader that was paused or cut off has missed the vote.
+        was_deposed = status.figures.get("transfer_term", inf) < self._led_term < status.term
+        self._led_term = status.term if status.role == "leader" else 0
         if self._counted_term is None:  # the first leader after a start
             self._counted_term = status.term
-        elif self._counted_term < status.figures.get("unrequested_term", 0) <= status.term:
+        elif was_deposed or self._counted_term < status.figures.get("unrequested_term", 0) <= status.term:
             self._counted_term = status.term
             self._times.append(self._now())
 

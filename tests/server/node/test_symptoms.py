@@ -29,9 +29,10 @@ class Member:
             self.now = time
             self.streaks.writes.add_error(error, waited_s, timeout_s)
 
-    def observe(self, term, unrequested_term, leader="a"):
+    def observe(self, term, unrequested_term, leader="a", role="follower", **figures):
         self.now += 1
-        self.elections.poll(SimpleNamespace(term=term, leader=leader, figures={"unrequested_term": unrequested_term}))
+        figures["unrequested_term"] = unrequested_term
+        self.elections.poll(SimpleNamespace(term=term, leader=leader, role=role, figures=figures))
 
     def severities(self):
         return {each.check: each.severity for each in (*self.requests.findings(), *self.elections.findings())}
@@ -122,6 +123,17 @@ def test_fifth_election_after_the_start_warns_for_ten_minutes(member):
     assert member.severities() == {"elections": "warning"}
     member.now += 600
     assert member.severities() == {}
+
+
+@pytest.mark.parametrize("is_transfer", [False, True])
+def test_leader_counts_a_missed_election_unless_it_started_a_transfer(member, is_transfer):
+    """A paused leader receives no vote request, and learns only that another member leads."""
+    for term in range(1, 11, 2):
+        assert member.severities() == {}
+        member.observe(term, 0, role="leader", transfer_term=0)
+        for _ in range(2):
+            member.observe(term + 1, 0, transfer_term=term if is_transfer else 0)
+    assert member.severities() == ({} if is_transfer else {"elections": "warning"})
 
 
 def test_split_votes_and_transfers_do_not_warn(member):

@@ -351,6 +351,7 @@ func (e *Engine) metrics() map[string]float64 {
 	if running, err := e.requireRunning(); err == nil {
 		calls := running.applier.Metrics()
 		metrics["unrequested_term"] = float64(running.transport.UnrequestedTerm.Load())
+		metrics["transfer_term"] = float64(running.transport.TransferTerm.Load())
 		metrics["apply_calls"] = float64(calls.Calls)
 		metrics["apply_seconds"] = calls.Seconds
 		metrics["apply_seconds_max"] = calls.SecondsMax

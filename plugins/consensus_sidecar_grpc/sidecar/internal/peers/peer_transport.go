@@ -62,6 +62,8 @@ type Transport struct {
 	HandlerTimeout time.Duration
 	// UnrequestedTerm is the term of the last election that was no leadership transfer.
 	UnrequestedTerm atomic.Uint64
+	// TransferTerm is the last term in which this member asked another to lead.
+	TransferTerm atomic.Uint64
 
 	raftState   atomic.Pointer[RaftState]
 	abstentions atomic.Int32 // calls of Abstain that are in force
@@ -346,6 +348,9 @@ func retryStaleConns(ask func() error) (err error) {
 func (t *Transport) TimeoutNow(id raft.ServerID, target raft.ServerAddress, request *raft.TimeoutNowRequest,
 	response *raft.TimeoutNowResponse,
 ) error {
+	if raftState := t.raftState.Load(); raftState != nil {
+		t.TransferTerm.Store(raftState.Term())
+	}
 	responded := make(chan error, 1)
 	go func() { responded <- t.NetworkTransport.TimeoutNow(id, target, request, &raft.TimeoutNowResponse{}) }()
 	select {
