@@ -119,21 +119,24 @@ class Leader:
         if not (found := await self._connection.insist(activity, self._find_newest)):
             cuts = await self._connection.insist(activity, partial(newest_cuts, epoch=self._chain))
             if cuts and await self._is_behind(cuts[-1]):  # in this chain, a new backup would not count as the newest
-                self._chain = chain_id(self._chain, 1)
+                self._start_next_chain(f"log index {cuts[-1].log_index}")
             return
         full, last = found
         if await self._has_diverged(last.position):
-            left, self._chain = self._chain, chain_id(self._chain, 1)
-            self.divergence = (
-                f"the store lacks changes that epoch {left[:8]} of the backups has up to revision "
-                f"{last.position.revision}, so backups continue as epoch {self._chain[:8]}"
-            )
-            self._note_gap(self.divergence)
+            self._start_next_chain(f"revision {last.position.revision}")
             return
         self.full, self.saved, self._inspect_at = full.position, last.position, 0.0
         self._has_new_key = any(each.recipients != self._fingerprints for each in found)
         self._follower, self._needs_full = Follower(self._store, self.saved), False
         self._has_begun.set()
+
+    def _start_next_chain(self, last_position: str) -> None:
+        left, self._chain = self._chain, chain_id(self._chain, 1)
+        self.divergence = (
+            f"the store lacks changes that epoch {left[:8]} of the backups has up to {last_position}, so backups "
+            f"continue as epoch {self._chain[:8]}"
+        )
+        self._note_gap(self.divergence)
 
     async def _has_diverged(self, position: BackupPosition) -> bool:
         while True:

@@ -97,12 +97,12 @@ class Target:
         return None
 
     def is_archived(self, name: str) -> bool:
-        """Return whether an object is archived, without downloading it."""
+        """Return whether an object is archived, by reading one byte. Other faults are left to `get`."""
         try:
             with self._reading(name), suppress(FileNotFoundError):
-                self._store.get(name)
-        except Archived:
-            return True
+                self._store.get_range(name, start=0, end=1)
+        except TargetError as error:
+            return isinstance(error, Archived)
         return False
 
     @contextmanager

@@ -18,6 +18,7 @@ class Bucket(ThreadingHTTPServer):
         self.loses_responses = False
         """Whether the connection is closed after an upload, in place of the response."""
         self.reads = set()
+        """The path and the requested range of each read."""
         self.mutex = threading.Lock()
 
     @contextmanager
@@ -74,7 +75,7 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         bucket, query = self.server, dict(parse_qsl(self.path.partition("?")[2]))
         with bucket.mutex:
-            bucket.reads.add(self.path)
+            bucket.reads.add((self.path, self.headers["Range"]))
             self._respond(*(bucket.read(self._name) if self._name else bucket.list(query)))
 
     def do_PUT(self):

@@ -66,6 +66,13 @@ def test_archived_old_backup_blocks_only_a_restore_of_its_time(play, bucket, arc
     assert (code, ["is archived; retrieve" in output for output in outputs]) == (1, [True, True]), outputs
 
 
+def test_archive_probe_reads_one_byte_and_ignores_other_faults(bucket, tmp_path):
+    """The periodic probe downloads no part, and a part that it may not read stops neither retention nor `verify`."""
+    bucket.read = lambda _name: (403, b"<Error><Code>AccessDenied</Code></Error>")
+    assert not Target(ADDRESS, tmp_path / "backup.env").is_archived("part")
+    assert bucket.reads == {("/bucket/part", "bytes=0-0")}
+
+
 def test_restore_does_not_fall_back_from_archived_changes(play, bucket):
     """A restore that needs an archived increment fails, instead of returning the state before it."""
 
@@ -124,7 +131,7 @@ def test_idle_leader_replaces_an_archived_newest_backup(play, bucket, archived, 
 
 
 def test_store_behind_an_archived_backup_starts_another_epoch(play, bucket):
-    """After a rollback, the new backups are not hidden behind the archived one."""
+    """A rollback is reported, and the new backups are not hidden behind the archived one."""
 
     async def scenario(rig):
         for key in (b"a", b"b", b"c"):
@@ -134,6 +141,7 @@ def test_store_behind_an_archived_backup_starts_another_epoch(play, bucket):
         bucket.archived, rig.store = bucket.names(), MachineStore()
         async with service(rig):
             await rig.put("d")
+            await until(lambda: "backup_diverged" in rig.findings)
 
     rig = play(scenario)
     (epoch,) = {each.name for each in rig.target.iterdir()} - {EPOCH}
