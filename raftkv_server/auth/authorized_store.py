@@ -64,7 +64,6 @@ Further ones count together until the table is cleared, at most this often.
 
 ResultT = TypeVar("ResultT")
 
-_FORBIDDEN: Final = int(Status.FORBIDDEN)
 _PUT_HEADS: Final = (bytes((0x97, Op.PUT)), SEQUENCED_HEAD + bytes((0x97, Op.PUT)))
 
 
@@ -416,7 +415,7 @@ class LimitedStore:
 
     # ---------------------------------------------------------------- writes
 
-    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:  # noqa: PLR0912 - hot path
         while True:
             if boottime() > self.trust.until:
                 await self._await_caller()
@@ -444,9 +443,11 @@ class LimitedStore:
                     self._count_if_refused(error.code)
                 self._failures.add_error(error, self._failures.now() - began, timeout_s)
                 raise
-            self._failures.state.count = 0
-            if outcome.status < _FORBIDDEN:
+            if not outcome.status:
+                self._failures.state.count = 0
                 return outcome
+            if outcome.status == Status.DEDUPE_FULL:
+                self._failures.add(str(outcome.payload))
             if outcome.status == Status.FORBIDDEN and caller.name:
                 raise self._refusal(caller.lacks("lease", outcome.payload))
             if outcome.status != Status.RIGHTS_CHANGED or not caller.name:

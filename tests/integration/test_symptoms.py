@@ -14,6 +14,7 @@ FAULTS = """
 import os
 from raftkv_core import CommandPlugin, hookimpl
 from raftkv_core.errors import Unavailable
+from raftkv_server.auth import Authenticator
 from raftkv_server.ipc.client import NodeClient
 from raftkv_server._util import failure_streaks
 from raftkv_server.reads.scheduler import ReadScheduler
@@ -37,6 +38,7 @@ def plant(owner, name):
 plant(NodeClient, "propose")
 plant(ReadScheduler, "at_once")
 plant(AccessControl, "admit")
+plant(Authenticator, "enter")
 """
 
 
@@ -53,8 +55,8 @@ def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path
     cases = [
         ("propose", "PUT", "writes_fail", "planted in propose"),
         ("at_once", "GET", "reads_fail", "planted in at_once"),
-        ("admit", "PUT", "writes_fail", "HTTP 503 unavailable from authentication"),
-        ("admit", "GET", "reads_fail", "HTTP 503 unavailable from authentication"),
+        ("admit", "PUT", "writes_fail", "planted in admit"),
+        ("admit", "GET", "reads_fail", "planted in admit"),
     ]
     with node.started():
         node.put("a", b"1")
@@ -69,6 +71,33 @@ def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path
             assert f'{{check="{check}",severity="critical"}} 1' in node.served("GET", "/metrics").body.decode()
             assert node.call_etcd("kv/put" if method == "PUT" else "kv/range", {"key": "YQ=="})[0] == 200
             assert check not in findings(node)
+
+
+@pytest.mark.long
+def test_refusals_before_and_after_the_log_are_reported(tmp_path):
+    """Authentication fails on etcd's port, for a lease and before an upload; then the idempotency table is full."""
+    (plugin := tmp_path / "faults.py").write_text(FAULTS)
+    node = EtcdNode(tmp_path / "node")
+    node.configure(bootstrap=True, options={"plugins": [str(plugin)]})
+    cases = [
+        ("enter", "reads_fail", lambda: node.call_etcd("kv/range", {"key": "YQ=="})),
+        ("enter", "writes_fail", lambda: node.call_etcd("kv/put", {"key": "YQ=="})),
+        ("admit", "writes_fail", lambda: node.request("POST", "/v1/leases")),
+        ("admit", "writes_fail", lambda: node.request("PUT", "/v1/kv/a", b"1", headers={"Expect": "100-continue"})),
+    ]
+    with node.started():
+        for place, check, send in cases:
+            (switch := tmp_path / f"faults.py.{place}").touch()
+            for _ in range(3):
+                send()
+            switch.unlink()
+            assert f"planted in {place}" in findings(node)[check]["summary"]
+            node.put("a", b"1")
+        settings, headers = b'{"dedupe_keys": 0}', {"Content-Type": "application/json"}
+        assert node.request("PUT", "/v1/settings", settings, headers=headers, port=node.management_port).status < 300
+        for _ in range(3):
+            assert node.request("PUT", "/v1/kv/a", b"1", headers={"Idempotency-Key": "a" * 32}).status == 429
+        assert "idempotency keys" in findings(node)["writes_fail"]["summary"]
 
 
 @pytest.mark.long

@@ -29,7 +29,7 @@ class Router:
 
         def route(codec: Codec, method: Method) -> Route:
             if isinstance(method, Unary):
-                return UnaryRoute(codec, authenticator, method, node.store.leader_monitor())
+                return UnaryRoute(codec, authenticator, method, node.store)
             if isinstance(method, ServerStreaming):
                 return ServerStreamRoute(codec, authenticator, method, node.store.leader_monitor())
             return StreamRoute(codec, authenticator, method, node.store.leader_monitor())

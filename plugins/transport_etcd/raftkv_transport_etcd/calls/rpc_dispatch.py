@@ -10,12 +10,12 @@ from typing import Any, Final, Generic, Protocol
 
 from google.protobuf.message import Message
 
-from raftkv_core.errors import InvalidRequest
-from raftkv_core.interfaces.transport import LeaderMonitor
+from raftkv_core.errors import InvalidRequest, Unavailable
+from raftkv_core.interfaces.transport import LeaderMonitor, Store
 from raftkv_core.values import LeaderState
 from raftkv_server.auth import Authenticator, LimitedStore, RateLimited, SignInPending, Unauthorized
 from raftkv_server.frontend import to_request_error
-from raftkv_server.frontend.connections import slow_requests
+from raftkv_server.frontend.connections import failures_of, slow_requests
 from raftkv_transport_etcd.calls.rate_limit_delay import delay
 from raftkv_transport_etcd.connections.exchange import SMALL_BYTES, Exchange
 from raftkv_transport_etcd.connections.headers import HEAD_BYTES_MAX, Head
@@ -109,9 +109,10 @@ class BaseRoute:
 
 
 class UnaryRoute(BaseRoute):
-    def __init__(self, codec: Codec, authenticator: Authenticator, method: Unary[Any], leader: LeaderMonitor) -> None:
+    def __init__(self, codec: Codec, authenticator: Authenticator, method: Unary[Any], store: Store) -> None:
         super().__init__(codec, authenticator)
-        self._leader = leader
+        self._leader = store.leader_monitor()
+        self._failures = failures_of(store)
         self._method = method
         self.is_write, self.waits = method.kind == "write", method.kind == "wait"
         if method.answer is None:  # Authenticate: the password may be as long as a token header
@@ -152,6 +153,8 @@ class UnaryRoute(BaseRoute):
             exchange.pause = partial(delay, exchange, store.name, refusal.with_traceback(None))
         except Exception as error:  # noqa: BLE001 - the client gets an error, and a bug is logged
             outcome = to_request_error(error).outcome
+            if store is None and isinstance(error, Unavailable):
+                self._count_early_failure(error)
             self.refuse(exchange, error)
         finally:
             if (duration_s := perf_counter() - began) >= slow_requests.threshold_s and not self.waits:
@@ -162,6 +165,13 @@ class UnaryRoute(BaseRoute):
                     duration_s=round(duration_s, 3),
                     outcome=outcome,
                 )
+
+    def _count_early_failure(self, error: Unavailable) -> None:
+        """Report to `raftkv doctor` that a request has failed before it reached the store, as in a sign-in."""
+        if self.is_write:
+            self._failures.writes.add_error(error)
+        elif self._method.path.endswith("/Range"):
+            self._failures.reads.add_error(error)
 
     def _is_authenticated(self, exchange: Exchange) -> bool:
         """Return whether the client has valid credentials. Missing ones are not audited as a denial."""

@@ -43,7 +43,7 @@ class App(falcon.asgi.App[Request, Response]):
 
     def __init__(self) -> None:
         super().__init__()
-        answer_errors(self, _on_error)
+        answer_errors(self, self._on_error)
         self._has_middleware = False
 
     def set_up(self, router: Router, access_control: AccessControl, middleware: Sequence[object] = ()) -> None:
@@ -56,7 +56,7 @@ class App(falcon.asgi.App[Request, Response]):
         self.falcon_loop = FalconLoop(router, middleware)
         self._has_middleware = bool(middleware)
 
-    async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]  # noqa: PLR0912 - hot path
+    async def __call__(self, exchange: Exchange) -> None:  # type: ignore[override]
         """Route a request, run its handler and send the response."""
         if self._has_middleware:
             await serve_exchange(self.falcon_loop, exchange)
@@ -80,8 +80,6 @@ class App(falcon.asgi.App[Request, Response]):
             except Exception as error:
                 if not await self._handle_exception(request, response, error, parameters):
                     raise
-                if not hasattr(request, "store"):
-                    self.router.count_early_failure(request, response.status_code)
                 if isinstance(error, RateLimited) and error.hold_s:
                     exchange.free_body()
                     await asyncio.sleep(error.hold_s)
@@ -103,20 +101,23 @@ class App(falcon.asgi.App[Request, Response]):
 
         See `Application.admit`.
         """
+        request = Request(scope, _receive, options=self.req_options)
         try:
-            return self.router.admit(Request(scope, _receive, options=self.req_options))
+            return self.router.admit(request)
         except Problem as problem:
             if not self._has_middleware:
+                self.router.count_early_failure(request, problem)
                 raise
             scope[REFUSAL] = problem.with_traceback(None)
             return False
 
-
-async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
-    problem = to_problem(req, error)
-    if problem.status in (401, 403):
-        resp.fields.clear()  # they may describe data
-    set_problem(req, resp, problem)
+    async def _on_error(self, req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
+        problem = to_problem(req, error)
+        if problem.status in (401, 403):
+            resp.fields.clear()  # they may describe data
+        if not hasattr(req, "store"):
+            self.router.count_early_failure(req, problem)
+        set_problem(req, resp, problem)
 
 
 async def _receive() -> Any:

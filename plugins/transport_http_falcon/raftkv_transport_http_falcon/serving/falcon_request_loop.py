@@ -84,7 +84,7 @@ class _ResponseCheck:
 
 async def _on_error(req: Request, resp: Response, error: Exception, _parameters: Any) -> None:
     call: _Call = req.scope[_CALL]
-    problem = to_problem(req, error)
+    problem = call.problem = to_problem(req, error)
     if isinstance(error, falcon.HTTPError):
         problem.retryable = problem.status in (429, 503) and not call.has_responder_run
         # A plugin's headers, on the error or on the response, replace our defaults.
@@ -108,6 +108,8 @@ class _Call:
         self.parameters: dict[str, Any] = {}
         self.own_problem: Problem | None = None
         """The failure of one of our own responders, whose outcome is exact."""
+        self.problem: Problem | None = None
+        """The last error that the request has raised."""
         self.has_responder_run = False
         self._router = router
         self._original_method, self._original_path = scope["method"], scope["path"]
@@ -241,7 +243,8 @@ class _Call:
             raise asyncio.CancelledError
         if message["type"] == "http.response.start":
             if not self.has_responder_run:
-                self._router.count_early_failure(self._req, message["status"])
+                problem = self.problem or Problem(message["status"], "", "middleware supplied the response")
+                self._router.count_early_failure(self._req, problem)
             if self._hold_s:
                 self._req.scope[FREE_BODY]()
                 await asyncio.sleep(self._hold_s)

@@ -41,7 +41,6 @@ from raftkv_transport_http_falcon.api.messages.requests import Request, decode_k
 from raftkv_transport_http_falcon.api.messages.responses import MSGPACK, wants_msgpack
 from raftkv_transport_http_falcon.api.route_decorators import Operation, Responder, Right, operation_of
 from raftkv_transport_http_falcon.connections.exchange import ROUTE, SAFE
-from raftkv_transport_http_falcon.connections.request_log import FAILURE
 from raftkv_transport_http_falcon.hookspecs import HttpFiles
 from raftkv_transport_http_falcon.legacy import keys as legacy_keys
 from raftkv_transport_http_falcon.legacy import management
@@ -299,15 +298,15 @@ class Router:
             parameters = {name: decode_key(raw) for name, raw in parameters.items()}
         return handler, parameters
 
-    def count_early_failure(self, req: Request, status: int) -> None:
-        """Report to `raftkv doctor` that a sign-in or middleware has failed a request for keys."""
-        code, _outcome = req.scope.get(FAILURE, ("", ""))
-        if status < 500 or code == "superseded" or not req.path.startswith(("/v1/kv", "/v1/txn", "/v1/counters")):
+    def count_early_failure(self, req: Request, problem: Problem) -> None:
+        """Report to `raftkv doctor` that a sign-in or middleware has failed a request for keys or leases."""
+        is_for_data = req.path.startswith(("/v1/kv", "/v1/txn", "/v1/counters", "/v1/leases"))
+        if problem.status < 500 or problem.code == "superseded" or not is_for_data:
             return
         failures = failures_of(self._service.node)
         streak = failures.reads if req.method in SAFE else failures.writes
         if req.params.get("level", "linearizable") == "linearizable":
-            streak.add(f"HTTP {status} {code} from authentication or middleware")
+            streak.add(f"HTTP {problem.status} from authentication or middleware: {problem.detail}")
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if
