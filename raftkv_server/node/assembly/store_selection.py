@@ -12,13 +12,11 @@ from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import decode_entry, operation_of
 from raftkv_core.commands.opcodes import NO_BASE, Base, Op
 from raftkv_core.commands.typed.cluster import Genesis
-from raftkv_core.config.checks import capabilities
-from raftkv_core.errors import ConfigError, StorageDamaged, StorageError, StorageFull, StreamInvalid
+from raftkv_core.errors import ConfigError, StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import EntryKind, SurvivingLog
 from raftkv_core.interfaces.storage import Storage
 from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader
 from raftkv_server.fsm.storage.meta import Meta, read_meta
-from raftkv_server.fsm.storage.scrub import UNREADABLE
 from raftkv_server.node.assembly.consensus import inspecting_log
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
 from raftkv_server.node.plugin_errors import Blame
@@ -32,10 +30,11 @@ async def select_store(env: NodeEnvironment) -> None:
 
     Raises ConfigError, with nothing changed, if the file would replace the only copy of a write.
     """
-    is_durable = "durable" in capabilities(env.config, env.registry)
+    plugin = env.registry.storage(env.config.storage.name)
+    is_durable = "durable" in plugin.capabilities(env.registry.settings(plugin, env.config.storage.settings))
     if env.data.damaged.exists() or (is_durable and not (env.data.streams / FILE_NAME).exists()):
         return
-    blame = Blame.of(env.registry.storage(env.config.storage.name), env.registry, env.logger)
+    blame = Blame.of(plugin, env.registry, env.logger)
     storage, _file = make_storage(env.config, env.registry, env.data, env.logger)
     with closing(storage), blame.refusing("open"), suppress(StreamInvalid):  # `load` reports a corrupt file
         await _select(env, storage, SnapshotFile(env.data.streams, storage), is_durable=is_durable)
@@ -43,46 +42,51 @@ async def select_store(env: NodeEnvironment) -> None:
 
 async def _select(env: NodeEnvironment, storage: Storage, file: SnapshotFile, *, is_durable: bool) -> None:
     header, stored = file.read_header(), None
-    with suppress(StorageError, *UNREADABLE), storage.read() as txn:  # a crash may have torn these rows too
+    with suppress(Exception), storage.read() as txn:  # an engine may raise anything for a torn store
         stored = read_meta(txn)
     if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
         return  # another cluster's store, which `StateParts` refuses
     is_covered = stored is not None and _covers(header, stored)
-    can_rebuild = has_log = False
+    can_replay = can_rebuild = has_log = False
     if is_durable or not is_covered:
         async with inspecting_log(env) as log:
-            has_log = log is not None
-            can_rebuild = log is not None and await _continues(log, header, stored)
+            if log is not None:
+                has_log, can_replay = True, await _continues(log, header, stored)
+                can_rebuild = can_replay and (stored is None or stored.state.index <= log.last.index)
     if is_durable:
         with suppress(StorageDamaged, StorageFull):  # the store is used as it is
             if can_rebuild:
                 file.load()
             if can_rebuild or (stored and not is_covered):
                 file.remove()
-    elif is_covered or can_rebuild:
-        if not file.exists() and (can_rebuild or any(env.data.storage.iterdir())):
-            with suppress(StorageFull):  # the node can still serve stale reads
-                storage.begin_restore().activate()
-                file.write()  # of the empty store, so that no later start trusts what a crash leaves
-    elif has_log and header.history_id:
-        raise _refusal(env)
-    else:
-        _save_store(env, file, has_data=bool(header.history_id or header.revision), has_log=has_log)
+        return
+    if not (is_covered or can_rebuild):
+        has_gap, has_data = has_log and not can_replay, bool(header.history_id or header.revision)
+        if has_gap and header.history_id:
+            raise _refusal(env)
+        if stored and _save_store(file, has_data=has_data):
+            return
+        if has_gap:  # the store is corrupt, but nothing else has its writes
+            if has_data:
+                raise _refusal(env)
+            file.remove()
+    if not file.exists() and (can_replay or (is_covered and any(env.data.storage.iterdir()))):
+        with suppress(StorageFull):  # the node can still serve stale reads
+            storage.begin_restore().activate()
+            file.write()  # of the empty store, so that no later start trusts what a crash leaves
 
 
-def _save_store(env: NodeEnvironment, file: SnapshotFile, *, has_data: bool, has_log: bool) -> None:
-    """Write a store that may be the only copy to the file. If that fails, a file without data yields to the store."""
+def _save_store(file: SnapshotFile, *, has_data: bool) -> bool:
+    """Write a store that may be the only copy to the file. Returns False if the store is torn or corrupt."""
     try:
         file.write()
-    except StorageFull:
+    except (StorageFull, OSError):
         if has_data:
             raise
-        file.remove()
-    except (StorageError, *UNREADABLE) as error:  # with a hidden log, assume that a crash has torn the store
-        if has_log and has_data:
-            raise _refusal(env) from error
-        if has_log:
-            file.remove()
+        file.remove()  # the store is used as it is
+    except Exception:  # noqa: BLE001 - an engine may raise anything for a torn store
+        return False
+    return True
 
 
 def _covers(header: SnapshotHeader, stored: Meta) -> bool:
@@ -90,17 +94,20 @@ def _covers(header: SnapshotHeader, stored: Meta) -> bool:
     state = stored.state
     if header.history_id and header.history_id == stored.identity.history_id:
         return state.index <= header.position.index
-    if not state.index and (state.base == NO_BASE or (header.length_bytes and not header.history_id)):
-        return state.revision <= header.revision
-    return state.revision < header.revision
+    # Migration, recovery and restore keep the revision; the genesis after the latter two raises it.
+    is_next_epoch = header.history_id == stored.next_history_id if header.history_id else header.revision > 0
+    is_unused = not state.index and (state.base == NO_BASE or (header.length_bytes and not header.history_id))
+    return state.revision <= header.revision if is_next_epoch or is_unused else state.revision < header.revision
 
 
 async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool:
     """Return whether the log can be replayed on the snapshot: it reaches back to it, and is of the same epoch."""
-    index = header.position.index
-    if index + 1 < log.first_index or (log.base and index < log.base.index):
+    base_index = max(log.first_index - 1, log.base.index if log.base else 0)
+    if header.position.index < base_index:
         return False
-    async for entries in log.read(min(index, log.last.index) + 1):
+    if header.history_id and log.history_id:
+        return header.history_id == log.history_id
+    async for entries in log.read(min(base_index, log.last.index) + 1):
         for entry in (decode_entry(each.data) for each in entries if each.kind == EntryKind.COMMAND):
             if operation_of(entry.commands[0]) != Op.GENESIS:
                 return entry.history_id == header.history_id

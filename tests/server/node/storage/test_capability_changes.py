@@ -3,20 +3,23 @@
 import asyncio
 import shutil
 import sqlite3
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import product
 
 import pytest
 from msgspec import structs
 from raftkv_storage_sqlite.plugin import SQLITE
+from raftkv_storage_sqlite.sqlite_storage import Read
 
 from raftkv_core import ConsensusPlugin, commands
 from raftkv_core.config import load_config
 from raftkv_core.errors import ConfigError, DataDirectoryError
 from raftkv_core.registry import Registry, installed_entry_points
 from raftkv_core.values import raise_for_status
+from raftkv_server.cli.offline.engine_migration import migrate
 from raftkv_server.cli.offline.recovery import recover
+from raftkv_server.fsm.storage.meta import IDENTITY_KEY
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.backup import restore
 from raftkv_server.process.datadir import DataDirectory
@@ -89,6 +92,17 @@ class Node:
     def tear(self, statement="DELETE FROM rows WHERE tab = 'kv'"):
         with closing(sqlite3.connect(max(self.data.rglob("rows.db")))) as database, database:
             assert database.execute(statement).rowcount
+
+    @contextmanager
+    def losing_changes(self, name):
+        """Undo the block's changes to one directory, as a power loss does if they were not synced."""
+        before = shutil.copytree(self.data / name, self.data.parent / name)
+        yield
+        shutil.rmtree(self.data / name)
+        before.rename(self.data / name)
+
+    def disable_log_sync(self):
+        self.config = structs.replace(self.config, log=structs.replace(self.config.log, sync=False))
 
 
 @pytest.fixture
@@ -202,4 +216,87 @@ def test_each_capability_can_change_between_starts(node, crash, trim):
     """Every start succeeds, and has all earlier writes."""
     for offered in (OFF, (*ON, "shared_readers"), ("shared_readers",), ON):
         node.run(offered, crash=crash, trim=trim)
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+@pytest.mark.parametrize("trim", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_durable_store_needs_no_snapshot_file_with_an_unsynced_log(node, trim):
+    """`log.sync = false` takes `durable` from the node's capabilities, but not from its storage."""
+    node.disable_log_sync()
+    for _ in range(3):
+        node.run(ON, trim=trim)
+    assert not node.file.exists()
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+@pytest.mark.parametrize(("offered", "has_file"), [(OFF, False), (OFF, True), (ON, True)])
+def test_store_that_is_ahead_of_the_log_is_kept(node, offered, has_file):
+    """The log reaches back far enough, but has lost its end."""
+    node.run(OFF)
+    stale = node.file.read_bytes()
+    with node.losing_changes("log"):
+        node.run(ON)
+    if has_file:
+        node.file.write_bytes(stale)
+    node.run(offered)
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+def test_torn_store_that_is_ahead_of_the_log_is_rebuilt(node):
+    """Without any sync, a power loss may lose the newest write, but the node starts."""
+    node.disable_log_sync()
+    node.run(OFF, crash=True)
+    with node.losing_changes("log"):
+        node.run(OFF, crash=True)
+    node.keys.pop()
+    node.tear()
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_store_that_lost_its_epoch_is_rebuilt(node):
+    """No entry follows the snapshot file, so only earlier entries show that the file belongs to the log."""
+    node.run(OFF)
+    node.tear(f"DELETE FROM rows WHERE tab = 'meta' AND key = x'{IDENTITY_KEY.hex()}'")
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ["solo", "hidden"])
+def test_torn_store_is_rebuilt_whatever_its_engine_raises(node, monkeypatch):
+    """Engines for release 0.1.9 were promised that the old store is not read."""
+    node.run(OFF)
+    node.run(OFF, crash=True)
+    torn, get = max(node.data.rglob("rows.db")), Read.get
+
+    def get_unless_torn(txn, table, key):
+        if max(node.data.rglob("rows.db")) == torn:
+            raise EOFError
+        return get(txn, table, key)
+
+    monkeypatch.setattr(Read, "get", get_unless_torn)
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", REPLICATED)
+def test_power_loss_after_a_recovery_keeps_the_new_epoch(node):
+    """The store falls back to the old epoch, at the same revision as the snapshot file."""
+    node.run(OFF)
+    with node.losing_changes("storage"):
+        recover(node.config, node.registry(OFF), node.logger, lambda _survivor: None)
+    node.run(OFF)
+
+
+@pytest.mark.parametrize("engine", ENGINES)
+def test_power_loss_after_a_migration_keeps_the_new_epoch(node, engine):
+    """The store falls back to the sealed epoch, at the same revision as the snapshot file."""
+
+    async def seal():
+        async with node._started(OFF, crash=False) as running:
+            await running.parts.writes.sealing.seal(60)
+
+    node.run(OFF)
+    asyncio.run(seal())
+    with node.losing_changes("storage"):
+        assert migrate(lambda _name: node.config, engine, node.registry(OFF), node.logger, lambda _found: None)
     node.run(OFF)
