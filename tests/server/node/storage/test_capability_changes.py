@@ -3,7 +3,7 @@
 import asyncio
 import shutil
 import sqlite3
-from contextlib import asynccontextmanager, closing, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import product
 
@@ -26,8 +26,6 @@ from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
 from raftkv_testing.registry import entry_point
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 
 OFF, ON = (), ("durable",)
 REPLICATED = [pytest.param(name, marks=pytest.mark.long) for name in ("pysyncobj", "sidecar")]
@@ -103,6 +101,15 @@ class Node:
 
     def disable_log_sync(self):
         self.config = structs.replace(self.config, log=structs.replace(self.config.log, sync=False))
+
+
+@pytest.fixture(autouse=True)
+def close_connections(monkeypatch):
+    """Close what a crashed node leaves open. Otherwise SQLite warns when a later test collects it."""
+    connect = Database.connect
+    with ExitStack() as opened:
+        monkeypatch.setattr(Database, "connect", lambda database: opened.enter_context(closing(connect(database))))
+        yield
 
 
 @pytest.fixture
