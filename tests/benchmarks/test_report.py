@@ -40,7 +40,7 @@ def test_confidence_interval_treats_each_start_as_one_sample():
     assert read_rows([Result("put", 5 * [[pair(1_000), pair(4_000)]])])[0][2] == "2.00 (2.00 to 2.00)"
 
 
-def test_only_an_advantage_points_right():
+def test_chart_bars_point_right_only_for_higher_rates():
     """A lower rate points left, and a row without a ratio of rates has no bar."""
     chart = draw_chart({"one node": RESULTS}, "etcd")
     lengths = [int(end) - int(start) for start, end in re.findall(r'd="M(\d+) \d+H(\d+)"', chart)]

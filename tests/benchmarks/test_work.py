@@ -43,7 +43,7 @@ def answering(*answers: bytes) -> Iterator[Server]:
         [PAGE, PAGE, b'{"rows": [], "count": 0}'],
     ],
 )
-def test_a_wrong_list_ends_the_measurement(answers: list[bytes]) -> None:
+def test_wrong_list_result_aborts_the_measurement(answers: list[bytes]) -> None:
     """A missing row, a wrong count, an export that broke off and a later wrong answer are all noticed."""
     with answering(*answers) as server, pytest.raises(SystemExit, match="two rows"):
         TWO_ROWS.measure(server, 60.0)

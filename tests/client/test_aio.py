@@ -44,7 +44,7 @@ def test_sync_and_async_clients_have_the_same_api() -> None:
         assert parameters[0] == parameters[1], name
 
 
-def test_help_says_what_the_caller_gets() -> None:
+def test_help_shows_public_return_types() -> None:
     """`help` shows the full types under their public names."""
     for client, name, got in (
         (Client, "get", Entry | None),
@@ -65,7 +65,7 @@ def test_help_says_what_the_caller_gets() -> None:
 
 
 @pytest.mark.parametrize("client", [Client, AsyncClient])
-def test_editors_can_show_every_method(client: type) -> None:
+def test_every_method_has_an_explicit_signature_and_docstring(client: type) -> None:
     """Each is written in the class with its parameters and a docstring, since editors read the source."""
     (found,) = ast.parse(getsource(client)).body
     written = {each.name: each for each in found.body if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)}
@@ -80,7 +80,7 @@ def test_released_names_can_be_imported() -> None:
     assert blocking_pool.Connection is blocking_pool.BlockingConnection
 
 
-def test_a_mock_is_used_like_the_client() -> None:
+def test_mock_with_spec_recognizes_coroutine_methods() -> None:
     """A mock with the class as its spec knows which methods are coroutines."""
 
     async def main() -> None:
@@ -100,7 +100,7 @@ def test_a_mock_is_used_like_the_client() -> None:
         assert lock.token == 7
 
 
-def test_calls_ranges_and_watches(store_url: str, run_loop: RunLoop) -> None:
+def test_concurrent_calls_ranges_and_watches_work(store_url: str, run_loop: RunLoop) -> None:
     """Many concurrent calls each get their own answer."""
 
     async def program(db: AsyncClient) -> None:
@@ -194,7 +194,7 @@ def test_a_cancelled_write_does_not_come_after_the_next(served: Any, run_loop: R
     run(f"http://127.0.0.1:{served.port}", run_loop, program)
 
 
-def test_time_counts_while_a_call_waits_in_line(run_loop: RunLoop) -> None:
+def test_waiting_for_a_connection_counts_towards_the_timeout(run_loop: RunLoop) -> None:
     """The wait for a connection counts towards the timeout, and the change was certainly not made."""
 
     async def main(url: str) -> None:
@@ -211,7 +211,7 @@ def test_time_counts_while_a_call_waits_in_line(run_loop: RunLoop) -> None:
         run_loop(main(f"http://127.0.0.1:{still.getsockname()[1]}"))
 
 
-def test_locks(store_url: str, run_loop: RunLoop) -> None:
+def test_async_lock_is_exclusive_and_reports_its_loss(store_url: str, run_loop: RunLoop) -> None:
     """A lock has one holder at a time. A holder learns when it has lost it, and a cancelled waiter leaves no
     claim."""
 
@@ -243,7 +243,7 @@ def test_locks(store_url: str, run_loop: RunLoop) -> None:
     run(store_url, run_loop, program)
 
 
-def test_who_keeps_a_lock_may_be_cancelled_too(store_url: str, run_loop: RunLoop) -> None:
+def test_cancelling_the_renewal_task_reports_the_lock_as_lost(store_url: str, run_loop: RunLoop) -> None:
     """If the renewing task is cancelled, for example with all tasks, the holder learns at once that it may lose the
     election."""
 
@@ -258,7 +258,7 @@ def test_who_keeps_a_lock_may_be_cancelled_too(store_url: str, run_loop: RunLoop
     run(store_url, run_loop, program)
 
 
-def test_a_lock_is_given_back_by_who_is_cancelled_just_then(store_url: str, run_loop: RunLoop) -> None:
+def test_lock_is_released_despite_a_concurrent_cancellation(store_url: str, run_loop: RunLoop) -> None:
     """The next holder need not wait until the lock expires."""
 
     async def program(db: AsyncClient) -> None:
@@ -294,7 +294,7 @@ def test_a_busy_executor_delays_no_call(store_url):
     asyncio.run(scenario())
 
 
-def test_tasks_that_connect_at_once_share_a_look_up(monkeypatch):
+def test_concurrent_connects_share_one_dns_lookup(monkeypatch):
     """A slow resolver would otherwise delay a renewal by the look-ups of all the lock's waiters."""
     real, asked, go = socket.getaddrinfo, [], threading.Event()
 

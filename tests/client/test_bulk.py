@@ -16,7 +16,7 @@ LARGE = b"x" * LARGE_VALUE_BYTES_MAX
 """A value so large that one command may replace fewer than twenty."""
 
 
-def test_many_keys_are_put(db: Client) -> None:
+def test_put_many_accepts_mappings_and_iterables(db: Client) -> None:
     """Keys from mappings and iterables are put in order, also with large values."""
     entries = {f"a/{number:04d}": str(number) for number in range(600)}
     revision = db.put_many(entries)
@@ -35,7 +35,7 @@ def test_any_valid_keys_and_values_are_put_together(db: Client, large: bytes) ->
     assert {entry.key: entry.value for entry in db.range()} == entries
 
 
-def test_many_operations_have_their_results(db: Client) -> None:
+def test_batch_returns_results_in_order(db: Client) -> None:
     """Results come in order for all kinds of operations, however many transactions they need."""
     counted = db.batch(add("n") for _ in range(600))
     assert counted == list(range(1, 601))
@@ -44,7 +44,7 @@ def test_many_operations_have_their_results(db: Client) -> None:
     assert db.batch([]) == []
 
 
-def test_what_is_no_operation_is_told(db: Client) -> None:
+def test_batch_rejects_a_mapping(db: Client) -> None:
     """`batch` refuses a mapping, which only `put_many` accepts."""
     with pytest.raises(TypeError, match=r"made by put\(\).*not 'a'"):
         db.batch({"a": "1"})  # type: ignore[arg-type]
@@ -52,7 +52,7 @@ def test_what_is_no_operation_is_told(db: Client) -> None:
         db.batch([compare("a", "version", ">", 0)])
 
 
-def test_of_many_numbers_the_one_that_is_none_is_named(db: Client) -> None:
+def test_batch_add_names_the_non_numeric_key(db: Client) -> None:
     db.put("a", "x")
     with pytest.raises(Conflict, match="'a' is not a 64-bit decimal integer"):
         db.txn(then=[add("b"), add("a")])
@@ -80,7 +80,7 @@ def test_a_range_is_removed_whatever_its_size(db: Client, served: Any) -> None:
     assert [entry.key for entry in db.range()] == ["a", "c"]
 
 
-def test_the_whole_store_has_to_be_named(db: Client) -> None:
+def test_delete_range_refuses_an_empty_prefix(db: Client) -> None:
     """A prefix that is empty by mistake removes nothing."""
     db.put("a", "x")
     with pytest.raises(ValueError, match="start=''"):
@@ -99,7 +99,7 @@ def test_large_values_are_replaced_and_removed(db: Client, served: Any) -> None:
     assert db.delete_range("a/") == 20
 
 
-def test_a_lost_answer_changes_no_count(db: Client, served: Any) -> None:
+def test_batch_is_applied_once_after_a_lost_response(db: Client, served: Any) -> None:
     """The client sends the part again, and it is applied once."""
     served.store.error_once = OutcomeUnknown("no outcome within the time")
     db.put_many({"a/1": "x", "a/2": "y"})
@@ -108,7 +108,7 @@ def test_a_lost_answer_changes_no_count(db: Client, served: Any) -> None:
     assert db.delete_range("a/") == 2
 
 
-def test_what_was_put_before_a_failure_stays(db: Client) -> None:
+def test_parts_written_before_a_failure_remain(db: Client) -> None:
     """Each part is written entirely or not at all, and nothing after the failed one."""
     entries = {f"a/{number:04d}": "x" for number in range(600)}
     entries["a/0300"] = b"x" * (LARGE_VALUE_BYTES_MAX + 1)  # type: ignore[assignment]

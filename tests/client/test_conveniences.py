@@ -16,7 +16,7 @@ from raftkv_client.transactions import put
 
 
 @pytest.mark.parametrize("document", [None, False, 0, "", "é\udcff", [1.5], {"a": {"b": None}}])
-def test_json_comes_back_as_it_was_put(db: Client, document: Any) -> None:
+def test_json_values_round_trip(db: Client, document: Any) -> None:
     """That includes None, and values in transactions and changes."""
     db.put("a", json=document)
     db.txn(then=[put("b", json=document)])
@@ -47,7 +47,7 @@ def test_get_many_answers_in_the_order_of_the_keys(db: Client) -> None:
         db.get_many("ab")
 
 
-def test_a_delete_tells_its_revision_on_request(db: Client) -> None:
+def test_delete_returns_its_revision_on_request(db: Client) -> None:
     """Without the request, the result is a bool as before."""
     revision = db.put_many({"a": "1", "b": "2"})
     assert db.delete("a", return_revision=True) == revision + 1
@@ -55,7 +55,7 @@ def test_a_delete_tells_its_revision_on_request(db: Client) -> None:
     assert db.delete("b") is True
 
 
-def test_a_key_tells_its_lease_and_time_left(db: Client, served: Any) -> None:
+def test_entry_reports_its_lease_and_remaining_ttl(db: Client, served: Any) -> None:
     """`get` and `range` agree on the lease, and a timedelta counts as its seconds."""
     db.put("a", "1", ttl=timedelta(minutes=10))
     db.txn(then=[put("b", "1", ttl=timedelta(hours=1)), put("c", "1")])
@@ -67,7 +67,7 @@ def test_a_key_tells_its_lease_and_time_left(db: Client, served: Any) -> None:
     served.get("/v1/kv/a?left=true&revision=1").assert_problem(400, "bad_parameter")
 
 
-def test_a_key_that_is_put_again_has_the_time_of_its_new_lease(db: Client, served: Any, monkeypatch: Any) -> None:
+def test_ttl_follows_the_new_lease_after_a_concurrent_put(db: Client, served: Any, monkeypatch: Any) -> None:
     """The put ends the old lease, here between the node's read of the key and that of the lease."""
     db.put("a", "1", ttl=60)
     read = served.store.leases
@@ -102,13 +102,13 @@ def test_the_command_shows_lease_and_time_left(db: Client, run: Run) -> None:
     assert run("get", "a").stdout == b"1"
 
 
-def test_host_and_port_are_an_address() -> None:
+def test_host_and_port_without_a_scheme_are_accepted() -> None:
     """A client with certificates to trust uses TLS there."""
     assert repr(Client("a:1,[::1]:2,https://c")) == "Client('http://a:1,http://[::1]:2,https://c')"
     assert repr(AsyncClient("a:1", ca_file=CERTIFICATE)) == "AsyncClient('https://a:1')"
 
 
-def test_a_lock_can_be_tried(db: Client) -> None:
+def test_failed_nonblocking_acquire_leaves_no_claim(db: Client) -> None:
     """A failed try leaves no claim, and does not harm the holder, even with the holder's own object."""
     first, second = db.lock("a", ttl=timedelta(minutes=10)), db.lock("a", ttl=600, wait=timedelta(hours=1))
     assert not second.locked()
@@ -121,7 +121,7 @@ def test_a_lock_can_be_tried(db: Client) -> None:
     assert not first.locked()
 
 
-def test_asyncio_has_them_too(served: Any) -> None:
+def test_async_client_has_the_same_convenience_methods(served: Any) -> None:
     """They are awaited, and return the same."""
 
     async def main() -> None:

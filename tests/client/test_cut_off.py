@@ -60,7 +60,7 @@ def test_a_watch_continues_at_another_node(serve: Callable[..., Any], watch: Cal
         cut.result()
 
 
-def test_a_watch_with_one_node_resumes_after_the_cut(db: Client, served: Any) -> None:
+def test_watch_with_one_url_resumes_after_a_partition(db: Client, served: Any) -> None:
     """The refusals in between raise nothing."""
     changes = db.watch()
     served.call(lambda: served.store.set_leader_state(LeaderState.CUT_OFF))

@@ -17,7 +17,7 @@ from raftkv_testing.waiting import wait_for
 TTL_S = 600.0
 
 
-def test_threads_take_turns(db):
+def test_decorated_function_is_exclusive_across_threads(db):
     """Each call has a lock of its own, so one decorated function serves all threads."""
     inside = threading.Lock()
 
@@ -33,7 +33,7 @@ def test_threads_take_turns(db):
     assert (count.__name__, db.line("a").holders) == ("count", [])
 
 
-def test_the_name_comes_from_the_arguments(db):
+def test_lock_name_is_formatted_from_the_arguments(db):
     """Only a call with the name that is held is skipped. Defaults and attributes count."""
 
     @db.locked("mail-{user.id}-{kind}", ttl=TTL_S, skip=True)
@@ -96,7 +96,7 @@ def test_a_coroutine_behind_another_decorator_never_runs_without_the_lock(db, st
         db.locked("a", ttl=TTL_S)(hidden)()
 
 
-def test_mistakes_are_named_before_any_request():
+def test_decorator_misuse_raises_before_any_request():
     """Each of them would otherwise run the function without a lock that works."""
     db, aio = Client("127.0.0.1:1"), AsyncClient("127.0.0.1:1")
 
@@ -122,7 +122,7 @@ def test_mistakes_are_named_before_any_request():
             mistake()
 
 
-def test_a_thread_does_not_wait_for_its_own_block(db, store_url):
+def test_reentering_a_lock_on_the_same_thread_raises(db, store_url):
     """That holds for a second client too. The first lock stays, and readers may still nest."""
     with db.lock("a", ttl=TTL_S), Client(store_url) as other:
         for client in (db, other):
@@ -133,7 +133,7 @@ def test_a_thread_does_not_wait_for_its_own_block(db, store_url):
         assert len(db.line("a").holders) == 2
 
 
-def test_a_thread_does_not_wait_for_its_own_block_in_a_task(db, store_url):
+def test_reentering_a_lock_through_asyncio_run_raises(db, store_url):
     """`asyncio.run` inside the block would never return."""
 
     async def ask():
@@ -144,7 +144,7 @@ def test_a_thread_does_not_wait_for_its_own_block_in_a_task(db, store_url):
         asyncio.run(ask())
 
 
-def test_a_semaphore_for_one_is_not_reentrant(db):
+def test_semaphore_with_one_slot_is_not_reentrant(db):
     """Nobody else could free its place."""
     with db.semaphore("a", 1, ttl=TTL_S), pytest.raises(Held, match="not reentrant"), db.semaphore("a", 1):
         pass

@@ -45,7 +45,7 @@ def entry(value: bytes) -> Entry:
     return Entry("a", value, 1)
 
 
-def test_a_dataclass_comes_back_as_it_was_put(db):
+def test_dataclass_round_trips(db):
     """That includes transactions and changes. Other languages get plain JSON."""
     db.put("a", json=ORDER)
     db.txn(then=[put("b", json=[ORDER])])
@@ -83,7 +83,7 @@ class Ticket:
     ],
     ids=["more fields", "fewer fields", "date", "no argument", "own keys", "plain keys"],
 )
-def test_nothing_is_lost_on_the_way_back(value, kind):
+def test_unions_dict_keys_and_non_init_fields_round_trip(value, kind):
     """That holds for the members of a union, for fields with `init=False`, and for keys."""
     assert entry(value_of(None, value)).json(kind) == value
 
@@ -111,7 +111,7 @@ def test_a_dataclass_reads_what_other_programs_wrote():
         ('{"day": "2026-01-02", "items": [{"id": 7}]}', r"the value\.items\[0\]\.id is a int that does not fit UUID"),
     ],
 )
-def test_a_value_that_does_not_fit_is_refused(text, message):
+def test_value_of_the_wrong_type_is_rejected(text, message):
     """The error names the place, and not the value."""
     with pytest.raises(ValueError, match=message):
         entry(text.encode()).json(Order)
@@ -147,7 +147,7 @@ USER = User(UserId(7), {UserId(8): {"since": date(2026, 1, 2)}}, [Point(1)])
 
 
 @pytest.mark.parametrize("missing", [[], ["pydantic"]], ids=["all", "msgspec"])
-def test_a_library_reads_further_types(monkeypatch, missing):
+def test_newtype_typeddict_and_namedtuple_decode_with_a_library(monkeypatch, missing):
     """NewType, TypedDict and NamedTuple come back, and the error for a misfit does not quote the value."""
     for name in missing:
         monkeypatch.setitem(sys.modules, name, None)
@@ -158,7 +158,7 @@ def test_a_library_reads_further_types(monkeypatch, missing):
     assert raised.value.__context__ is None
 
 
-def test_without_a_library_the_error_names_both(monkeypatch):
+def test_unsupported_type_error_names_pydantic_and_msgspec(monkeypatch):
     """The client alone cannot read a NamedTuple."""
     for name in ("pydantic", "msgspec"):
         monkeypatch.setitem(sys.modules, name, None)
@@ -166,7 +166,7 @@ def test_without_a_library_the_error_names_both(monkeypatch):
         entry(b"[1]").json(Point)
 
 
-def test_a_dict_as_value_is_pointed_to_json():
+def test_dict_value_error_suggests_the_json_argument():
     """The error of `put("a", {...})` names `json=`."""
     with pytest.raises(TypeError, match="json=value"):
         put("a", {"b": 1})

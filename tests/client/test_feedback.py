@@ -32,7 +32,7 @@ def test_attempts_and_changes_of_node_are_logged(served, store_url, caplog):
     ]
 
 
-def test_a_misleading_truth_warns_and_stays_true(db, served, store_url):
+def test_misleading_truth_test_of_a_result_warns(db, served, store_url):
     """The warning points at the caller's file, and names what to test instead."""
     revision = db.put("a", "1")
     assert db.txn([compare("a", "version", "=", 1)])
@@ -48,7 +48,7 @@ def test_a_misleading_truth_warns_and_stays_true(db, served, store_url):
         assert caught[0].filename == __file__
 
 
-def test_a_dry_run_shows_invisible_letters(capsys):
+def test_dry_run_escapes_invisible_characters(capsys):
     """Text with a no-break space or Windows' line ends is escaped; only binary data is replaced by its size."""
     print_differences([Difference(b"a", b"5 kg", "5\xa0kg\r\n".encode()), Difference(b"b", None, b"\0\1")])
     assert capsys.readouterr().out == "~ a: 5 kg -> 5\\xa0kg\\r\\n\n+ b: (2 bytes)\n"

@@ -162,7 +162,7 @@ def test_view_follows_in_a_gevent_worker(served: Any, patching: str) -> None:
 
 @pytest.mark.parametrize("program", [VIEWS, MASTER, LOCKS, WATCHES], ids=["views", "master", "locks", "watches"])
 @pytest.mark.long
-def test_a_child_continues_and_leaves_its_parent_alone(served: Any, program: str) -> None:
+def test_forked_child_keeps_its_parents_connections_and_locks_intact(served: Any, program: str) -> None:
     """The child sees changes and losses, and neither closes the parent's connections nor releases its locks."""
     command = [sys.executable, "-c", START + program, f"127.0.0.1:{served.port}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

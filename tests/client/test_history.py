@@ -218,7 +218,7 @@ def test_keys_with_leases_do_not_stop_a_revert(served: Any, db: Client, is_late:
     [beat(b"app/a", 9), beat(b"app/gone", 9), c.delete(b"app/b"), c.put(b"app/z", b"")],
     ids=["takes a lease", "returns with a lease", "equal key deleted", "created"],
 )
-def test_other_changes_stop_a_revert_among_leases(
+def test_revert_fails_if_a_planned_key_gains_a_lease(
     served: Any, db: Client, meanwhile: bytes, is_late: bool, upgrade: Any
 ) -> None:
     """A key that got a lease after the plan is not overwritten."""
@@ -350,7 +350,7 @@ def test_history_capacity_does_not_leak_the_size_of_a_change(served: Any) -> Non
     assert len(rooms) == 1
 
 
-def test_a_difference_says_if_only_the_content_type_changes(capsys: pytest.CaptureFixture[str]) -> None:
+def test_diff_shows_a_changed_content_type(capsys: pytest.CaptureFixture[str]) -> None:
     """Two equal values would explain nothing."""
     print_differences([Difference(b"a", b"{}", b"{}")])
     assert capsys.readouterr().out == "~ a: only the content type or the lease changes\n"
@@ -513,7 +513,7 @@ def test_delete_continues_after_its_revision_is_compacted(
     assert {os.fsencode(key) for key in contents(db)} == {b"l", prefix + b"new"}
 
 
-def test_a_printed_command_keeps_any_bytes() -> None:
+def test_printed_undo_command_quotes_binary_keys() -> None:
     """Bash reads back what a terminal could not show."""
     line = shell_line(["printf", "%s", "it's \x1b\n$(x)\udcff"])
     assert line.isprintable()

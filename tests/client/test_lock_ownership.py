@@ -211,7 +211,7 @@ class Ownership(RuleBasedStateMachine):
 @pytest.mark.parametrize("examples", [6, pytest.param(60, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["exclusive", "shared", "semaphore"])
 @pytest.mark.parametrize("callers", [Threads, Tasks, TasksWithThreads])
-def test_callers_follow_the_table(db, served, store_url, callers, kind, examples):
+def test_lock_ownership_matches_the_model(db, served, store_url, callers, kind, examples):
     """Any order of attempts, releases, ends of blocks and broken claims gives the results of the table."""
     run_state_machine_as_test(
         lambda: Ownership(db, partial(callers, store_url), kind),
@@ -276,7 +276,7 @@ def test_result_of_acquire_can_be_acquired_again(db):
     assert not lock.locked()
 
 
-def test_unclear_exit_keeps_all_claims_until_the_last(db):
+def test_ambiguous_exit_keeps_all_claims_until_the_last_exit(db):
     """A wrapper calls `__enter__` and `__exit__` itself, each in a context of its own."""
     lock = db.lock("a", ttl=TTL_S, shared=True)
     for _ in range(2):
@@ -411,7 +411,7 @@ def test_caller_that_handles_a_failure_releases_only_its_own_retry(db):
     assert not lock.locked()
 
 
-def test_stored_release_frees_a_claim_that_was_handed_over(db):
+def test_stored_release_method_frees_a_claim_acquired_by_another_caller(db):
     """An earlier claim of the stored `acquire` does not matter."""
     lock = db.lock("a", ttl=TTL_S)
 

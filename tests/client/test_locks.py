@@ -288,7 +288,7 @@ def test_ttl_does_not_count_from_the_response(monkeypatch: pytest.MonkeyPatch) -
     assert hold.has_ended()
 
 
-def test_a_lock_and_its_release_are_two_writes(db: Client, served: Any) -> None:
+def test_lock_and_release_take_two_writes(db: Client, served: Any) -> None:
     """The node reads nothing for them, and the client sends no renewal."""
     db.get("known")
     served.call(served.store.reset)
@@ -404,7 +404,7 @@ def test_delayed_lease_does_not_wait_for_a_shared_renewal(monkeypatch: pytest.Mo
     assert keep(5.0) is not first
 
 
-def test_brief_holds_in_a_row_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consecutive_short_holds_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new renewer outlives its first hold and renews the next one; later it ends with its last hold."""
     monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)

@@ -182,7 +182,7 @@ def test_model_covers_every_public_method():
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
 @pytest.mark.parametrize("client", [Client, AsyncClient])
 @pytest.mark.parametrize("program", [Program, LockProgram])
-def test_random_program_sees_an_empty_store(serve, monkeypatch, program, client, seed):
+def test_namespace_behaves_like_an_empty_store(serve, monkeypatch, program, client, seed):
     """Results and errors are the same as in an empty store, and no key outside the namespace changes."""
     for module in (pagination, bulk):
         monkeypatch.setattr(module, "PAGE", 3)

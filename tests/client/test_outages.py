@@ -431,7 +431,7 @@ def test_unlimited_wait_for_a_lock_leaves_a_hung_node(balance, use, monkeypatch,
 
 
 @pytest.mark.parametrize("claims_max", [1, 32])
-def test_probes_keep_a_waiters_place(use, db, served, store_url, monkeypatch, claims_max):
+def test_liveness_probes_keep_a_waiters_queue_position(use, db, served, store_url, monkeypatch, claims_max):
     """The waiter gets the lock with its first claim, also if that is granted during a probe."""
     probe, results, tokens = leases.Claim._may_be_queued, [], []
     held = db.lock("a/é", ttl=TTL_S, wait=0).acquire()

@@ -9,7 +9,7 @@ from raftkv_client.connections.semaphore import FifoSemaphore
 LONG_S = 1e6
 
 
-def test_places_are_given_in_turn() -> None:
+def test_slots_are_granted_in_fifo_order() -> None:
     """Waiters that gave up or timed out are skipped."""
 
     async def main() -> None:
@@ -34,7 +34,7 @@ def test_places_are_given_in_turn() -> None:
     asyncio.run(main())
 
 
-def test_a_place_outlives_who_was_to_have_it() -> None:
+def test_slot_of_a_cancelled_waiter_passes_to_the_next() -> None:
     """If a task is cancelled just when it gets a place, the next waiter gets it."""
 
     async def main() -> None:

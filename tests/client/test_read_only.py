@@ -13,7 +13,7 @@ from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_core import errors
 
 
-def test_it_settles_no_abandoned_write(db: Client, served: Any) -> None:
+def test_read_only_transaction_settles_no_abandoned_write(db: Client, served: Any) -> None:
     """It cannot undo one. A write in the branch that is not taken still makes it a write."""
     db._operations.nodes.sequence_numbers.abandoned.add(SequenceNumber())
     assert db.txn(then=[t.get("a")]).results == [[]]
@@ -22,7 +22,7 @@ def test_it_settles_no_abandoned_write(db: Client, served: Any) -> None:
     assert len(served.store.commands) == 2
 
 
-def test_its_failure_is_never_unknown(db: Client, served: Any) -> None:
+def test_read_only_transaction_never_has_an_unknown_outcome(db: Client, served: Any) -> None:
     """The client and the command both say that nothing was changed."""
     served.store.error = errors.OutcomeUnknown("no answer", retryable=False)
     with pytest.raises(Unavailable):

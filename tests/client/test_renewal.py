@@ -34,7 +34,7 @@ def awaited(url: str) -> Callable[[], int]:
 
 
 @pytest.mark.parametrize("make", [blocking, awaited])
-def test_new_files_are_used_without_a_restart(
+def test_renewed_certificates_are_used_without_a_restart(
     serve: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, make: Any
 ) -> None:
     """Each new connection uses the files as they are, or the last usable ones while they are half replaced."""

@@ -26,7 +26,7 @@ from raftkv_client.connections.retry_loop import Call
         ("POST /v1/compact?revision=3", "overlap"),
     ],
 )
-def test_only_harmless_copies_overlap(line, repeat):
+def test_only_idempotent_requests_are_hedged(line, repeat):
     """A write without an idempotency key is repeated only if its late copy can undo nothing."""
     assert Call(Request(*line.split()), bool, timeout=None).repeat == repeat
 

@@ -21,7 +21,7 @@ VERDICTS = {
 
 
 @pytest.mark.parametrize(("failure", "verdict"), VERDICTS.values(), ids=VERDICTS)
-def test_verdict(failure, verdict):
+def test_write_gets_a_new_id_only_if_no_attempt_was_applied(failure, verdict):
     """A write gets a new id only if no attempt can have been applied."""
     assert decide_retry(failure) is verdict
 
@@ -39,7 +39,7 @@ def test_verdict(failure, verdict):
         ("finds_no_node", 1, 1),
     ],
 )
-def test_window(facts, timeout_s, window_s):
+def test_retries_stop_within_the_deduplication_window(facts, timeout_s, window_s):
     """Retries end before the store can forget a first write, and while a refusal can still arrive."""
     flags = {name: name in facts for name in ("may_be_applied", "is_first_write", "finds_no_node")}
     assert retry_window_s(timeout_s, answer_s=5, **flags) == window_s

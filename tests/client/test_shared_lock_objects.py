@@ -19,7 +19,7 @@ from raftkv_testing.waiting import DEADLINE_S, wait_for
 TTL_S = 600
 
 
-def test_threads_take_turns(db, store_url):
+def test_shared_lock_object_is_exclusive_across_threads(db, store_url):
     """A counter under the lock stays exact, and each thread has a valid fence."""
     lock = db.lock("a", ttl=TTL_S)
     db.put("count", "0")
@@ -34,7 +34,7 @@ def test_threads_take_turns(db, store_url):
     assert (db.get("count").text, lock.locked()) == ("8", False)
 
 
-def test_tasks_take_turns(store_url, run_loop):
+def test_shared_lock_object_is_exclusive_across_tasks(store_url, run_loop):
     """Each task has its own token, also in `to_thread`, and cannot enter twice."""
 
     async def work(lock):
@@ -52,7 +52,7 @@ def test_tasks_take_turns(store_url, run_loop):
 
 
 @pytest.mark.parametrize("kind", ["semaphore", "shared"])
-def test_all_places_are_used(db, kind):
+def test_shared_semaphore_object_fills_all_slots(db, kind):
     """Three threads are inside at once, and their helper threads see each one's own lease."""
     lock = db.semaphore("a", 3, ttl=TTL_S) if kind == "semaphore" else db.lock("a", ttl=TTL_S, shared=True)
     together = threading.Barrier(3, timeout=DEADLINE_S)
@@ -81,7 +81,7 @@ def test_another_thread_can_check_and_release(db):
         lock.release()
 
 
-def test_a_producer_takes_places_that_workers_release(db):
+def test_workers_release_slots_that_a_producer_acquired(db):
     """One thread may call a semaphore's `acquire` several times."""
     places = db.semaphore("a", 2, ttl=TTL_S)
     assert [places.acquire(blocking=False) for _ in range(3)] == [True, True, False]
@@ -90,7 +90,7 @@ def test_a_producer_takes_places_that_workers_release(db):
     assert list(db.range()) == []
 
 
-def test_each_result_of_acquire_releases_its_own_place(db):
+def test_each_acquire_result_releases_its_own_slot(db):
     """No result stands for a later place."""
     semaphore = db.semaphore("a", 3, ttl=TTL_S)
     places = [semaphore.acquire() for _ in range(3)]
@@ -101,7 +101,7 @@ def test_each_result_of_acquire_releases_its_own_place(db):
 
 
 @pytest.mark.parametrize("error", [Lost, RuntimeError], ids=["broken", "released"])
-def test_a_former_holder_leaves_its_successor_alone(db, error):
+def test_former_holder_cannot_release_its_successors_lock(db, error):
     """A block whose claim is gone neither gets the next thread's fence nor releases that thread's claim."""
     lock = db.lock("a", ttl=TTL_S)
     with ThreadPoolExecutor(1) as thread:
@@ -117,7 +117,7 @@ def test_a_former_holder_leaves_its_successor_alone(db, error):
         successor.release()
 
 
-def test_requests_on_one_pooled_thread_take_turns(db):
+def test_requests_on_one_pooled_thread_exclude_each_other(db):
     """FastAPI begins dependencies on any thread, each in its request's context, and ends them on another."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -134,7 +134,7 @@ def test_requests_on_one_pooled_thread_take_turns(db):
     assert not lock.locked()
 
 
-def test_a_child_takes_and_releases_only_its_own_place(db):
+def test_forked_child_releases_only_its_own_slot(db):
     """A surplus `release` in the child leaves the parent's claim too."""
     with db.semaphore("a", 2, ttl=TTL_S) as places:
         if not (child := os.fork()):
@@ -184,7 +184,7 @@ def test_work_that_outlives_its_task_is_fenced_off(db, store_url, ending):
     asyncio.run(main())
 
 
-def test_a_worker_does_not_release_the_place_of_a_block(db):
+def test_worker_does_not_release_the_slot_of_a_with_block(db):
     """`with` and `acquire` may be mixed on one semaphore, and leave no place taken."""
     places = db.semaphore("a", 2, ttl=TTL_S)
     with places, ThreadPoolExecutor(1) as producer, ThreadPoolExecutor(1) as worker:
@@ -208,7 +208,7 @@ def test_a_block_may_release_its_lock_and_take_it_again(db):
 
 
 @pytest.mark.parametrize("helpers", [1, 2])
-def test_helpers_may_take_the_lock_again_for_a_block(db, helpers):
+def test_helper_thread_can_reacquire_the_lock_of_a_with_block(db, helpers):
     """The block gets the new claim and releases it. Helpers use the result of `with`."""
     lock = db.lock("a", ttl=TTL_S)
     with lock as held, ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
@@ -233,7 +233,7 @@ def test_a_helper_keeps_its_own_claims_of_other_objects(db):
         lock.acquire()
 
 
-def test_the_result_of_with_stands_in_for_its_lock(db):
+def test_result_of_with_compares_equal_to_its_lock(db):
     """It is the same key of a dictionary, and a test can patch `lost`."""
     lock = db.lock("a", ttl=TTL_S)
     with lock as held:
@@ -244,7 +244,7 @@ def test_the_result_of_with_stands_in_for_its_lock(db):
         assert not held.lost
 
 
-def test_a_patch_of_lost_ends_with_its_claim(db, monkeypatch):
+def test_patched_lost_flag_does_not_affect_later_claims(db, monkeypatch):
     """`monkeypatch` undoes a patch by assigning the old flag, which must not stand for later claims."""
     lock = db.lock("a", ttl=TTL_S)
     with lock, monkeypatch.context() as patches:
@@ -276,7 +276,7 @@ def test_a_helper_that_takes_another_lock_keeps_its_holders_fence(db):
         assert db.txn([lock.fence]).succeeded
 
 
-def test_a_block_that_cannot_take_its_lock_again_leaves_the_holder_alone(db):
+def test_failed_reacquire_does_not_release_the_new_holder(db):
     """The end of the block does not release the claim of the thread that came between."""
     lock = db.lock("a", ttl=TTL_S)
     with ThreadPoolExecutor(1) as thread:
@@ -305,7 +305,7 @@ def test_a_blocking_lock_does_not_wait_for_a_task_of_its_own_loop(db):
     assert "AsyncClient" in str(second)
 
 
-def test_a_task_keeps_its_turn_across_a_lock_of_the_other_client(db, store_url):
+def test_reentry_is_detected_after_using_a_blocking_lock(db, store_url):
     """Re-entry still raises after the task has used a blocking lock."""
 
     async def main():
@@ -318,7 +318,7 @@ def test_a_task_keeps_its_turn_across_a_lock_of_the_other_client(db, store_url):
 
 
 @pytest.mark.parametrize("wait", [None, 0.01, 0])
-def test_a_crowd_of_tasks_takes_few_connections(store_url, run_loop, monkeypatch, wait):
+def test_many_waiting_tasks_use_few_connections(store_url, run_loop, monkeypatch, wait):
     """All enter a shared lock together, however short their `wait`, and only two at a time wait in the store."""
     exchange, open_claims, counts = AsyncPool._exchange, set(), []
 
@@ -344,7 +344,7 @@ def test_a_crowd_of_tasks_takes_few_connections(store_url, run_loop, monkeypatch
     assert max(counts) <= (2 if wait is None else 4)  # two more may ask without waiting
 
 
-def test_tasks_that_queue_in_the_program_give_up_too(db, store_url, monkeypatch):
+def test_locally_queued_tasks_time_out_with_held(db, store_url, monkeypatch):
     """Each gets `Held` after its `wait`, and later tasks can take the lock."""
 
     async def main():

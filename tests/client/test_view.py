@@ -70,7 +70,7 @@ def test_a_view_is_a_mapping_that_follows_its_prefix(db: Client, served: Any) ->
         flags.wait_for(revision + 1)
 
 
-def test_waiting_needs_no_revision(db: Client) -> None:
+def test_wait_for_works_without_a_revision(db: Client) -> None:
     """That serves writes that return none. A revision that never comes ends at the timeout, and a bool at once."""
     with db.view("f/", interval=0.01) as flags:
         db.add("f/a", 5)
@@ -210,7 +210,9 @@ def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: p
 
 
 @pytest.mark.usefixtures("served")
-def test_only_a_reached_revision_makes_a_view_younger(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_view_age_resets_only_when_it_reaches_the_stores_revision(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Answers alone do not, while the view is behind the revision that the store reported."""
     monkeypatch.setattr(view_sync, "PAGE", 1)
     with stepped(db) as (follower, advance):
@@ -242,7 +244,9 @@ def test_a_lost_store_is_logged_and_ages_the_view(
     assert ["is disconnected" in message for message in caplog.messages] == [True, False]
 
 
-def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_view_reports_disconnected_when_the_store_is_silent(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """No request needs to fail for that."""
     with db.view("f/", interval=0.01) as flags:
         served.call(served.store.hold)
@@ -253,7 +257,7 @@ def test_a_silent_store_ends_connected(db: Client, served: Any, monkeypatch: pyt
         served.call(served.store.release)
 
 
-def test_a_view_needs_only_its_prefix_and_outlasts_a_withdrawn_right(
+def test_view_recovers_after_its_permission_is_restored(
     serve: Any, tmp_path: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It reports the refusal, and continues when the right is back."""
@@ -290,7 +294,9 @@ def test_closing_ends_the_thread_even_from_a_callback(db: Client) -> None:
     assert (thread.is_alive(), threads.empty()) == (False, True)
 
 
-def test_a_view_for_asyncio(db: Client, served: Any, run_loop: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_async_view_runs_callbacks_and_leaves_no_task(
+    db: Client, served: Any, run_loop: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     """Callbacks may be coroutines, and may fail or be cancelled. No task is left afterwards."""
     db.put("f/a", "1")
     seen = []
@@ -402,7 +408,7 @@ loop.run_until_complete(write_and_wait("parent"))
 """
 
 
-def test_a_forked_child_follows_on_its_own(served: Any) -> None:
+def test_view_keeps_updating_in_a_forked_child(served: Any) -> None:
     """This holds for both kinds of view, and closing them in the child leaves those of the parent running."""
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, f"127.0.0.1:{served.port}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

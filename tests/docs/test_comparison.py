@@ -32,7 +32,7 @@ TESTS = {
         "tests/client/test_watch.py::test_watch_reports_the_net_effect_of_compacted_changes",
     ],
     "history": ["tests/server/node/test_runtime.py::test_older_revisions_can_be_read"],
-    "sizes": ["tests/integration/test_bad_input.py::test_sizes_at_their_limits"],
+    "sizes": ["tests/integration/test_bad_input.py::test_key_and_value_size_limits_are_exact"],
     "from Python": [
         "tests/client/test_aio.py::test_sync_and_async_clients_have_the_same_api",
         "tests/client/test_failover.py::test_callers_wait_while_a_new_leader_is_elected",
@@ -50,7 +50,7 @@ TESTS = {
 """Some of the tests behind each row of the comparison."""
 
 
-def test_each_line_of_ours_is_held_by_a_test() -> None:
+def test_each_raftkv_claim_cites_existing_tests() -> None:
     """Renaming a test requires updating its claim."""
     assert list(CLAIMS) == list(TESTS)
     for claim, tests in TESTS.items():
@@ -59,7 +59,7 @@ def test_each_line_of_ours_is_held_by_a_test() -> None:
             assert f"\ndef {name}(" in (ROOT / path).read_text("utf-8"), f"{path}::{name}"
 
 
-def test_each_word_on_others_has_a_source() -> None:
+def test_each_claim_about_other_stores_cites_a_source() -> None:
     """Each claim cites a source, or says that there is none to cite."""
     for claim, (_ours, *theirs) in CLAIMS.items():
         assert len(theirs) == 4

@@ -42,7 +42,7 @@ def as_if_installed(table: dict[str, object], kind: str, name: str) -> Descripto
     return StoragePlugin(name, "a:B", lambda _settings: frozenset(), settings)
 
 
-def test_what_can_be_generated_here_is_current() -> None:
+def test_generated_files_are_current() -> None:
     """After changing a schema, run `python -m tools.docs.generated`."""
     assert [str(path) for path, _text in outdated(Registry.discover())] == []
 
@@ -57,7 +57,7 @@ def test_every_option_is_documented(section: str) -> None:
         assert field.description, f"{'.'.join(path)} has no description"
 
 
-def test_the_first_table_is_short() -> None:
+def test_first_table_lists_only_the_common_options() -> None:
     """It has the options that people set first, each once, and those alone."""
     first = TEXT.partition("<!-- table: common -->")[2].partition("<!-- end -->")[0]
     assert re.findall(r"^\| `([\w.]+)`", first, re.MULTILINE) == list(COMMON)
@@ -70,14 +70,14 @@ def test_options_of_our_plugins_are_documented() -> None:
         assert f"\n| `{name}." in TEXT, name
 
 
-def test_variables_with_a_meaning_of_their_own_are_documented() -> None:
+def test_special_environment_variables_are_documented() -> None:
     """These are the variables kept from the first version, and those passed between processes."""
     for name in [*SHORT_VARIABLES, *INTERNAL_VARIABLES]:
         assert f"`{name}" in TEXT, name
 
 
 @pytest.mark.parametrize("name", COMBINATIONS)
-def test_each_file_is_right_for_the_core(name: str) -> None:
+def test_example_configs_pass_core_validation(name: str) -> None:
     """Each file resolves and passes the checks with stand-in plugins that accept its keys, whatever is installed."""
     file = ROOT / "config" / f"{name}.toml"
     table = File(file).table
@@ -91,13 +91,13 @@ def test_each_file_is_right_for_the_core(name: str) -> None:
     assert Path(config.node.data_dir) == ROOT / "data" / name
 
 
-def test_each_combination_has_its_file_and_no_other() -> None:
+def test_each_plugin_combination_has_exactly_one_example_config() -> None:
     """A file that is not generated would go out of date."""
     assert {path.stem for path in (ROOT / "config").glob("*.toml")} == set(COMBINATIONS)
 
 
 @pytest.mark.parametrize("name", COMBINATIONS)
-def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
+def test_example_configs_pass_plugin_validation(name: str) -> None:
     """The plugins' own schemas accept each file, and a first node's file has all their keys."""
     registry = Registry.discover()
     file = ROOT / "config" / f"{name}.toml"
@@ -111,7 +111,7 @@ def test_each_file_is_right_for_the_real_plugins(name: str) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", ALONE)
-def test_each_file_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_example_config_starts_a_node(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The file is used unchanged. The environment moves data and ports, to avoid conflicts on this machine."""
     node = Deployment(tmp_path, storage=COMBINATIONS[name].values["storage.use"])
     node.config = ROOT / "config" / f"{name}.toml"
@@ -178,7 +178,7 @@ def test_the_files_of_three_nodes_start_a_cluster(
 
 
 @pytest.mark.sidecar
-def test_the_tables_of_the_real_plugins_are_described() -> None:
+def test_every_plugin_option_has_a_description() -> None:
     """Each key has a description, or the reference would have a hole."""
     registry = Registry.discover()
     for name in PLUGIN_TABLES:
@@ -188,7 +188,7 @@ def test_the_tables_of_the_real_plugins_are_described() -> None:
 
 
 @pytest.mark.sidecar
-def test_a_reader_without_the_site_finds_every_option() -> None:
+def test_markdown_page_covers_every_option() -> None:
     """Each option of the built page is on the plain page too, or in a file that the page links."""
     linked = "".join(path.read_text("utf-8") for path in map(ROOT.joinpath, re.findall(r"\.\./(config/.+?)\)", TEXT)))
     in_files = {

@@ -18,7 +18,7 @@ def test_the_page_links_the_source_of_each_module(module: str) -> None:
     assert f"| [`{package}`](../" in PAGE
 
 
-def test_an_author_finds_every_hook_without_the_site() -> None:
+def test_guide_names_every_hook() -> None:
     """The guide names them all, the HTTP transport's too."""
     assert HOOKS
     guide = (ROOT / "docs/extend/plugins.md").read_text("utf-8")

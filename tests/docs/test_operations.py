@@ -54,7 +54,7 @@ def part(text: str, title: str) -> str:
 
 
 @pytest.mark.long
-def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
+def test_documented_metrics_match_exported_metrics(tmp_path: Path) -> None:
     """The tables list exactly the metrics that nodes show, with their types."""
     shown = {"raftkv_node_behind_s": "gauge"}  # only a node with peers shows it
     shown["raftkv_node_move_revision"] = "gauge"  # only after a move from etcd
@@ -76,7 +76,7 @@ def test_every_metric_is_there_and_no_other(tmp_path: Path) -> None:
         assert name in shown or "_services_backup_" in name, name  # plugins/backup/tests see those
 
 
-def test_every_metric_of_the_board_exists() -> None:
+def test_every_dashboard_metric_exists() -> None:
     """Each query of the Grafana board names metrics of the tables, which the test above compares with a node. Those
     of the log differ between the engines."""
     of_all_engines = METRICS.replace(part(METRICS, "The log"), "")
@@ -92,7 +92,7 @@ def test_every_metric_of_the_board_exists() -> None:
 
 
 @pytest.mark.long
-def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
+def test_documented_files_match_the_data_directory(tmp_path: Path) -> None:
     """The table lists exactly the files of a data directory in use."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         names = {f"{path.name}/" if path.is_dir() else path.name for path in node.data.iterdir()}
@@ -104,7 +104,7 @@ def test_every_file_is_there_and_no_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_every_message_exists(message: str) -> None:
+def test_documented_messages_exist_in_the_source(message: str) -> None:
     """Each documented message appears in the source."""
     for fragment in filter(None, (piece.strip() for piece in message.split("…"))):
         assert fragment in JOINED_SOURCES, fragment
@@ -130,7 +130,7 @@ def test_every_refusal_of_a_directory_is_explained() -> None:
         assert found or text.startswith("…;"), text
 
 
-def test_messages_are_looked_at() -> None:
+def test_message_extraction_finds_tables_and_source_strings() -> None:
     """The tests above really find the tables and the messages in the source."""
     assert len(MESSAGES) > 20
     assert len(list(refusals())) > 15
@@ -144,7 +144,7 @@ def test_every_alert_is_explained() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("late", ["port", "secret"])
-def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path) -> None:
+def test_systemd_unit_retries_a_failed_start(late: str, tmp_path: Path) -> None:
     """The unit retries indefinitely after the exit status of a start without its port or secret file."""
     unit = dict(re.findall(r"^(Restart\w*)=(.+)$", template("raftkv.service"), re.MULTILINE))
     assert unit["Restart"] == "on-failure"
@@ -163,7 +163,7 @@ def test_the_unit_restarts_a_node_that_came_too_early(late: str, tmp_path: Path)
         assert node.stop() == 0
 
 
-def test_every_exit_code_is_there() -> None:
+def test_every_exit_code_is_documented() -> None:
     """The page's table matches the one in the code."""
     documented = re.findall(r"^\| (\d+) \| (.+) \|$", part(COMMAND_LINE, "Exit codes"), re.MULTILINE)
     assert {int(code) for code, _meaning in documented} == set(ExitCode)
@@ -171,7 +171,7 @@ def test_every_exit_code_is_there() -> None:
         assert f"| {code} | {meaning} |" in SOURCES
 
 
-def test_every_command_of_the_core_is_there() -> None:
+def test_every_core_command_is_documented() -> None:
     """The overview says what each is for."""
     for command in (*COMMANDS, *ops.COMMANDS):
         assert re.search(rf"^\| .+ \| .*`raftkv {command.name}(?: \w+)?`", COMMAND_LINE, re.MULTILINE), command.name

@@ -11,7 +11,7 @@ from tools.docs.http_reference import DOCS
 PAGE = (ROOT / DOCS).read_text("utf-8")
 
 
-def test_a_reader_without_the_site_finds_every_route() -> None:
+def test_markdown_page_lists_every_route() -> None:
     """The overview has the paths of the built table and no others, each with its listener and methods."""
     routes = {
         (listener, method, path)

@@ -46,7 +46,7 @@ def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
         assert "transport.etcd of node3" in wait_for(check_move, "the difference")
 
 
-def test_the_check_of_a_move_names_a_member_that_does_not_answer(tmp_path, capsys):
+def test_migration_check_warns_of_an_unreachable_member(tmp_path, capsys):
     """It gets a warning, which does not stop the move."""
     (tmp_path / "token").write_text(TOKEN)
     options = both_transports(access="names", token_file=tmp_path / "token")

@@ -87,7 +87,7 @@ def test_keys_are_shared_with_http(etcdctl: Etcdctl) -> None:
     assert etcdctl("del", "--prefix", "app/", "--prev-kv") == "2\napp/a\n2\napp/b\n3\n"
 
 
-def test_newer_commands(etcdctl: Etcdctl) -> None:
+def test_commands_of_newer_etcdctl_versions_work(etcdctl: Etcdctl) -> None:
     """get --stream, the revision of a hash, and downgrade. etcdctl 3.4 only sees the version."""
     one = etcdctl.at(etcdctl.nodes[0].url)
     assert one.json("endpoint", "status")[0]["Status"]["version"] == "3.6.11"
@@ -105,7 +105,7 @@ def test_a_transaction_chooses_its_branch(etcdctl: Etcdctl) -> None:
     assert etcdctl("txn", given=given).split() == ["FAILURE", "txn", "first"]
 
 
-def test_a_watch_starts_in_the_past_and_goes_on(etcdctl: Etcdctl) -> None:
+def test_watch_replays_history_and_continues_live(etcdctl: Etcdctl) -> None:
     """After a compaction, both the watch and a read at that revision are refused."""
     revision = etcdctl.json("put", "watched/a", "1")["header"]["revision"]
     with etcdctl.running("watch", "--prefix", "watched/", f"--rev={revision}") as watch:
@@ -118,7 +118,7 @@ def test_a_watch_starts_in_the_past_and_goes_on(etcdctl: Etcdctl) -> None:
         assert "required revision has been compacted" in one(command, "watched/a", f"--rev={revision}", fails=True)
 
 
-def test_keys_end_with_their_lease(etcdctl: Etcdctl) -> None:
+def test_keys_are_deleted_with_their_lease(etcdctl: Etcdctl) -> None:
     """grant, list, timetolive, keep-alive and revoke; a put can keep value or lease."""
     lease = etcdctl("lease", "grant", "1000").split()[1]
     etcdctl("put", "leased", "1")
@@ -131,7 +131,7 @@ def test_keys_end_with_their_lease(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "leased") == ""
 
 
-def test_locks_and_elections_are_raftkvs_own(etcdctl: Etcdctl) -> None:
+def test_etcdctl_locks_and_elections_are_shared_with_http(etcdctl: Etcdctl) -> None:
     """A client of the HTTP API cannot take the lock meanwhile, and an observer sees the leader."""
     node = etcdctl.nodes[1]
     with etcdctl.running("lock", "locks/nightly") as lock:
@@ -144,7 +144,7 @@ def test_locks_and_elections_are_raftkvs_own(etcdctl: Etcdctl) -> None:
             assert lines(observer, 2) == [key, value] == [key, "me"]
 
 
-def test_members_and_their_state(etcdctl: Etcdctl) -> None:
+def test_cluster_maintenance_commands_work(etcdctl: Etcdctl) -> None:
     """member list, endpoint, alarm, defrag and move-leader."""
     nodes = etcdctl.nodes
     members = {each["name"]: each for each in etcdctl.json("member", "list")["members"]}
@@ -166,7 +166,7 @@ def test_members_and_their_state(etcdctl: Etcdctl) -> None:
 
 
 @pytest.mark.needs("etcd")
-def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_make_mirror_copies_and_follows_etcd(etcdctl: Etcdctl, tmp_path: Path) -> None:
     """make-mirror, from etcd to RaftKV."""
     node = etcdctl.nodes[0]
     with etcd(tmp_path, installed=True) as urls:
@@ -189,7 +189,7 @@ def test_a_mirror_copies_and_follows(etcdctl: Etcdctl, tmp_path: Path) -> None:
         ("auth disable", "access"),
     ],
 )
-def test_what_is_not_served_names_the_remedy(etcdctl: Etcdctl, command: str, remedy: str) -> None:
+def test_unsupported_command_names_the_remedy(etcdctl: Etcdctl, command: str, remedy: str) -> None:
     """The command fails, and its error names the remedy."""
     one = etcdctl.at(etcdctl.nodes[0].url)
     assert remedy in one(*command.split(), fails=True)

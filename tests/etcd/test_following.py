@@ -171,7 +171,7 @@ def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Pa
 
 
 @pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
-def test_patroni_with_its_defaults_stops_the_cut(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
+def test_patroni_bypassing_the_proxy_blocks_the_cutover(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
     """Without use_proxies, Patroni goes around the proxy, so RaftKV stays read-only and the primary stays."""
     site = Site(tmp_path, stack, has_users=False)
     address, switching = site.switch_by_proxy()
@@ -182,7 +182,7 @@ def test_patroni_with_its_defaults_stops_the_cut(tmp_path: Path, stack: ExitStac
 
 
 @pytest.mark.parametrize("words", ["watch a --rev=1", "lease keep-alive 1"])
-def test_an_idle_stream_at_any_member_stops_the_cut(tmp_path: Path, stack: ExitStack, words: str) -> None:
+def test_idle_stream_at_any_member_blocks_the_cutover(tmp_path: Path, stack: ExitStack, words: str) -> None:
     """The check and the cut find a client at a member that --from lacks, and --ignore-streams overrides that."""
     site = Site(tmp_path, stack, has_users=False)
     environ = site.environ | {"ETCDCTL_ENDPOINTS": site.add_learner()}
@@ -200,7 +200,7 @@ def test_an_idle_stream_at_any_member_stops_the_cut(tmp_path: Path, stack: ExitS
     site.move("--cut=true", "--ignore-streams")
 
 
-def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: ExitStack) -> None:
+def test_lock_waiter_resumes_from_migrated_history(tmp_path: Path, stack: ExitStack) -> None:
     """Its watch resumes from a revision before the move. The history begins where etcd's does."""
     site = Site(tmp_path, stack, has_users=False)
     address, switching = site.switch_by_proxy()
@@ -223,7 +223,7 @@ def test_the_waiter_for_a_lock_goes_on_with_the_history(tmp_path: Path, stack: E
     assert waiter.stdout.readline().startswith(b"L/")
 
 
-def test_history_that_cannot_come_along_is_left_out(tmp_path: Path, stack: ExitStack) -> None:
+def test_unmigratable_history_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
     """The history begins after a key that is too long, and after a compaction, at a delete of too many keys."""
     site = Site(tmp_path, stack, has_users=False)
     site.shell(f"etcdctl put {'k' * 5_000} 1; etcdctl put a 1; etcdctl del k --prefix; etcdctl put a 2")
@@ -236,7 +236,7 @@ def test_history_that_cannot_come_along_is_left_out(tmp_path: Path, stack: ExitS
     site.wait_equal()
 
 
-def test_the_history_begins_at_an_interrupted_copy(tmp_path: Path, stack: ExitStack) -> None:
+def test_resumed_migration_keeps_the_first_runs_history_start(tmp_path: Path, stack: ExitStack) -> None:
     """That run asked for less history than the next."""
     site = Site(tmp_path, stack, has_users=False)
     site.shell("for n in 2 3 4 5; do etcdctl put a $n; done")
@@ -246,7 +246,7 @@ def test_the_history_begins_at_an_interrupted_copy(tmp_path: Path, stack: ExitSt
     site.wait_equal()
 
 
-def test_earlier_keys_leave_room_in_a_quota_for_the_newest(tmp_path: Path, stack: ExitStack) -> None:
+def test_history_above_a_quota_does_not_block_current_keys(tmp_path: Path, stack: ExitStack) -> None:
     """The history exceeds the quota, and its keys come last in the order of a copy."""
     site = Site(tmp_path, stack, has_users=False)
     site.environ["RAFTKV_URL"] = f"http://127.0.0.1:{site.nodes[0].port}"
@@ -259,7 +259,7 @@ def test_earlier_keys_leave_room_in_a_quota_for_the_newest(tmp_path: Path, stack
     site.wait_equal()
 
 
-def test_leases_that_ended_in_the_history_stay_behind(tmp_path: Path, stack: ExitStack) -> None:
+def test_leases_that_expired_in_the_history_are_not_migrated(tmp_path: Path, stack: ExitStack) -> None:
     """One had a key in the copied state, and one got its key later."""
     site = Site(tmp_path, stack, has_users=False)
     for lease in (1, 2, 3):
@@ -271,7 +271,7 @@ def test_leases_that_ended_in_the_history_stay_behind(tmp_path: Path, stack: Exi
     assert site.raftkv.lease_ids() == {3}
 
 
-def test_a_move_goes_on_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_resumes_after_any_interruption(tmp_path: Path, stack: ExitStack) -> None:
     """A kill of the command, a compaction, a delete that no command can hold, and the loss of a node."""
     site = Site(tmp_path, stack, has_users=False)
     site.fill(b"a/", 3_000, 100)
@@ -337,7 +337,7 @@ def test_a_client_that_only_renews_its_lease_is_found(tmp_path: Path, stack: Exi
     site.move("--linger=2")
 
 
-def test_leases_come_along_as_they_were_at_the_cut(tmp_path: Path, stack: ExitStack) -> None:
+def test_leases_are_migrated_as_of_the_cutover(tmp_path: Path, stack: ExitStack) -> None:
     """One was granted again with another time, and one without keys expires in etcd while the command waits."""
     site = Site(tmp_path, stack, has_users=False)
     grant = partial(site.etcd.call, "Lease/LeaseGrant", kind=pb.LeaseGrantResponse)
@@ -368,7 +368,7 @@ def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStac
     assert (tmp_path / "switched").exists()
 
 
-def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
+def test_oversized_revision_converts_and_its_migration_error_names_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
     """It puts more keys than one command holds."""
     site = Site(
         tmp_path,
@@ -387,7 +387,7 @@ def test_a_large_newest_revision_is_converted_and_its_move_has_a_remedy(tmp_path
     site.wait_equal()
 
 
-def test_the_cut_downloads_no_snapshot_while_the_users_are_the_same(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_skips_the_snapshot_if_users_are_unchanged(tmp_path: Path, stack: ExitStack) -> None:
     """Clients wait meanwhile. etcd 3.4 tells this only in its metrics."""
     site = Site(tmp_path, stack, has_users=True)
     site.move("--cut=true")
@@ -422,7 +422,7 @@ def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStac
     assert TOKEN not in (tmp_path / "old/etcd.log").read_text()
 
 
-def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_rereads_leases_and_users(tmp_path: Path, stack: ExitStack) -> None:
     """A right that the check has not listed is not widened."""
     site = Site(tmp_path, stack, has_users=True)
     late = """etcdctl lease grant 500 >lease; etcdctl user add bob:late; etcdctl user grant-role bob app
@@ -434,7 +434,7 @@ def test_the_cut_reads_leases_and_users_again(tmp_path: Path, stack: ExitStack) 
     assert "authentication failed" in site.shell(f"{bob} --user ann:correct get app/a || true")
 
 
-def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitStack) -> None:
+def test_check_refuses_unmigratable_keys(tmp_path: Path, stack: ExitStack) -> None:
     """It names the key, and RaftKV stays as it was."""
     site = Site(tmp_path, stack, has_users=False, flags=("--max-request-bytes=2000000",))
     site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
@@ -442,7 +442,7 @@ def test_the_check_refuses_what_cannot_come_along(tmp_path: Path, stack: ExitSta
     assert site.nodes[0].status()["move"] is None
 
 
-def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: ExitStack) -> None:
+def test_check_tests_the_targets_quotas_limits_and_write_checks(tmp_path: Path, stack: ExitStack) -> None:
     """A quota, a write check and a lowered limit are all listed before anything is copied."""
     guards = {"limits.value_bytes": 100, "write_check.use": ["schema"]}
     site = Site(tmp_path, stack, has_users=False, options=guards)
@@ -459,7 +459,7 @@ def test_the_check_tries_the_guards_of_the_new_cluster(tmp_path: Path, stack: Ex
     assert site.nodes[0].status()["move"] is None
 
 
-def test_a_move_outlasts_etcds_leader_over_tls(tmp_path: Path, stack: ExitStack) -> None:
+def test_tls_migration_survives_an_etcd_leader_change(tmp_path: Path, stack: ExitStack) -> None:
     """etcd has three members, and asks for a client certificate. The check lists that RaftKV does not."""
     site = Site(tmp_path, stack, has_users=False)
     Authority().issue(tmp_path)
@@ -488,7 +488,7 @@ def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
     assert "RaftKV takes writes since" in site.move(f"--from={learner},{site.url}", "--cut=true")
 
 
-def test_the_cut_fails_if_logins_were_switched_since_the_check(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_fails_if_auth_was_toggled_since_the_check(tmp_path: Path, stack: ExitStack) -> None:
     """The check has compared the logins of both stores, and that no longer holds."""
     site = Site(tmp_path, stack, has_users=True)
     late = "etcdctl user delete ann; etcdctl auth disable"

@@ -49,7 +49,7 @@ def counted(key: str, node: EtcdNode) -> int:
 
 
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_no_later_write_fails_and_none_applies_twice(tmp_path: Path, engine: str) -> None:
+def test_writes_after_a_node_kill_succeed_exactly_once(tmp_path: Path, engine: str) -> None:
     build(ETCDCTL)
     with three_nodes(tmp_path, engine) as nodes:
         leader = leader_of(nodes)

@@ -49,7 +49,9 @@ def shell(tmp_path: Path, cluster: list[EtcdNode]) -> Iterator[Shell]:
         yield shell
 
 
-def test_tokens_rise_watches_are_told_and_there_is_a_way_back(shell: Shell, cluster: list[EtcdNode]) -> None:
+def test_snapshot_migration_keeps_revisions_increasing_and_is_reversible(
+    shell: Shell, cluster: list[EtcdNode]
+) -> None:
     """The revisions also outlast a kill of all nodes."""
     token = "etcdctl lock job -- sh -c 'echo $ETCD_LOCK_REV'"
     before = int(shell(token))

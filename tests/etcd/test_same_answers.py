@@ -122,7 +122,7 @@ def test_random_requests_get_the_same_responses(tmp_path: Path, engine: str, see
 
 
 @pytest.mark.long
-def test_both_send_the_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
+def test_both_servers_send_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
     """A watch may begin exactly there."""
     found = []
     with etcd(tmp_path) as (url,), served_by(tmp_path / "raftkv", "solo") as node:

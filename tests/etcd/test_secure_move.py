@@ -96,7 +96,7 @@ def test_a_missing_client_certificate_is_named_with_its_remedy(shell: Shell) -> 
         assert expected in line
 
 
-def test_the_way_back_runs_word_for_word(shell: Shell) -> None:
+def test_documented_rollback_command_works(shell: Shell) -> None:
     """The manual's command copies a later write into etcd."""
     moved = int(shell(f"{MOVE} --accept --cut=true").split()[-1])
     assert "OK" in shell(f"{AT_RAFTKV} put later copied")
@@ -117,7 +117,7 @@ def test_the_check_names_what_would_lock_clients_out(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("etcd_options", ["--client-cert-auth=false"])
-def test_a_certificate_that_is_no_user_in_etcd_becomes_none_here(shell: Shell) -> None:
+def test_certificate_ignored_by_etcd_authenticates_no_user(shell: Shell) -> None:
     """This etcd asks for a certificate and ignores its name, so --certificates would admit users without a login."""
     assert "--certificates" not in shell(f"{MOVE} --check")
     assert "leave out --certificates" in shell(f"{MOVE} --check --certificates")

@@ -32,7 +32,7 @@ FINDS = {
 
 
 @pytest.mark.parametrize("name", FINDS)
-def test_a_find_stays_fixed(name: str) -> None:
+def test_known_fuzz_crash_does_not_recur(name: str) -> None:
     """It gets an error, and nothing is logged as a defect."""
     target, data, outcome = FINDS[name]
     assert try_input(load_target(target), data) == outcome
@@ -50,7 +50,7 @@ def test_a_find_stays_fixed(name: str) -> None:
     ],
     ids=["no base", "no vote", "vote that is not UTF-8", "half a record", "no records", "entry cut short"],
 )
-def test_a_malformed_frame_with_valid_checksums_is_damage(flags: int, entries: int, payload: bytes) -> None:
+def test_malformed_frame_with_valid_checksums_is_corruption(flags: int, entries: int, payload: bytes) -> None:
     """No crash writes such a frame, so the log is refused, and not shortened."""
     target = load_target("log")
     log = next(target.seeds())

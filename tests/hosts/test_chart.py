@@ -320,7 +320,7 @@ def restart_after_restore(lab: Lab) -> None:
     assert (status(lab)["history_id"], lab.read("kubectl exec store-0 -- raftkv get later").strip()) == (epoch, "1")
 
 
-def test_nothing_begins_or_is_lost_in_silence(site: Lab) -> None:
+def test_data_survives_uninstall_lost_majority_and_total_loss(site: Lab) -> None:
     """After an uninstall, a lost majority and a total loss, the cluster has its data."""
     key, recipient = make_key()
     (site.home / "backup.key").write_text(key)

@@ -16,7 +16,7 @@ INSTALL = "sh {}/install.sh raftkv-*.whl"
 
 
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_each_recipe_works(lab: Lab, engine: str) -> None:
+def test_each_recovery_recipe_works(lab: Lab, engine: str) -> None:
     """One cluster goes through all four. At the end, a team's token and authority still work."""
     recipes = dict(re.findall(r"^## (.*)\n((?:(?!## ).*\n)*)", PAGE.read_text("utf-8"), re.MULTILINE))
     lab.hosts("up 1 2 3 4 5 6 7")

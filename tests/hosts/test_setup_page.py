@@ -56,7 +56,7 @@ def followed(tmp_path_factory: pytest.TempPathFactory, wheel: Path) -> Iterator[
         yield lab
 
 
-def test_nine_commands_are_enough() -> None:
+def test_documented_setup_creates_a_two_team_cluster() -> None:
     """The first section ends with a cluster that keeps two teams apart."""
     lines = PAGE.read_text("utf-8").splitlines()
     first = [block for block in blocks(PAGE) if block.line < lines.index("## Hand it to the teams")]
@@ -64,7 +64,7 @@ def test_nine_commands_are_enough() -> None:
     assert sum(len(commands(block.body)[1]) for block in first) <= 9
 
 
-def test_the_files_belong_to_the_service(followed: Lab) -> None:
+def test_installed_files_are_private_to_the_service_user(followed: Lab) -> None:
     """Nobody else reads them, the program came in the wheel, and commands on the host find the node."""
     modes = set(followed.on(2, "stat -c '%U %a' /etc/raftkv /etc/raftkv/*.* /var/lib/raftkv/node2").splitlines())
     assert modes == {"raftkv 700", "raftkv 600"}
@@ -134,7 +134,7 @@ def test_a_failed_start_is_reported(followed: Lab) -> None:
     assert ("8080" in errors, "[info" in errors) == (True, False), errors
 
 
-def test_dead_members_are_mended_without_a_majority(followed: Lab) -> None:
+def test_dead_members_are_repaired_without_a_majority(followed: Lab) -> None:
     """By a user with sudo. The same run removes a member, and stops it."""
     for host in (1, 2, 3, 4):
         followed.on(host, "useradd -m -p x ops; cp -r .ssh ~ops; echo 'ops ALL=NOPASSWD: ALL' >/etc/sudoers.d/ops")

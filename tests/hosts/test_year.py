@@ -315,7 +315,7 @@ STEPS = [
 ]
 
 
-def test_a_year_in_the_life(lab: Lab) -> None:
+def test_cluster_serves_through_a_simulated_year_of_operations(lab: Lab) -> None:
     """Until its token is replaced, a writer sees no failure and keeps its lock."""
     begin(lab)
     check(lab)

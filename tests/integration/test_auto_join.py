@@ -129,7 +129,7 @@ def test_a_total_loss_is_restored_on_one_node(three: list[ClusterNode], tmp_path
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_only_the_node_at_the_address_with_the_secret_replaces(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_replacement_needs_the_members_address_and_the_secret(three: list[ClusterNode], tmp_path: Path) -> None:
     """Neither a node that claims a living member's address nor one with another secret changes the members."""
     first, second, third = three
     assert begin(first).returncode == 0
@@ -147,7 +147,7 @@ def test_only_the_node_at_the_address_with_the_secret_replaces(three: list[Clust
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_a_stopped_node_begins_no_second_cluster(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_stopped_node_does_not_bootstrap_a_second_cluster(three: list[ClusterNode], tmp_path: Path) -> None:
     """Another node has begun meanwhile. After `raftkv begin` the stopped one joins it; after a restore it ends."""
     first, told, restored = three
     assert begin(told).returncode == begin(first).returncode == 0
@@ -213,7 +213,7 @@ def wait_for_doctor(node: ClusterNode, words: str) -> str:
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_reattached_old_volume_is_reported_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
     """The node has replaced itself without its volume. Back on it, the doctor says so, there and at a member."""
     first, node, _ = three
     assert begin(first).returncode == 0
@@ -227,7 +227,9 @@ def test_a_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_pat
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_a_returned_volume_that_knows_no_member(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_old_volume_is_reported_as_removed_after_all_members_were_replaced(
+    three: list[ClusterNode], tmp_path: Path
+) -> None:
     """All nodes have replaced themselves. The first old volume is known as removed; and while `join_addr` shows no
     leader, the doctor does not advise emptying the members' volumes."""
     node, *others = three
@@ -271,7 +273,7 @@ def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[Clust
 
 
 @pytest.mark.long
-def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_begin_refuses_if_backups_exist_or_are_unreadable(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""
     node, target = three[0], tmp_path / "target"
     service = section("service.backup", target=target, recipients=[make_key()[1]])
@@ -285,7 +287,7 @@ def test_begin_respects_the_backups(three: list[ClusterNode], tmp_path: Path) ->
     assert (node.data / "beginning").exists()
 
 
-def test_begin_without_the_file_asks_for_it() -> None:
+def test_begin_without_config_asks_for_it() -> None:
     """A waiting node's log names the command without `--config`."""
     assert "pass the node's config file with --config" in raftkv("begin", "--yes").stderr
 

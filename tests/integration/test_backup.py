@@ -104,7 +104,7 @@ def test_restore_refuses_a_directory_that_holds_data(backup: Path, tmp_path: Pat
 
 
 @pytest.mark.long
-def test_a_restore_says_what_its_first_start_needs(backup: Path, tmp_path: Path) -> None:
+def test_restore_explains_that_the_node_must_bootstrap(backup: Path, tmp_path: Path) -> None:
     """The restored node must bootstrap a cluster, and the output says so."""
     restored = Deployment(tmp_path / "new", storage="memory")
     result = run_here("restore", str(backup), "--config", str(restored.config), environ={"BOOTSTRAP": "false"})
@@ -141,7 +141,7 @@ def test_restore_refuses_a_damaged_file_and_leaves_nothing(backup: Path, tmp_pat
 
 
 @pytest.mark.long
-def test_a_restore_that_was_killed_begins_no_cluster(backup: Path, tmp_path: Path) -> None:
+def test_interrupted_restore_does_not_bootstrap_a_cluster(backup: Path, tmp_path: Path) -> None:
     """The node reports the interrupted restore, and the same command finishes it."""
     target = Deployment(tmp_path / "target", storage="lmdb")
     program = """if True:

@@ -32,13 +32,13 @@ from tests.integration.bad_clients import (
 
 
 @pytest.mark.parametrize("request_bytes", bad.MALFORMED)
-def test_malformed_requests(node: Deployment, request_bytes: bytes) -> None:
+def test_malformed_requests_get_400(node: Deployment, request_bytes: bytes) -> None:
     """Missing, duplicate, negative or huge lengths, two framings at once, and data that is not HTTP get 400."""
     assert_refused(raw(node, request_bytes), 400, "malformed_request")
 
 
 @pytest.mark.parametrize(("request_bytes", "status", "code"), bad.NOT_SERVED)
-def test_requests_that_are_not_served(node: Deployment, request_bytes: bytes, status: int, code: str) -> None:
+def test_unsupported_requests_get_the_reason(node: Deployment, request_bytes: bytes, status: int, code: str) -> None:
     """A well-formed request that cannot be served gets the reason."""
     assert_refused(raw(node, request_bytes), status, code)
 
@@ -61,7 +61,7 @@ def test_no_request_is_smuggled(node: Deployment) -> None:
 
 
 @pytest.mark.long
-def test_nothing_is_decompressed(node: Deployment) -> None:
+def test_compressed_bodies_are_refused(node: Deployment) -> None:
     """A gzip bomb is refused for its encoding, whatever it would expand to. So is a compressed transfer encoding."""
     bomb = gzip.compress(bytes(256 << 20), 1)
     for encoding in ("gzip", "deflate", "br", "zstd", "identity, gzip"):
@@ -77,14 +77,14 @@ def test_nothing_is_decompressed(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize("body", bad.BAD_INSERTS)
-def test_bodies_that_are_no_command(node: Deployment, body: bytes) -> None:
+def test_malformed_command_bodies_are_refused(node: Deployment, body: bytes) -> None:
     """Huge lengths, deep nesting, trailing or missing bytes, extension types, numbers and bad fields get `error`."""
     answer = node.request("POST", "/insert-val", body, MSGPACK)
     assert (answer.status, answer.body) == (200, b"error")
 
 
 @pytest.mark.parametrize(("body", "content_type", "status", "code"), bad.NO_TRANSACTIONS)
-def test_bodies_that_are_no_document(
+def test_malformed_transaction_bodies_are_refused(
     node: Deployment, body: bytes, content_type: str, status: int, code: str
 ) -> None:
     """The transaction route refuses such bodies too."""
@@ -92,7 +92,7 @@ def test_bodies_that_are_no_document(
 
 
 @pytest.mark.parametrize("name", bad.BOMBS)
-def test_msgpack_that_lies_or_surprises(node: Deployment, name: str) -> None:
+def test_invalid_msgpack_lengths_and_types_get_400(node: Deployment, name: str) -> None:
     """A length in a msgpack header allocates nothing, and no value is silently converted: 400."""
     before = memory(node)
     wanted = (413, "txn_too_large") if name in bad.TOO_MANY else (400, "malformed_body")
@@ -103,7 +103,7 @@ def test_msgpack_that_lies_or_surprises(node: Deployment, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", bad.JSON_BOMBS)
-def test_json_that_surprises(node: Deployment, name: str) -> None:
+def test_invalid_json_values_are_refused(node: Deployment, name: str) -> None:
     """JSON with such surprises is refused too."""
     wanted = (413, "txn_too_large") if name in bad.TOO_MANY else (400, "malformed_body")
     assert_problem(node.request("POST", "/v1/txn", bad.JSON_BOMBS[name], JSON), *wanted)
@@ -125,7 +125,7 @@ def test_json_that_surprises(node: Deployment, name: str) -> None:
         ("%u0041", "bad_percent_encoding"),
     ],
 )
-def test_keys_that_cannot_be(node: Deployment, key: str, code: str) -> None:
+def test_invalid_keys_are_refused_by_every_route(node: Deployment, key: str, code: str) -> None:
     """Empty, too long and wrongly encoded keys get the same answer for every kind of request."""
     for method in ("GET", "PUT", "DELETE"):
         assert_problem(node.request(method, f"/v1/kv/{key}", b"x"), 400, code)
@@ -136,7 +136,7 @@ def test_keys_that_cannot_be(node: Deployment, key: str, code: str) -> None:
     "path",
     ["%00", "..", "../..", "%2F", "%252F", "%2e%2e%2f", "%00kv", "%FF", "\\", "a/../../etc/passwd", "meta", "%01"],
 )
-def test_strange_keys_are_keys(node: Deployment, path: str) -> None:
+def test_unusual_keys_are_valid_and_distinct(node: Deployment, path: str) -> None:
     """Keys with NUL, dots, slashes, double encoding, table names or 0xFF are valid and distinct."""
     value = f"of {path}".encode()
     assert node.request("GET", f"/v1/kv/strange/{path}").status == 404
@@ -146,7 +146,7 @@ def test_strange_keys_are_keys(node: Deployment, path: str) -> None:
     assert node.request("DELETE", f"/v1/kv/strange/{path}").headers["raftkv-deleted"] == "1"
 
 
-def test_sizes_at_their_limits(node: Deployment) -> None:
+def test_key_and_value_size_limits_are_exact(node: Deployment) -> None:
     """The longest key and the largest value are accepted, and one byte more is not, even in a key of escapes."""
     for key in ("k" * KEY_BYTES_MAX, "%00" * KEY_BYTES_MAX):
         assert node.request("PUT", f"/v1/kv/{key}", b"v").status == 204
@@ -167,13 +167,13 @@ def test_malformed_transactions(node: Deployment, document: Any) -> None:
 
 
 @pytest.mark.parametrize(("document", "status", "code"), bad.TRANSACTIONS_BEYOND_LIMITS)
-def test_transactions_beyond_the_limits(node: Deployment, document: Any, status: int, code: str) -> None:
+def test_transactions_beyond_the_limits_are_refused(node: Deployment, document: Any, status: int, code: str) -> None:
     """Keys, values, operations and bytes of a transaction have the format's limits."""
     assert_problem(node.request("POST", "/v1/txn", json.dumps(document).encode(), JSON), status, code)
 
 
 @pytest.mark.long
-def test_a_transaction_of_a_million_operations(node: Deployment) -> None:
+def test_transaction_of_a_million_operations_is_refused(node: Deployment) -> None:
     """It is too large as a body and, in the densest encoding, too large as a transaction."""
     put = {"op": "put", "key": "a", "value": ""}
     answer = node.request("POST", "/v1/txn", msgpack.packb({"then": [put] * 100_000}), MSGPACK)
@@ -183,7 +183,7 @@ def test_a_transaction_of_a_million_operations(node: Deployment) -> None:
         assert_problem(node.request("POST", "/v1/txn", body, JSON), 413, "body_too_large")
 
 
-def test_a_command_touches_only_so_much(node: Deployment) -> None:
+def test_command_on_too_many_keys_gets_413(node: Deployment) -> None:
     """A command on more than 1,024 keys gets 413 and changes nothing; `end` before `start` gets its own error."""
     keys = [f"many/{number}" for number in range(1_025)]
     for part in (keys[:1_000], keys[1_000:]):
@@ -199,21 +199,21 @@ def test_a_command_touches_only_so_much(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize(("query", "code"), bad.BAD_READS)
-def test_wrong_read_options(node: Deployment, query: str, code: str) -> None:
+def test_invalid_read_options_get_400(node: Deployment, query: str, code: str) -> None:
     """A misspelt, duplicate, out-of-range or future option gets 400 with its name."""
     query = query.replace("revision=99", "revision=999999999999")
     assert_problem(node.request("GET", f"/v1/kv/a?{query}"), 400, code)
 
 
 @pytest.mark.parametrize(("query", "code"), bad.BAD_RANGES)
-def test_wrong_ranges(node: Deployment, query: str, code: str) -> None:
+def test_invalid_ranges_get_400(node: Deployment, query: str, code: str) -> None:
     """An end before the start, a limit above the page size and unknown names get 400."""
     query = query.replace("revision=100", "revision=999999999999")
     assert_problem(node.request("GET", f"/v1/kv?{query}"), 400, code)
 
 
 @pytest.mark.parametrize("prefix", ["%FF", "%FF%FF", "%FF" * KEY_BYTES_MAX, ""])
-def test_a_prefix_without_an_end(node: Deployment, prefix: str) -> None:
+def test_prefix_of_0xff_extends_to_the_last_key(node: Deployment, prefix: str) -> None:
     """Nothing is above 0xFF; such a range goes to the last key."""
     assert node.request("PUT", "/v1/kv/" + "%FF" * KEY_BYTES_MAX, b"last").status == 204
     rows = node.request("GET", f"/v1/kv?prefix={prefix}&reverse&limit=1").json()["rows"]
@@ -248,27 +248,27 @@ def test_a_range_without_an_end_comes_in_pages(node: Deployment) -> None:
         ("/v1/kv/a?timeout_s=1e400", "bad_parameter"),
     ],
 )
-def test_wrong_numbers(node: Deployment, path: str, code: str) -> None:
+def test_out_of_range_numbers_are_refused(node: Deployment, path: str, code: str) -> None:
     """Revisions, limits and times have bounds on every route."""
     assert_problem(node.request("GET", path), 400, code)
 
 
 @pytest.mark.parametrize("last", bad.BAD_EVENT_IDS)
-def test_event_ids_that_are_none(node: Deployment, last: bytes) -> None:
+def test_invalid_event_ids_are_refused(node: Deployment, last: bytes) -> None:
     """A watch resumes where it was, or says that it cannot."""
     head = b"GET /v1/watch?after=0 HTTP/1.1\r\n" + HOST + b"Connection: close\r\nLast-Event-ID: "
     assert_refused(raw(node, head + last + b"\r\n\r\n"), 400, "bad_last_event_id")
 
 
 @pytest.mark.parametrize("path", ["/v1/kv/a", "/v1/kv"])
-def test_revisions_to_come(node: Deployment, path: str) -> None:
+def test_future_revisions_time_out_or_are_refused(node: Deployment, path: str) -> None:
     """A read that waits for a future revision times out with an error; changes after that revision are refused."""
     answer = node.request("GET", f"{path}?min_revision={(1 << 63) - 1}&timeout_s=0.1")
     assert_problem(answer, 503, "revision_not_reached")
     assert_problem(node.request("GET", f"/v1/changes?after={(1 << 63) - 1}"), 400, "future_revision")
 
 
-def test_idempotency_keys(node: Deployment) -> None:
+def test_invalid_or_reused_idempotency_keys_are_refused(node: Deployment) -> None:
     """An empty or too long key gets 400. Reusing it with another body, key or kind of request gets 422."""
     for key in ("", "k" * 129):
         answer = node.request("PUT", "/v1/kv/once", b"1", {"Idempotency-Key": key})
@@ -307,7 +307,7 @@ def test_idempotency_keys(node: Deployment) -> None:
         ("GET", "/", 404),
     ],
 )
-def test_routes_that_are_none(node: Deployment, method: str, path: str, status: int) -> None:
+def test_unknown_paths_and_methods_are_refused(node: Deployment, method: str, path: str, status: int) -> None:
     """Paths match literally, and each method is a different request."""
     assert node.request(method, path, b"").status == status
 
@@ -345,7 +345,7 @@ PIECES = [
 
 
 @pytest.mark.long
-def test_requests_with_a_few_wrong_bytes(node: Deployment) -> None:
+def test_corrupted_requests_cause_no_internal_error(node: Deployment) -> None:
     """A randomly corrupted request is carried out or refused, and never causes an internal error."""
     chance = random.Random(1)
     for _ in range(1_000):

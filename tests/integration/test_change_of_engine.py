@@ -194,7 +194,7 @@ def check_directories(made: list[ClusterNode]) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_there_and_back(nodes: Nodes) -> None:
+def test_engine_migration_round_trip_preserves_data(nodes: Nodes) -> None:
     """Same digest, same revisions, the same rows of history; indexes continue, writes go on, and a newcomer gets a
     stream. `migrate` is killed at its steps and the next run finishes the job.
     """
@@ -216,7 +216,7 @@ def test_there_and_back(nodes: Nodes) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_a_node_that_was_left_behind(tmp_path: Path, engine: str) -> None:
+def test_unmigrated_node_is_refused_by_migrated_members(tmp_path: Path, engine: str) -> None:
     """A node that missed the seal cannot be migrated. Migrated nodes refuse one that was not, even under the same
     engine. It can still migrate later.
     """

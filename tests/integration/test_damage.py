@@ -181,7 +181,7 @@ def test_a_member_starts_on_a_damaged_file_and_repairs_it(nodes, storage):
 
 @pytest.mark.long
 @on_both_engines
-def test_a_running_member_survives_a_cut_file_and_damage_in_apply(nodes):
+def test_running_member_survives_a_truncated_file_and_corruption_in_apply(nodes):
     """It is one of two that run, so every write also needs its log."""
     leader, away, sick = start(nodes)
     away.stop()
@@ -348,7 +348,7 @@ def test_the_scrub_notices_a_hidden_row(nodes):
 
 
 @pytest.mark.long
-def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
+def test_single_node_survives_lease_expiry_of_a_corrupt_key(tmp_path):
     """That lease neither expires nor can be revoked, while others end as usual."""
     with Deployment(tmp_path, storage="lmdb").started() as node, Client(url(node)) as db:
         wait_for(lambda: node.status()["format"] == 10, "format 10")
@@ -366,7 +366,7 @@ def test_a_lone_node_outlives_the_lease_of_a_bad_key(tmp_path):
 
 
 @pytest.mark.long
-def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
+def test_single_node_with_hidden_rows_returns_no_incomplete_list(tmp_path):
     """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         wait_for(lambda: node.status()["format"] == 10, "format 10")
@@ -387,7 +387,7 @@ def test_a_lone_node_that_knows_of_hidden_rows_gives_no_short_list(tmp_path):
 
 @pytest.mark.long
 @on_both_engines
-def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
+def test_writes_crash_no_member_when_each_has_a_different_corrupt_row(nodes):
     """All refuse the bad keys, also for a member that is down, and keep a lease with one. They serve other keys."""
     members = start(nodes)
     for node in members:
@@ -430,7 +430,7 @@ def test_no_write_stops_members_that_each_have_another_bad_row(nodes):
 
 @pytest.mark.long
 @on_both_engines
-def test_quiet_members_find_a_difference_and_agree_after_the_repair(nodes):
+def test_idle_members_detect_divergence_and_agree_after_repair(nodes):
     """One write over a hidden row is enough. Afterwards no member raises an alarm, and doctor advises no new one."""
     members = leader, _other, sick = start(nodes)
     scrub_now(sick)

@@ -196,7 +196,7 @@ def removed_member(patient: Patient, gone: Deployment) -> None:
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_each_fault_is_found(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_reports_each_injected_fault(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each staged fault gives exactly its findings, and they end with it."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
     (tmp_path / "sitecustomize.py").write_text(PLANTED + NO_DIGEST_POLLS)

@@ -128,9 +128,7 @@ def restart_one_by_one(members: list[Member], step: Step) -> None:
         node.start()
 
 
-def test_a_running_cluster_changes_to_tls_and_its_traffic_then_shows_nothing(
-    nodes: list[Member], netns: Path
-) -> None:
+def test_peer_traffic_is_encrypted_after_a_rolling_switch_to_tls(nodes: list[Member], netns: Path) -> None:
     """The first capture is the control: in clear text it finds what the second one must not."""
     *members, newcomer = nodes
     for node in members:

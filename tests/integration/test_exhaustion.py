@@ -89,7 +89,9 @@ def small(started_with: Callable[[str], Deployment]) -> Iterator[Deployment]:
     ],
     ids=["chunks", "chunk extension", "header", "headers", "target", "method"],
 )
-def test_what_never_ends(node: Deployment, start: bytes, piece: bytes, status: int, code: str) -> None:
+def test_endless_request_is_cut_off_at_the_limit(
+    node: Deployment, start: bytes, piece: bytes, status: int, code: str
+) -> None:
     """An endless request is cut off at the limit, with an error if the client reads it."""
     with connect(node) as connection:
         connection.sendall(start)
@@ -117,7 +119,7 @@ def test_what_never_ends(node: Deployment, start: bytes, piece: bytes, status: i
     ],
     ids=["headers", "body", "chunks"],
 )
-def test_the_slow_are_cut_off(hasty: Deployment, head: bytes, trickle: bytes, code: str) -> None:
+def test_slow_requests_get_408(hasty: Deployment, head: bytes, trickle: bytes, code: str) -> None:
     """Headers and bodies that trickle in end with 408, and nothing of them is stored."""
     with connect(hasty) as connection:
         connection.sendall(head)
@@ -129,7 +131,7 @@ def test_the_slow_are_cut_off(hasty: Deployment, head: bytes, trickle: bytes, co
     assert hasty.request("GET", "/v1/kv/slow").status == 404
 
 
-def test_more_connections_than_allowed(hasty: Deployment) -> None:
+def test_excess_connections_are_told_to_retry(hasty: Deployment) -> None:
     """With ten times the allowed idle connections, the extra ones are asked to retry, and later there is room."""
     with ExitStack() as stack:
         held = [stack.enter_context(connect(hasty)) for _ in range(600)]
@@ -146,7 +148,7 @@ def is_refused(connection: socket.socket) -> bool:
     return True
 
 
-def test_idle_watches(hasty: Deployment) -> None:
+def test_excess_idle_watches_get_503(hasty: Deployment) -> None:
     """Each of as many watches as there may be connections is served or gets 503. Closed watches make room."""
     with ExitStack() as stack:
         held = []
@@ -164,7 +166,7 @@ def first_words(connection: socket.socket) -> bytes:
     return b""
 
 
-def test_a_watcher_that_never_reads(small: Deployment) -> None:
+def test_watcher_that_never_reads_is_disconnected(small: Deployment) -> None:
     """A watcher that never reads is cut off. Meanwhile the worker buffers little for it, and serves others."""
     before = memory(small)
     with connect(small) as connection:
@@ -181,7 +183,7 @@ def test_a_watcher_that_never_reads(small: Deployment) -> None:
         wait_for(is_cut_off, "the end of the watch")
 
 
-def test_bodies_that_never_come(small: Deployment) -> None:
+def test_announced_bodies_count_towards_the_limit_and_time_out(small: Deployment) -> None:
     """Announced body sizes count before the bodies arrive. Those that do not fit get 503, and the others expire."""
     head = b"PUT /v1/kv/promised HTTP/1.1\r\n" + HOST + b"Content-Length: 4194304\r\n\r\n"
     with ExitStack() as stack:
@@ -190,7 +192,7 @@ def test_bodies_that_never_come(small: Deployment) -> None:
         assert_refused(raw(small, head), 503, "overloaded")
 
 
-def test_no_file_descriptor_left(small: Deployment) -> None:
+def test_worker_survives_running_out_of_file_descriptors(small: Deployment) -> None:
     """A worker without file descriptors keeps its connections, and accepts new ones once it can."""
     (worker,) = workers(small)
     soft, hard = resource.prlimit(worker.pid, resource.RLIMIT_NOFILE)

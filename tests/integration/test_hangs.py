@@ -78,7 +78,7 @@ def test_a_hung_process_is_replaced(tmp_path, who):
 
 @pytest.mark.long
 @pytest.mark.sidecar
-def test_each_process_gives_its_stack(tmp_path):
+def test_each_process_dumps_its_stack_on_request(tmp_path):
     """Each one writes it into the table of heartbeats when asked, and goes on."""
     with EtcdNode(tmp_path, consensus="sidecar", environ=SERVICE).started() as node:
         wait_for(lambda: "service started" in node.output(), "the service")
@@ -116,7 +116,7 @@ def test_a_hung_supervisor_fails_the_liveness_probe(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize(("timeout_s", "message"), [("60", b"WATCHDOG=1"), ("0", b"WATCHDOG_USEC=0")])
-def test_the_supervisor_beats_for_systemd(tmp_path, timeout_s, message):
+def test_supervisor_notifies_the_systemd_watchdog(tmp_path, timeout_s, message):
     """With replacement off, it turns systemd's watchdog off too."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind("")

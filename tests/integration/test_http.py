@@ -33,7 +33,7 @@ def raw(node: Deployment, *requests: bytes) -> bytes:
     return answer
 
 
-def test_the_seeds_client_works(node: Deployment) -> None:
+def test_legacy_client_works(node: Deployment) -> None:
     """Set, read, delete as the first version's README shows; a bad command answers `error`, another type 404."""
     headers = {"Content-Type": "application/msgpack"}
 
@@ -53,7 +53,7 @@ def test_the_seeds_client_works(node: Deployment) -> None:
     assert node.request("POST", "/insert-val", b"{}", {"Content-Type": "application/json"}).status == 404
 
 
-def test_management_port(node: Deployment) -> None:
+def test_management_port_serves_the_legacy_routes(node: Deployment) -> None:
     """Port 6000's routes answer as the first version's; a solo node refuses a joiner and says why."""
     port = node.management_port
     assert node.request("GET", "/health", port=port).body == b"OK"
@@ -68,7 +68,7 @@ def test_management_port(node: Deployment) -> None:
 
 
 @pytest.mark.long
-def test_every_byte_is_a_key_of_its_own(node: Deployment) -> None:
+def test_all_single_byte_keys_are_distinct(node: Deployment) -> None:
     """256 one-byte keys, percent-encoded or raw where HTTP allows it, stay distinct through LMDB and back."""
     for byte in range(256):
         assert node.request("PUT", f"/v1/kv/byte-%{byte:02X}", b"%d" % byte).status == 204
@@ -113,7 +113,7 @@ def test_old_revisions_and_idempotency(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize("level", ["linearizable", "lease", "stale"])
-def test_read_levels_say_what_they_had(node: Deployment, level: str) -> None:
+def test_read_response_reports_level_revision_and_node(node: Deployment, level: str) -> None:
     """The reply names the level, the revision and the node. Every level eventually shows a write."""
     revision = int(node.request("PUT", f"/v1/kv/level-{level}", b"1").headers["raftkv-revision"])
     answer = node.request("GET", f"/v1/kv/level-{level}?level={level}&min_revision={revision}")
@@ -123,7 +123,7 @@ def test_read_levels_say_what_they_had(node: Deployment, level: str) -> None:
     assert int(answer.headers["raftkv-revision"]) >= revision
 
 
-def test_errors_are_problems(node: Deployment) -> None:
+def test_oversized_input_gets_a_problem_document(node: Deployment) -> None:
     """A key or value that is too long is a 4xx with a code, and nothing is stored."""
     for path, body, status, code in (
         ("/v1/kv/" + "k" * 4_097, b"", 400, "key_too_long"),

@@ -86,7 +86,7 @@ def test_different_storages_agree_through_kills(members: list[ClusterNode]) -> N
     unharmed(ledger, members)
 
 
-def test_a_stream_goes_from_any_storage_to_another(nodes: Nodes, members: list[ClusterNode]) -> None:
+def test_snapshot_transfers_between_any_storage_engines(nodes: Nodes, members: list[ClusterNode]) -> None:
     """While clients write, a leader on each engine streams its store to a new member on the next, which serves it."""
     with Load(members[0], clients=8) as load:
         load.wait_for(COMPARED_EVERY, 240.0)

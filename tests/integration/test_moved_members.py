@@ -37,7 +37,7 @@ def wait_for_finding(node: ClusterNode, check: str) -> None:
     wait_for(lambda: any(each["check"] == check for each in node.status()["findings"]), check, PATIENCE_S)
 
 
-def test_a_node_moves_as_documented(nodes: Nodes) -> None:
+def test_documented_address_change_works(nodes: Nodes) -> None:
     """Writes are taken after each step. Afterwards a node that lists no members joins, and the moved one leads it."""
     first, last, moved = nodes.start_cluster("node1", "node2", "node3")
     move(moved)
@@ -56,7 +56,9 @@ def test_a_node_moves_as_documented(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("order", ["moved first", "moved last"])
-def test_an_unlisted_move_survives_the_upgrade(nodes: Nodes, engine: str, tmp_path: Path, order: str) -> None:
+def test_unconfigured_address_change_survives_the_upgrade(
+    nodes: Nodes, engine: str, tmp_path: Path, order: str
+) -> None:
     """The others keep the address and report it, also after all have restarted; and release 0.1.6 starts again."""
     moved, other, _ = cluster = nodes.make("node1", "node2", "node3")
     listed, then = nodes.addresses(), released("0.1.6", tmp_path / "released", engine)

@@ -53,7 +53,7 @@ def checks(*nodes: ClusterNode) -> set[tuple[str, str]]:
     return {(each["check"], each["severity"]) for each in found["findings"]}
 
 
-def test_a_voter_needs_no_observer(nodes: Nodes) -> None:
+def test_voter_keeps_serving_without_its_observer(nodes: Nodes) -> None:
     """The observer takes every request. Without it the voter goes on, and neither its alarms nor alerts change."""
     (voter,) = nodes.start_cluster("a")
     observer = join_observer(nodes, "b", voter)

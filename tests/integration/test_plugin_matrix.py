@@ -21,7 +21,7 @@ def pairs():
 
 
 @pytest.mark.parametrize(("storage", "consensus"), list(pairs()))
-def test_plugins_serve(storage: str, consensus: str, tmp_path: Path) -> None:
+def test_each_plugin_combination_keeps_writes_through_kills(storage: str, consensus: str, tmp_path: Path) -> None:
     """Nodes run the plugins that their TOML file names, and lose no write if the leader or all are killed."""
     node_ids = ["node1"] if consensus == "solo" else ["node1", "node2", "node3"]
     with closing(Nodes(tmp_path, consensus)) as cluster:

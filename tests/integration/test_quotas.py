@@ -32,7 +32,7 @@ KEYS = 60_000
     "engine",
     ["pysyncobj", "sidecar"],
 )
-def test_a_count_survives_its_leader(engine: str, tmp_path: Path) -> None:
+def test_quota_usage_count_survives_a_leader_change(engine: str, tmp_path: Path) -> None:
     """Keys change and expire meanwhile. Afterwards each member's quota has the sums of `du`, and refuses."""
     with closing(Nodes(tmp_path, engine)) as nodes, ThreadPoolExecutor() as pool:
         made = nodes.start_cluster("node1", "node2", "node3")
@@ -61,7 +61,7 @@ def test_a_count_survives_its_leader(engine: str, tmp_path: Path) -> None:
                     db.put("red/new", "")
 
 
-def test_a_quota_moves_with_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quota_survives_restore_recovery_and_migration(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A backup of a count that is under way is restored. That node is then recovered from its log, and migrated."""
     monkeypatch.setattr("raftkv_server.fsm.quotas.STEP_KEYS", 2)
     first, file = make_config(tmp_path / "first", "solo"), tmp_path / "backup"

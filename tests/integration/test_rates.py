@@ -51,7 +51,7 @@ def node(tmp_path: Path) -> Iterator[RatedNode]:
         yield made
 
 
-def test_both_transports_spend_one_rate(node: RatedNode) -> None:
+def test_both_transports_share_one_rate_limit(node: RatedNode) -> None:
     """A debt made over HTTP holds on etcd's port, in every worker, and the limit outlasts a restart."""
     node.run("token", "add", "blue", "--team", "blue")
     node.run("token", "limit", "red", "--write-bytes", "1000/s")

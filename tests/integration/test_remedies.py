@@ -104,7 +104,7 @@ def with_certificates(cluster: Cluster, authority: Authority, **more: bool) -> N
         set_options(node, section(f"consensus.{cluster.engine}", **files, **more))
 
 
-def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> None:
+def test_doctor_finds_files_that_would_break_a_restart(tmp_path: Path, engine: str) -> None:
     """The open connections hide each of these faults, and the doctor's own connections leave them alone."""
     cluster, old, new = Cluster(tmp_path, engine=engine, environ=ENVIRON, audited=True), Authority(), Authority("new")
     with_certificates(cluster, old)
@@ -150,7 +150,7 @@ def test_files_that_a_restart_would_trip_over(tmp_path: Path, engine: str) -> No
         doctor(other)
 
 
-def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
+def test_remedies_fix_waiting_failed_and_diverged_members(tmp_path: Path, engine: str) -> None:
     """From the first node's start to two replacements, which need no change of any file."""
     (tmp_path / "sitecustomize.py").write_text(PLANTED)
     cluster = Cluster(tmp_path, engine=engine, environ={**ENVIRON, "PYTHONPATH": str(tmp_path)})
@@ -201,7 +201,7 @@ def test_members_that_wait_fail_and_differ(tmp_path: Path, engine: str) -> None:
 
 
 @pytest.mark.needs("root", "namespaces", "packet_filters")
-def test_an_open_network(tmp_path: Path, engine: str) -> None:
+def test_remedies_fix_an_unprotected_or_blocked_peer_network(tmp_path: Path, engine: str) -> None:
     """A first secret, TLS between the members, and a firewall between two followers."""
     with Network(NAMES) as network:
         cluster = Cluster(tmp_path, engine=engine, network=network, environ=ENVIRON)
@@ -234,7 +234,7 @@ def test_an_open_network(tmp_path: Path, engine: str) -> None:
             doctor(leader)
 
 
-def test_members_restored_from_different_backups(tmp_path: Path, engine: str) -> None:
+def test_remedy_fixes_members_restored_from_different_backups(tmp_path: Path, engine: str) -> None:
     """Two of them stop, and their message leads to a cluster."""
     with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
         first, *others = nodes = list(cluster.nodes.values())
@@ -260,7 +260,7 @@ def test_members_restored_from_different_backups(tmp_path: Path, engine: str) ->
 
 
 @pytest.mark.needs("root", "namespaces")
-def test_a_single_node(tmp_path: Path) -> None:
+def test_remedies_fix_the_findings_of_a_single_node(tmp_path: Path) -> None:
     """An open listener, clear text, the ends of a certificate and a token, and a risky setting. Its note stays."""
     with Network(["host"]) as network:
         node = Deployment(tmp_path, storage="lmdb", netns=network.hosts["host"].netns, environ=ENVIRON)
@@ -287,7 +287,7 @@ def test_a_single_node(tmp_path: Path) -> None:
             assert '"keys": 1' in said_here("doctor", "--json", *local).stdout
 
 
-def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remedy_renews_expiring_certificates(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """After the renewal, the same processes show the new ones, to clients and to each other."""
     folder, hosts, port = tmp_path / "trial", [f"127.0.0.{number}" for number in (2, 3, 4)], free_http_port(1)
     with monkeypatch.context() as patched:
@@ -314,7 +314,7 @@ def test_certificates_from_init_that_end_soon(tmp_path: Path, engine: str, monke
 
 
 @pytest.mark.sidecar
-def test_a_log_that_was_moved_away(tmp_path: Path) -> None:
+def test_doctor_finds_a_log_directory_that_was_moved(tmp_path: Path) -> None:
     """The running program goes on with its open files."""
     node = Deployment(tmp_path, storage="lmdb", consensus="sidecar", environ=ENVIRON)
     with node.started():
@@ -330,7 +330,7 @@ def test_a_log_that_was_moved_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
-def test_a_full_disk(tmp_path: Path, engine: str) -> None:
+def test_full_disk_finding_clears_when_space_is_freed(tmp_path: Path, engine: str) -> None:
     """Another program fills a follower's disk, and gives the space back."""
     with Mounts() as mounts:
         cluster = Cluster(tmp_path, engine=engine, mounts=mounts, environ=ENVIRON)
@@ -352,7 +352,7 @@ def test_a_full_disk(tmp_path: Path, engine: str) -> None:
             findings_of([], environ=outside, with_notes=False)
 
 
-def test_a_majority_that_never_returns(tmp_path: Path, engine: str) -> None:
+def test_remedy_recovers_from_a_lost_majority(tmp_path: Path, engine: str) -> None:
     """The survivor goes on alone, with what it had."""
     with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
         survivor, gone = cluster.leader(), cluster.followers()

@@ -11,6 +11,6 @@ from tools.testing.start_write_restart import start_write_restart
 
 
 @pytest.mark.long
-def test_what_was_written_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_write_survives_a_restart(tmp_path: Path) -> None:
     """After `raftkv up`, a PUT, Ctrl-C and `raftkv up`, the value is there, and both runs exit cleanly."""
     start_write_restart(Path(sys.executable).parent / "raftkv", tmp_path)

@@ -18,7 +18,7 @@ from tests.integration.bad_clients import HOST, JSON, assert_problem, connect, r
 
 
 @pytest.mark.parametrize("host", ["evil.example", "evil.example:8080", "127.0.0.1.evil.example", "localhost.evil"])
-def test_unlisted_hosts(node: Deployment, host: str) -> None:
+def test_unlisted_host_header_is_refused(node: Deployment, host: str) -> None:
     """Neither listener answers for a foreign name that points to this machine."""
     for method, path, port in (
         ("GET", "/v1/kv/a", node.port),
@@ -39,7 +39,7 @@ def test_unlisted_hosts(node: Deployment, host: str) -> None:
         {"Sec-Fetch-Site": "same-site", "Origin": "http://other.localhost"},
     ],
 )
-def test_pages_of_other_origins(node: Deployment, headers: dict[str, str]) -> None:
+def test_cross_origin_writes_are_refused(node: Deployment, headers: dict[str, str]) -> None:
     """They cannot write, even with requests that need no preflight, and cannot make a node join."""
     plain = {"Content-Type": "text/plain", **headers}
     for method, path in (
@@ -56,7 +56,7 @@ def test_pages_of_other_origins(node: Deployment, headers: dict[str, str]) -> No
     assert not [name for name in answer.headers if name.startswith("access-control-")]
 
 
-def test_values_are_not_run(node: Deployment) -> None:
+def test_stored_html_is_served_with_protective_headers(node: Deployment) -> None:
     """A stored page comes back with headers that keep a browser from sniffing, running or caching it."""
     page = b"<script>alert(1)</script>"
     assert node.request("PUT", "/v1/kv/page", page, {"Content-Type": "text/html"}).status == 204
@@ -68,7 +68,7 @@ def test_values_are_not_run(node: Deployment) -> None:
         assert answer.headers["cache-control"] == "no-store"
 
 
-def test_a_header_cannot_be_split(node: Deployment) -> None:
+def test_header_injection_is_impossible(node: Deployment) -> None:
     """A stored content type or a key can never inject a header into an answer."""
     for header in (b"text/plain\rSet-Cookie: a=b", b"text/plain\x00", b"text/\xe4"):
         received = raw(
@@ -89,7 +89,7 @@ def test_a_header_cannot_be_split(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize(("node_id", "address"), bad.NO_MEMBERS)
-def test_members_that_cannot_be(node: Deployment, node_id: str, address: str) -> None:
+def test_invalid_member_names_and_addresses_get_400(node: Deployment, node_id: str, address: str) -> None:
     """Unusable or forbidden addresses and invalid names get 400, as plain text."""
     for method in ("GET", "POST"):
         answer = node.request(method, f"/join?peerID={node_id}&peerAddress={address}", port=node.management_port)
@@ -108,7 +108,7 @@ def test_members_that_cannot_be(node: Deployment, node_id: str, address: str) ->
         ("peerID=%&peerAddress=10.0.0.1:1", b"bad_percent_encoding"),
     ],
 )
-def test_joins_that_are_refused(node: Deployment, query: str, said: bytes) -> None:
+def test_invalid_joins_are_refused(node: Deployment, query: str, said: bytes) -> None:
     """This covers a node id that is taken, a single-member engine, and invalid parameters."""
     answer = node.request("GET", f"/join?{query}", port=node.management_port)
     assert answer.status == 400
@@ -255,7 +255,7 @@ def test_every_route_asks_for_a_token(protected: Deployment, credential: str) ->
         assert protected.request("GET", f"{path}/", headers=headers).status == 401
 
 
-def test_a_token_is_good_where_it_belongs(protected: Deployment) -> None:
+def test_client_and_join_tokens_are_not_interchangeable(protected: Deployment) -> None:
     """The clients' token and the join token are not interchangeable: neither opens the other's port."""
     clients, joins = {"Authorization": "Bearer first"}, {"Authorization": "Bearer joins"}
     management = protected.management_port
@@ -272,7 +272,7 @@ def test_a_token_is_good_where_it_belongs(protected: Deployment) -> None:
     assert in_query.status == 401
 
 
-def test_a_watch_ends_with_its_token(started_protected: Deployment) -> None:
+def test_watch_closes_when_its_token_is_revoked(started_protected: Deployment) -> None:
     """A stream that is open when its token is withdrawn gets an error and ends."""
     tokens = started_protected.folder / "tokens"
     headers = {"Authorization": "Bearer first"}
@@ -302,7 +302,7 @@ def read_all_of_a_stream(connection: socket.socket) -> bytes:
     return received
 
 
-def test_the_routes_here_are_all_there_are() -> None:
+def test_auth_matrix_covers_every_route() -> None:
     """Every new route must be added to this matrix."""
     from raftkv_transport_http_falcon.serving.routes import ROUTES as SERVED
 

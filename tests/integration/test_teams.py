@@ -96,7 +96,7 @@ def test_the_first_request_waits_for_a_sign_in(node):
 
 
 @pytest.mark.long
-def test_a_freeze_holds_deletes_and_previews(node):
+def test_freeze_check_blocks_deletes_and_previews(node):
     """The team can read its own rule, and its locks still work."""
     with node.db(node.team("cold")) as db, node.db("boss") as admin:
         db.put("cold/a", "1")
@@ -113,7 +113,7 @@ def test_a_freeze_holds_deletes_and_previews(node):
 
 
 @pytest.mark.long
-def test_a_quota_stops_nothing_halfway(node):
+def test_quota_never_interrupts_an_import_or_revert(node):
     """An import deletes first if it must. A revert cannot, and is refused beforehand."""
     keys = {f"{number:04}": "" for number in range(1_100)}
     (file := node.folder / "keys.json").write_text(json.dumps({"b": keys}))

@@ -66,7 +66,7 @@ def contents(data: Path) -> dict[str, str]:
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
 
-def test_a_second_node_is_refused_while_the_first_goes_on(data: Path, tmp_path: Path) -> None:
+def test_second_node_on_the_same_directory_is_refused(data: Path, tmp_path: Path) -> None:
     """The second node names the process to stop, changes nothing and binds no port."""
     with Deployment(tmp_path / "1", storage="lmdb", data=data).started() as first:
         second = Deployment(tmp_path / "2", storage="lmdb", data=data)

@@ -54,7 +54,7 @@ def define(api: Api, group: str, plural: str = "things", properties: Any = None)
     return {"apiVersion": f"{group}/v1", "kind": "Thing"}
 
 
-def test_it_is_ready(server: Apiserver) -> None:
+def test_control_plane_is_ready(server: Apiserver) -> None:
     said = server.kubectl("get", "--raw", "/readyz?verbose").stdout
     assert "[+]etcd ok" in said
     assert "[+]etcd-readiness ok" in said
@@ -78,7 +78,7 @@ def test_200_pods_are_scheduled_and_collected(api: Api) -> None:
 
 @pytest.mark.parametrize("resource", ["configmaps", "secrets"])
 @pytest.mark.parametrize("size_bytes", [1_000 << 10, 1 << 20])
-def test_full_objects(api: Api, resource: str, size_bytes: int) -> None:
+def test_objects_of_the_maximum_size_are_stored(api: Api, resource: str, size_bytes: int) -> None:
     path, name = f"/api/v1/namespaces/default/{resource}", f"s{size_bytes}"
     value = "x" * size_bytes if resource == "configmaps" else base64.b64encode(b"x" * size_bytes).decode()
     api.create(path, name, data={"v": value})
@@ -87,13 +87,13 @@ def test_full_objects(api: Api, resource: str, size_bytes: int) -> None:
     api.delete(f"{path}/{name}")
 
 
-def test_a_definition_of_1400_kib(api: Api) -> None:
+def test_crd_of_1400_kib_is_stored(api: Api) -> None:
     properties = {f"p{number}": {"type": "string", "description": "d" * 2_000} for number in range(700)}
     define(api, "big.example.test", properties=properties)
     assert api.names("/apis/big.example.test/v1/things") == set()
 
 
-def test_a_custom_object_of_1400_kib(api: Api) -> None:
+def test_custom_object_of_1400_kib_is_stored(api: Api) -> None:
     path, blob = "/apis/blob.example.test/v1/namespaces/default/things", "x" * (1_400 << 10)
     api.create(path, "big", blob=blob, **define(api, "blob.example.test"))
     assert api.get(f"{path}/big")["blob"] == blob
@@ -105,13 +105,13 @@ def test_a_larger_object_is_refused(api: Api) -> None:
         api.create(path, "big", blob="x" * (1_900 << 10), **kind)
 
 
-def test_the_longest_builtin_names(api: Api) -> None:
+def test_longest_builtin_names_are_accepted(api: Api) -> None:
     path = api.namespace("m" * 63) + "/configmaps"
     api.create(path, "n" * 253)
     assert "n" * 253 in api.names(path)
 
 
-def test_the_longest_custom_names(api: Api) -> None:
+def test_longest_custom_names_are_accepted(api: Api) -> None:
     group, plural = ".".join(["g" * 61] * 3) + ".io", "p" * 63
     api.namespace("n" * 63)
     path = f"/apis/{group}/v1/namespaces/{'n' * 63}/{plural}"
@@ -119,7 +119,7 @@ def test_the_longest_custom_names(api: Api) -> None:
     assert api.names(path) == {"o" * 253}
 
 
-def test_a_long_role_name(api: Api) -> None:
+def test_long_role_name_is_accepted(api: Api) -> None:
     """Names of roles have no limit."""
     path = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
     api.create(path, "r" * 1_000)
@@ -220,7 +220,7 @@ def test_the_size_of_the_store_is_known(api: Api) -> None:
     assert all(sizes.values())
 
 
-def test_the_log_has_no_complaint(server: Apiserver) -> None:
+def test_apiserver_log_has_no_storage_errors(server: Apiserver) -> None:
     """It runs last, and so covers the other tests."""
     complaint = r"feature is not supported.{0,30}|compact failed.*|watch chan error.*|Failed to parse etcd.*"
     assert re.findall(complaint, server.log.read_text()) == []

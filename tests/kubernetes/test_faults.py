@@ -185,7 +185,7 @@ def restore(nodes: Sequence[SecureNode], apis: Sequence[Api], backup: Path) -> N
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_through_an_upgrade_kills_and_a_restore(tmp_path: Path, engine: str) -> None:
+def test_control_plane_survives_upgrade_kills_and_restore(tmp_path: Path, engine: str) -> None:
     with ExitStack() as stack:
         nodes = stack.enter_context(released_cluster(tmp_path, engine))
         files = {"cafile": "ca.pem", "certfile": "apiserver.pem", "keyfile": "apiserver.key"}

@@ -116,7 +116,7 @@ def failures(output: str) -> set[str]:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("package", PASSED_MIN)
-def test_the_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
+def test_kubernetes_storage_suite_passes(tmp_path: Path, package: str, engine: str) -> None:
     program, log = tmp_path / "suite.test", tmp_path / "suite.log"
     BUILT.mkdir(parents=True, exist_ok=True)
     with (BUILT / "apiserver.lock").open("w") as lock:

@@ -32,7 +32,7 @@ def environment(service: str) -> dict[str, str]:
     return {**IMAGE.environment, **SERVICES[service].get("environment", {})}
 
 
-def test_ports_are_those_of_the_documentation_and_of_this_machine_alone() -> None:
+def test_documented_ports_are_published_only_on_loopback() -> None:
     """Clients on 8080 to 8082, management on 6000 to 6002, Raft on 8088 to 8090; none is reachable from the
     network.
     """
@@ -72,7 +72,7 @@ def test_no_service_leaves_an_anonymous_volume() -> None:
         assert set(IMAGE.volumes) <= {service.get("tmpfs"), *(each.split(":")[1] for each in service["volumes"])}
 
 
-def test_every_node_knows_all_peers_and_one_begins() -> None:
+def test_every_node_lists_all_peers_and_one_bootstraps() -> None:
     """Each environment has the names and Raft ports of all three nodes. Only node1's has BOOTSTRAP."""
     members = ",".join(f"{name}={name}:{RAFT}" for name in NODES)
     for name in NODES:
@@ -197,7 +197,7 @@ def test_services_make_a_cluster_without_a_manual_step(containers: Containers) -
     assert [node.stop() for node in containers.nodes.values()] == [0, 0, 0]
 
 
-def test_environments_are_accepted_as_they_stand() -> None:
+def test_service_environments_are_valid_configurations() -> None:
     """The container's own addresses are accepted, although they are open inside it. Without INSECURE each listener is
     refused.
     """
@@ -244,7 +244,7 @@ def test_a_node_whose_volume_is_lost_begins_no_second_cluster(containers: Contai
 
 
 @pytest.mark.long
-def test_a_lost_volume_is_no_new_beginning_while_the_others_are_away(containers: Containers) -> None:
+def test_empty_node_waits_for_all_peers_before_it_bootstraps(containers: Containers) -> None:
     """node1 waits until every other node has answered, because it might be the only one that lost its data."""
     assert containers.run("secret").returncode == 0
     containers.start("node1")

@@ -95,7 +95,7 @@ def test_both_stages_are_of_one_supported_python() -> None:
     assert version.removeprefix("PYTHON_VERSION=") in map(dotted, SUPPORTED)
 
 
-def test_no_instruction_is_forgotten_here() -> None:
+def test_every_dockerfile_instruction_is_tested() -> None:
     """Each that the Dockerfile has is looked at by a test; a new one is to get its own."""
     seen = {
         "ARG",
@@ -145,7 +145,7 @@ def test_the_context_holds_the_packages_and_nothing_else() -> None:
     assert not [path for path in files if "__pycache__" in path.parts]
 
 
-def test_the_image_stands_alone(image: Path) -> None:
+def test_image_works_without_the_source_tree(image: Path) -> None:
     """Everything that is shipped is installed as it would be from wheels: the sources are gone, and it works."""
     python = image / "opt/raftkv/bin/python"
     listed = subprocess.run(
@@ -173,7 +173,7 @@ def test_pythons_own_modules_are_compiled(image: Path) -> None:
     assert list((image / LIBRARY / "__pycache__").glob("json.*.pyc"))
 
 
-def test_a_changed_line_builds_little_again() -> None:
+def test_source_change_reuses_cached_layers() -> None:
     """Downloads and the sidecar's program are cached, and the last stage copies the product after its other steps."""
     assert "--mount=type=cache,target=/root/.cache " in next(each.text for each in BUILD if each.name == "RUN")
     assert [each.name for each in FINAL if each.name in {"RUN", "COPY"}] == ["RUN", "COPY"]
@@ -191,7 +191,7 @@ def test_the_user_owns_what_it_writes_to(image: Path) -> None:
 
 
 @pytest.mark.parametrize(("speaks_tls", "status"), [(False, 200), (False, 503), (True, 200), (True, 503)])
-def test_the_health_check_asks_by_tls_too(speaks_tls: bool, status: int) -> None:
+def test_health_check_works_over_tls(speaks_tls: bool, status: int) -> None:
     """A node with a certificate is as healthy as one without, whatever proxy is set."""
 
     class Ready(BaseHTTPRequestHandler):

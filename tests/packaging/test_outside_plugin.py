@@ -93,7 +93,7 @@ def test_a_new_project_needs_no_index_that_has_raftkv(followed: Path) -> None:
     assert f"deps = raftkv[testing] @ {(followed / 'raftkv').as_uri()}\n" in tox
 
 
-def test_nothing_of_the_guide_is_left_out() -> None:
+def test_every_command_of_the_guide_is_run() -> None:
     """Every command of it was typed above: a page that is followed to the letter has no exceptions."""
     examples = [block for page in GUIDE for block in blocks(page)]
     assert len([block for block in examples if block.language == "console"]) > 10

@@ -46,7 +46,7 @@ def environment(version: str) -> Environment:
     return values
 
 
-def test_the_client_needs_nothing() -> None:
+def test_client_has_no_dependencies() -> None:
     """Its own distribution is of the product's version and sources, and brings no other with it."""
     assert CLIENT.version == CORE.version
     assert CLIENT.project["dependencies"] == []
@@ -58,7 +58,7 @@ def test_the_client_needs_nothing() -> None:
 
 
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda each: each.name)
-def test_names_follow_from_the_folder(folder: Path) -> None:
+def test_plugin_package_name_matches_its_folder(folder: Path) -> None:
     """plugins/X has the package raftkv_X, which comes with the product, a README and tests."""
     assert CORE.packages[f"raftkv_{folder.name}"] == folder / f"raftkv_{folder.name}"
     assert f"raftkv_{folder.name}.plugin" in CORE.project["entry-points"]["raftkv.v1"].values()
@@ -67,7 +67,7 @@ def test_names_follow_from_the_folder(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("package", CORE.roots)
-def test_packages_are_those_of_the_tree(package: str) -> None:
+def test_declared_packages_match_the_source_tree(package: str) -> None:
     """Every folder with modules is named in `packages`, is a package with types, and nothing else is named."""
     tree = CORE.roots[package]
     folders = {path.parent for path in tree.rglob("*.py")}
@@ -125,7 +125,7 @@ def test_constraints_are_plain_pins(version: str) -> None:
 
 
 @EACH_PYTHON
-def test_constraints_pin_what_is_asked_for(version: str) -> None:
+def test_constraints_pin_every_dependency(version: str) -> None:
     """Every dependency, of users and of developers, is pinned to a release that satisfies it."""
     groups = tomllib.loads((ROOT / "pyproject.toml").read_text())["dependency-groups"]
     asked = [each for group in groups.values() for each in group if isinstance(each, str)]
@@ -145,7 +145,7 @@ def test_scripts_can_be_run(name: str) -> None:
     assert (ROOT / name).stat().st_mode & 0o111 == 0o111
 
 
-def test_ci_runs_what_people_run() -> None:
+def test_ci_runs_make_check() -> None:
     """`.ci/run` is `make check` and nothing else of weight."""
     lines = (ROOT / ".ci/run").read_text().splitlines()
     assert [line for line in lines if line and not line.startswith("#")] == [

@@ -116,7 +116,7 @@ def test_every_released_format_is_listed() -> None:
 
 
 @pytest.mark.parametrize("form", RELEASED)
-def test_a_released_format_has_the_operations_that_it_had(form: int) -> None:
+def test_operations_of_released_formats_are_unchanged(form: int) -> None:
     """No other number gets that format, whether an operation has it today or not."""
     counts = {op: len(kind.__struct_fields__) for op, kind in COMMANDS.items()}
     names = {op.value: op.name for op in Op}
@@ -134,7 +134,7 @@ def test_an_entry_with_any_other_operation_needs_the_newest_format(author: bytes
         assert encode_entry(HISTORY, ProposalId("n", 1, 1), [command])[0] == newest, op
 
 
-def test_released_commands_have_the_parts_that_they_had() -> None:
+def test_parts_of_released_commands_are_unchanged() -> None:
     """The entry's format does not show what is inside a transaction or a change of settings. So a new part needs a
     new command."""
 
@@ -152,7 +152,7 @@ def test_released_commands_have_the_parts_that_they_had() -> None:
     }
 
 
-def test_released_operations_have_the_guards_that_they_had() -> None:
+def test_guards_of_released_operations_are_unchanged() -> None:
     """The tests of the guards believe each description, so this one states who may send an operation, whether a full
     disk refuses it, and whether the audit log names it."""
     released = [kind for kind in TYPES.values() if kind.format_version <= NEWEST]

@@ -63,7 +63,7 @@ def test_server_imports_renamed_client_modules_by_their_released_paths() -> None
             assert not unreleased.intersection(file.read_text(encoding="utf-8").split()), file
 
 
-def test_a_second_thread_gets_the_names_too(tmp_path: Path) -> None:
+def test_concurrent_import_of_an_old_path_sees_all_names(tmp_path: Path) -> None:
     """It takes the module from `sys.modules` while the first thread still imports it."""
     code = """
 import sys, raftkv_core._moved as moved

@@ -90,7 +90,7 @@ def broken(module: str, lines: list[str]) -> list[str]:
 
 
 @pytest.mark.parametrize("section", [name for name in OFFERED if name.startswith("python")])
-def test_plugins_find_what_they_import(section: str) -> None:
+def test_released_plugin_api_is_unchanged(section: str) -> None:
     """Names, parameters, defaults, values, kinds of errors and their exit codes."""
     assert broken(section.partition(" ")[2], OFFERED[section]) == []
 
@@ -126,12 +126,12 @@ def test_a_renamed_argument_is_taken_under_both_names() -> None:
     "line",
     ["Client.gone", "Client.get(name)", "Client.get()", "Client.get(key, level)", "Client.get(key, *, gone=...)"],
 )
-def test_a_lost_name_or_argument_is_noticed(line: str) -> None:
+def test_removed_name_or_argument_is_detected(line: str) -> None:
     """Also a new argument without a default, and one that can no longer be given by position."""
     assert broken("raftkv_client", ["Client.get(key)", line]) == [f"raftkv_client: {line}"]
 
 
-def test_routes_are_served() -> None:
+def test_released_routes_are_served() -> None:
     """Each path on its listener, with its methods."""
     from raftkv_transport_http_falcon.serving.routes import ROUTES
 
@@ -157,7 +157,7 @@ def test_commands_take_their_arguments_and_options() -> None:
 
 @pytest.mark.sidecar
 @pytest.mark.parametrize("line", OFFERED["configuration"])
-def test_configurations_are_accepted(line: str) -> None:
+def test_released_configurations_are_accepted(line: str) -> None:
     """Each key with each value; by its variable in the environment, which a file's keys follow."""
     key, *values = line.split()
     variable = f"RAFTKV_{key.upper().replace('.', '__')}"
@@ -178,7 +178,7 @@ def test_configurations_of_extensions_are_accepted(release: str) -> None:
 @pytest.mark.parametrize(
     ("variable", "value", "key"), [("NODE_ID", "a", "node.id"), ("BOOTSTRAP", "true", "node.bootstrap")]
 )
-def test_short_variables_are_read(variable: str, value: str, key: str) -> None:
+def test_legacy_environment_variables_are_read(variable: str, value: str, key: str) -> None:
     """Those of the project before this one."""
     found = load_config(None, environ={variable: value}, options={}, registry=REGISTRY)
     assert found.origins[key] == f"environment {variable}"
@@ -192,7 +192,7 @@ CORRECTED = {
 """What was wrong and is another now, by release."""
 
 
-def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
+def test_http_responses_match_the_release(tmp_path: Path) -> None:
     """Status, headers and body of each, in a conversation with a new node; there may be more in them."""
     with Deployment(tmp_path, storage="memory").started() as node:
         now = talk(node)
@@ -203,7 +203,7 @@ def test_clients_get_the_answers_they_got(tmp_path: Path) -> None:
         assert {asked for asked, told in then.items() if not within(told, now[asked])} == corrected.keys(), release
 
 
-def test_clients_of_etcd_get_the_answers_they_got(tmp_path: Path) -> None:
+def test_etcd_responses_match_the_release(tmp_path: Path) -> None:
     """Status, outcome, code and messages of each, in a conversation with a new node. There may not be more in
     them than etcd 3.6 added: the gateway leaves out what is false or zero."""
     with ReleaseNode(tmp_path, storage="lmdb").started() as node:

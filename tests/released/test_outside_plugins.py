@@ -69,7 +69,7 @@ class LinesNode:
 
 
 @pytest.mark.long
-def test_a_node_of_outside_plugins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_released_third_party_plugins_still_run_a_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Storage, consensus and transport of then serve together and keep what was written over a stop and a kill."""
     site = tmp_path / "site"
     about = site / "outside-1.0.dist-info"

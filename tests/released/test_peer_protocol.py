@@ -25,12 +25,12 @@ from raftkv_server.node.corruption.peer_rpc import pull_snapshot, query_health, 
 HERE = Path(__file__).parent
 
 
-def test_every_field_of_a_finding_is_text() -> None:
+def test_finding_fields_are_strings_for_older_leaders() -> None:
     """A leader of 0.1.4 ignores the whole status of a member that catches up, if one of its findings has more."""
     assert {type(value) for value in Finding("check", "note", "summary", "remedy")} == {str}
 
 
-def test_a_scrub_and_a_copy_are_asked_for_as_then() -> None:
+def test_scrub_and_snapshot_requests_keep_their_encoding() -> None:
     """From 0.1.5 on, members ask each other for these on either engine. An empty chunk ends a copy."""
     asked, answers = [], [[b"", ""], [b"chunk", ""], [b"", ""]]
 
@@ -98,7 +98,7 @@ def kinds() -> dict[str, type[msgspec.Struct]]:
 
 
 @pytest.mark.parametrize("line", RECORDED, ids=lambda line: line.partition(" ")[2].partition("(")[0])
-def test_a_recorded_frame_is_read_and_written_as_then(line: str) -> None:
+def test_recorded_frames_keep_their_encoding(line: str) -> None:
     """Each field has the meaning that it had, and the same message the same bytes."""
     frame, _, meaning = line.partition(" ")
     message = msgspec.msgpack.decode(bytes.fromhex(frame), type=kinds()[meaning.partition("(")[0]])
@@ -120,7 +120,7 @@ STATUSES = (
 )
 
 
-def test_members_are_told_as_then() -> None:
+def test_member_lists_keep_their_encoding() -> None:
     """Who they are, in the log and in the store; how they are, in the leader's answer, which may say more."""
     members = import_module(f"{PACKAGE}.membership")
     told = {"n1": "a:1", "n2": "b:2"}, {"n1": "d1"}
@@ -134,7 +134,7 @@ def test_members_are_told_as_then() -> None:
     assert then.items() <= now.items()
 
 
-def test_a_description_is_asked_for_as_then() -> None:
+def test_description_request_keeps_its_encoding() -> None:
     """From 0.1.3 on, a negative id in `MembersAsked` asks for it, and the answer has this code."""
     assert import_module(f"{PACKAGE}.peer_status").DESCRIBED == "described"
     assert msgspec.msgpack.encode(kinds()["MembersAsked"](~36)).hex() == "92a76d656d62657273d0db"
@@ -166,7 +166,7 @@ class Noted:
         return False
 
 
-def test_members_greet_as_then() -> None:
+def test_peer_handshake_keeps_its_encoding() -> None:
     """The same bytes from both, so also the proof that they know the secret."""
     connection, handshake = (import_module(f"{PACKAGE}.{name}") for name in ("peer_connection", "handshake"))
 
@@ -208,7 +208,7 @@ def spoken(text: str) -> Iterator[str]:
             yield f"{kind} {package}.{name}: {declared}"
 
 
-def test_sidecars_say_what_they_said() -> None:
+def test_sidecar_protobuf_fields_are_unchanged() -> None:
     """To each other, to programs of the first version, and in the log: numbers, types and names of fields stay."""
     released = (HERE / "sidecar-protocol-1.txt").read_text().splitlines()
     now = {line for file in PROTOS for line in spoken(file.read_text())}

@@ -214,7 +214,7 @@ class Sender:
     [*(pytest.param(version, marks=pytest.mark.long) for version in versions_from("0.1.0")[:-1]), LATEST],
     indirect=True,
 )
-def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: int) -> None:
+def test_both_releases_apply_entries_identically(released: tuple[Path, int], seed: int) -> None:
     """Outcomes, revisions, digests and what is compacted, after each of a thousand entries."""
     code, form = released
     sender, random = Sender(seed, form), Random(seed)
@@ -226,7 +226,7 @@ def test_both_releases_come_to_the_same_data(released: tuple[Path, int], seed: i
 
 @pytest.mark.parametrize("released", versions_from("0.1.6"), indirect=True)
 @pytest.mark.long
-def test_both_releases_apply_a_move_alike(released: tuple[Path, int]) -> None:
+def test_both_releases_apply_migration_steps_identically(released: tuple[Path, int]) -> None:
     """Each step of a move from etcd has the same result in both, also when it is repeated."""
     steps = [
         commands.format_8(),
@@ -254,7 +254,7 @@ def lease_with_keys(lease: int, count: int) -> list[bytes]:
 
 @pytest.mark.parametrize("released", ["0.1.2"], indirect=True)
 @pytest.mark.long
-def test_what_format_5_corrects_keeps_its_result_until_then(released: tuple[Path, int]) -> None:
+def test_format_5_fixes_do_not_apply_to_older_formats(released: tuple[Path, int]) -> None:
     """Leases with more keys than one command deleted, a transaction beyond 16 MiB, and a name that ends the key of an
     admin with its lease."""
     large = [commands.op_put(b"after", b""), *[commands.op_get(b"large")] * 17]

@@ -64,7 +64,7 @@ def going_on() -> list[Any]:
 
 
 @pytest.mark.parametrize("name", going_on())
-def test_a_data_directory_goes_on(name: str, tmp_path: Path) -> None:
+def test_released_data_directory_opens_with_all_data(name: str, tmp_path: Path) -> None:
     """Values, older revisions, changes, digest and remembered requests are what the release said; the node takes
     writes, is to its peers who it was, and all is there after a restart."""
     noted = NOTED[name]
@@ -126,7 +126,7 @@ def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_another_engine_goes_on_with_it(tmp_path: Path) -> None:
+def test_released_data_migrates_to_another_engine(tmp_path: Path) -> None:
     """A node of the first release can become the first member of a cluster, with its revisions and its history."""
     name = "format-1/lmdb-killed"
     noted = NOTED[name]
@@ -144,7 +144,7 @@ def test_another_engine_goes_on_with_it(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("release", RELEASES[1:])
-def test_a_sealed_store_stays_sealed_and_goes_on_as_it_was_to(release: str, tmp_path: Path) -> None:
+def test_released_sealed_store_stays_sealed_and_migrates(release: str, tmp_path: Path) -> None:
     """It answers as the release did and takes no writes; the history that follows is the one that the seal names."""
     sealed, migrating = f"{release}/{SEALED}", f"{release}/{MIGRATING}"
     node = unpacked(sealed, tmp_path)

@@ -19,7 +19,11 @@ REPORT = "report of a run"
 MINUTES = "--minutes"
 KILLS = "--kills"
 DAMAGES = "--damages"
-ALONE = {MINUTES: "test_everything_together", KILLS: "test_kills", DAMAGES: "test_damages"}
+ALONE = {
+    MINUTES: "test_invariants_hold_under_all_faults_combined",
+    KILLS: "test_invariants_hold_under_repeated_kills",
+    DAMAGES: "test_each_corruption_is_harmless_repaired_or_refused",
+}
 """The only test that runs when the option is given."""
 RECOVERY_S = 1800
 """Extra time for a long run: the last fault, three slow node starts, the final reads and the checker."""

@@ -105,13 +105,13 @@ def test_good_histories_are_linearizable(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_histories_are_not(tmp_path: Path, name: str) -> None:
+def test_bad_histories_are_not_linearizable(tmp_path: Path, name: str) -> None:
     """No order explains them. The verdict names the key, and a correct key does not hide it."""
     found = verdict(tmp_path, *BAD[name], write("a", 1, 2, key="other"), read("a", 3, 4, key="other"))
     assert (found.illegal, found.keys, found.is_linearizable) == (["k"], 2, False)
 
 
-def test_out_of_time_is_no_verdict(tmp_path: Path) -> None:
+def test_checker_timeout_is_reported_as_undecided(tmp_path: Path) -> None:
     """A history that cannot be checked in time is reported as undecided."""
     choice = random.Random(1)
     writes = [write(str(number), 1, None) for number in range(300)]
@@ -121,7 +121,7 @@ def test_out_of_time_is_no_verdict(tmp_path: Path) -> None:
     assert str(found).startswith("checker timed out: k")
 
 
-def test_slow_restarts_are_told() -> None:
+def test_repeated_slow_restarts_are_reported() -> None:
     """A single slow restart is not reported, and neither is the start after a crash."""
     pauses = {
         "the leader is restarted": [0.1, 6, 7],
@@ -131,13 +131,13 @@ def test_slow_restarts_are_told() -> None:
     assert [told.partition(":")[0] for told in slow_restarts(pauses)] == ["the leader is restarted"]
 
 
-def test_an_empty_history_is_no_success(tmp_path: Path) -> None:
+def test_empty_history_fails_the_check(tmp_path: Path) -> None:
     """A run without operations proves nothing."""
     assert not verdict(tmp_path).is_linearizable
 
 
 @pytest.mark.parametrize("line", ['{"model": "register"', '{"model": "regster", "key": "k"}\n'])
-def test_what_cannot_be_read_is_an_error(tmp_path: Path, line: str) -> None:
+def test_unreadable_history_is_an_error(tmp_path: Path, line: str) -> None:
     """An unreadable file does not pass for an empty history."""
     (tmp_path / "history").write_text(line)
     with pytest.raises(RuntimeError, match="line 1"):
@@ -209,7 +209,7 @@ def test_only_a_compacted_revision_may_lack_previous_records() -> None:
         (Gap(range(5, 9), range(5, 8), was_running=False), "had all that it asked for"),
     ],
 )
-def test_compacted_needs_a_reason(gap: Gap, flaw: str | None) -> None:
+def test_unjustified_compacted_error_is_detected(gap: Gap, flaw: str | None) -> None:
     """The reason is a compaction that did not wait, and for a running watch also a change that it misses."""
     found = "; ".join(needless_compactions([gap], newest={9}, changed={6}))
     assert flaw in found if flaw else not found
@@ -224,7 +224,7 @@ def test_a_node_may_lack_the_compacted_revision_itself() -> None:
     assert list(needless_compactions([excused], newest={8}, changed=()))
 
 
-def test_a_loop_that_was_not_measured_is_no_success() -> None:
+def test_unmeasured_event_loop_fails_the_check() -> None:
     """Short turns pass only if every kind of process has reported."""
     turns = [Turn(0.1, process, "somewhere") for process in sorted(PROCESSES)]
     assert stalls(turns) == []

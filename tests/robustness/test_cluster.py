@@ -34,7 +34,7 @@ def each_of(names: dict[str, Callable[[Run], None]]) -> Callable[[Run], None]:
 
 
 @pytest.mark.parametrize("engine", IN_THE_NODE)
-def test_the_leader_is_killed_and_then_all(tmp_path: Path, engine: str, report: Report) -> None:
+def test_cluster_survives_kills_of_the_leader_and_of_all_nodes(tmp_path: Path, engine: str, report: Report) -> None:
     """The shortest of these runs, which every change must pass. It leaves out etcd's client, which takes a minute to
     build.
     """
@@ -47,7 +47,7 @@ def test_the_leader_is_killed_and_then_all(tmp_path: Path, engine: str, report: 
 
 @each_engine
 @pytest.mark.long
-def test_processes_that_die_and_stand_still(tmp_path: Path, engine: str, report: Report) -> None:
+def test_cluster_survives_killed_and_paused_processes(tmp_path: Path, engine: str, report: Report) -> None:
     """kill -9 of one, of the leader, of a whole machine, of all; SIGSTOP; a rolling restart."""
     outcome = run(tmp_path, each_of(PROCESSES), engine=engine)
     report(outcome)
@@ -57,7 +57,7 @@ def test_processes_that_die_and_stand_still(tmp_path: Path, engine: str, report:
 
 @pytest.mark.parametrize("engine", APART)
 @pytest.mark.long
-def test_engines_that_die_and_stand_still(tmp_path: Path, engine: str, report: Report) -> None:
+def test_cluster_survives_killed_and_paused_engine_processes(tmp_path: Path, engine: str, report: Report) -> None:
     """kill -9 and SIGSTOP of the engine's process alone, kill -9 of it and its node."""
     outcome = run(tmp_path, each_of(ENGINES), engine=engine)
     report(outcome)
@@ -77,7 +77,7 @@ def test_each_kind_of_process_hangs_briefly(tmp_path: Path, engine: str, report:
 
 @each_engine
 @pytest.mark.long
-def test_compactions_under_watchers(tmp_path: Path, engine: str, report: Report) -> None:
+def test_watches_survive_compactions(tmp_path: Path, engine: str, report: Report) -> None:
     """Watches outlast compactions at the newest revision and a rolling restart, unless they miss a change."""
     outcome = run(tmp_path, each_of(COMPACTIONS), engine=engine, heavy=True)
     report(outcome)
@@ -87,7 +87,7 @@ def test_compactions_under_watchers(tmp_path: Path, engine: str, report: Report)
 
 @each_engine
 @pytest.mark.long
-def test_heavy_requests(tmp_path: Path, engine: str, report: Report) -> None:
+def test_heavy_requests_stall_no_event_loop(tmp_path: Path, engine: str, report: Report) -> None:
     """Wide compares, a wide delete with an audit log, a large revoke and many watches stall no event loop."""
     outcome = run(tmp_path, each_of(HEAVY), engine=engine, heavy=True)
     report(outcome)
@@ -97,7 +97,7 @@ def test_heavy_requests(tmp_path: Path, engine: str, report: Report) -> None:
 
 @each_engine
 @pytest.mark.long
-def test_members_that_come_and_go(tmp_path: Path, engine: str, report: Report) -> None:
+def test_cluster_survives_membership_changes(tmp_path: Path, engine: str, report: Report) -> None:
     """Leadership is handed over, and a node that is gone for good is replaced, also while a voter is down."""
     outcome = run(tmp_path, each_of(MEMBERS), engine=engine)
     report(outcome)
@@ -132,7 +132,7 @@ def test_slow_and_half_connected_members(tmp_path: Path, engine: str, report: Re
 @pytest.mark.parametrize("engine", IN_THE_NODE)
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
-def test_a_cut_cable_ends_the_connections(tmp_path: Path, engine: str) -> None:
+def test_dead_link_closes_peer_connections(tmp_path: Path, engine: str) -> None:
     """TCP alone would consider the peer reachable for another quarter of an hour."""
     with Network(NAMES) as network, Cluster(tmp_path, engine=engine, network=network).started() as cluster:
         one, other = cluster.followers()
@@ -153,7 +153,7 @@ def test_a_cut_cable_ends_the_connections(tmp_path: Path, engine: str) -> None:
 @each_engine
 @pytest.mark.needs("root", "loop_devices", "mount")
 @pytest.mark.long
-def test_disks_that_are_full_and_lose_power(tmp_path: Path, engine: str, report: Report) -> None:
+def test_cluster_survives_full_disks_and_power_loss(tmp_path: Path, engine: str, report: Report) -> None:
     """Growth is refused while one node's disk is full. All nodes also lose power at once."""
     with Mounts() as mounts:
         outcome = run(tmp_path, each_of(DISK), engine=engine, mounts=mounts)

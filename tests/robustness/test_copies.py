@@ -125,7 +125,7 @@ def agree(*nodes: Deployment) -> bool:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_copy_outlasts_its_pin_and_its_request(start: Start) -> None:
+def test_slow_snapshot_transfer_outlasts_its_timeouts(start: Start) -> None:
     """It is sent once, writes go on, and the leader and the new member both say how far it is."""
     leader, count = start(), 24
     newcomer: Any = start(rate_bytes=2 * 10**6)
@@ -160,7 +160,7 @@ def test_a_copy_outlasts_its_pin_and_its_request(start: Start) -> None:
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("released_one", ["sender", "receiver"])
-def test_copies_pass_between_releases(start: Start, released_one: str) -> None:
+def test_snapshots_transfer_between_releases(start: Start, released_one: str) -> None:
     """The new member has the same data and history afterwards, and takes part in writes."""
     leader = start(is_released=True)  # a cluster that today's code begins has a format that the release cannot read
     newcomer = start(is_released=released_one == "receiver")
@@ -201,7 +201,7 @@ def test_the_last_release_cannot_join_a_newer_format(start: Start) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_copies_that_keep_failing_are_reported(start: Start) -> None:
+def test_repeated_snapshot_failures_are_reported(start: Start) -> None:
     """`members add` and the leader's findings say so, until one succeeds."""
     leader = start()
     newcomer: Any = start(rate_bytes=10**8)
@@ -233,7 +233,7 @@ def test_copies_that_keep_failing_are_reported(start: Start) -> None:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_the_log_grows_with_the_store_for_a_member_that_is_away(
+def test_log_retention_for_a_down_member_scales_with_store_size(
     start: Start, engine: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It misses more than the usual tail, and needs no copy. Once it is back, the log is cut to that tail."""

@@ -14,7 +14,7 @@ MESSAGE_ENTRIES_MAX = 64
 
 
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_a_leader_with_a_damaged_entry_ends(tmp_path, engine):
+def test_leader_with_a_corrupt_log_entry_exits(tmp_path, engine):
     """It ends for good and names the remedy; the member that needs the entry gets it from the third."""
     with closing(Nodes(tmp_path, engine)) as nodes:
         members = nodes.start_cluster("a", "b", "c", options=PATIENT)

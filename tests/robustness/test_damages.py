@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1_200)]
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_damages(tmp_path, engine, storage, request, report):
+def test_each_corruption_is_harmless_repaired_or_refused(tmp_path, engine, storage, request, report):
     """Each damage is harmless, mended, or refused with a remedy that works. No acknowledged write is lost, and no
     wrong value is served."""
     first, count = request.config.getoption("--seed", 1), request.config.getoption(DAMAGES, None) or len(CYCLE)

@@ -53,7 +53,7 @@ def test_a_failed_sync_stops_the_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("strace")
-def test_a_disk_that_hangs_costs_a_deadline(tmp_path: Path) -> None:
+def test_requests_time_out_on_a_hung_disk(tmp_path: Path) -> None:
     """Requests end in time with a truthful outcome: unknown or not applied. Reads continue. A disk that stalls for
     `stall_s` stops the node, which has every acknowledged write after its restart.
     """
@@ -94,7 +94,7 @@ def stop_before_a_storage_commit(node: Deployment, pid: int) -> bool:
     return False
 
 
-def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
+def test_requests_time_out_on_a_paused_node(tmp_path: Path) -> None:
     """While it is stopped (SIGSTOP), workers answer in time that the outcome is unknown, and stale reads go on;
     afterwards everything goes on."""
     settings = "workers = 1\n[limits]\nrequest_timeout_s = 0.5\n"  # a second worker may not have found the node yet
@@ -121,7 +121,7 @@ def test_a_node_that_stands_still_costs_a_deadline(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
-def test_a_file_system_that_stands_still_ends_the_node(tmp_path: Path) -> None:
+def test_frozen_file_system_stops_the_node(tmp_path: Path) -> None:
     """The node ends and logs why, although the kernel blocks all its threads, which touch mapped files too. After the
     restart it has every acknowledged write.
     """

@@ -130,7 +130,7 @@ def full(tmp_path: Path, mounts: Mounts, request: pytest.FixtureRequest) -> Iter
 
 
 @full_disk
-def test_a_full_disk_takes_deletes_and_then_growth_again(full: Full) -> None:
+def test_full_disk_accepts_deletes_and_recovers(full: Full) -> None:
     """Growth gets 507 and is not applied. Reads, deletes and locks keep working across kill -9 and a restart, even
     when another program takes the last byte. After enough deletes, the same process accepts growth again.
     """
@@ -189,7 +189,7 @@ def test_scattered_keys_expire_on_a_full_disk(tmp_path: Path, mounts: Mounts, le
 
 
 @pytest.mark.parametrize("commit_delay_ms", [100, 10_000])
-def test_a_full_map_takes_deletes_and_then_growth_again(tmp_path: Path, commit_delay_ms: int) -> None:
+def test_full_lmdb_map_accepts_deletes_and_recovers(tmp_path: Path, commit_delay_ms: int) -> None:
     """The same holds for [storage.lmdb] size_max, however much room the disk has. It also holds with a long commit
     delay, during which deletes take space.
     """
@@ -307,7 +307,7 @@ def answered(node: Deployment, path: str) -> Answer | None:
 
 @full_disk
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-def test_a_disk_that_takes_no_more_files_is_a_full_one(tmp_path: Path, mounts: Mounts, storage: str) -> None:
+def test_disk_without_free_inodes_counts_as_full(tmp_path: Path, mounts: Mounts, storage: str) -> None:
     """Growth is 507 though bytes are free, reads and deletes go on, over kill -9 too; growth is accepted again once
     others have removed their files.
     """

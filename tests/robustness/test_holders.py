@@ -40,14 +40,14 @@ def skipped(revision: int, total: int) -> Line:
     return {"revision": revision, "skipped": True, "value": total}
 
 
-def test_promises_that_were_kept_are_not_complained_of() -> None:
+def test_checker_accepts_correct_histories() -> None:
     """A write that the fence stopped is no fault, and an addition with an unknown outcome may count or not."""
     assert broken(LINES, CHANGES) == []
     assert broken(LINES, CHANGES[:3]) == []
 
 
 @pytest.mark.parametrize(("total", "wrong"), [(5, 4), (11, 12)])
-def test_changes_that_are_no_longer_kept_are_judged_by_their_sum(total: int, wrong: int) -> None:
+def test_compacted_changes_are_checked_by_their_net_effect(total: int, wrong: int) -> None:
     """A store that lacks space compacts its history, and tells watchers that ask for it."""
     assert broken(LINES, [skipped(9, total)]) == []
     assert broken(LINES, [*CHANGES[:2], skipped(9, total)]) == []
@@ -69,7 +69,7 @@ def test_changes_that_are_no_longer_kept_are_judged_by_their_sum(total: int, wro
         ([], [counted(10, 19)], "of 8, not applied, was counted 1 times"),
     ],
 )
-def test_a_broken_promise_is_named(lines: list[Line], changes: list[Line], named: str) -> None:
+def test_checker_reports_each_violation(lines: list[Line], changes: list[Line], named: str) -> None:
     """Each fault is detected on its own."""
     found = broken([*LINES, *lines], [*CHANGES, *changes])
     with pytest.raises(AssertionError, match=named):

@@ -150,7 +150,7 @@ def test_a_dead_master_is_replaced_beside_the_node(node: Deployment) -> None:
 
 
 @on_lmdb
-def test_a_dead_supervisor_takes_everything_along(node: Deployment) -> None:
+def test_supervisor_death_stops_all_processes(node: Deployment) -> None:
     """No process is left; the next start has the same ports at once, and every acknowledged write."""
     whole(node)
     with Load(node) as load:
@@ -164,7 +164,7 @@ def test_a_dead_supervisor_takes_everything_along(node: Deployment) -> None:
 
 
 @on_lmdb
-def test_a_stop_that_was_asked_for_is_clean(node: Deployment) -> None:
+def test_sigterm_under_load_stops_cleanly(node: Deployment) -> None:
     """SIGTERM under load: every request ends, no process is left, the status is 0."""
     with Load(node, "stop") as load:
         load.wait_for(50)

@@ -59,7 +59,7 @@ def runs_alone(engine: str) -> bool:
 
 
 @pytest.mark.parametrize("engine", ALL)
-def test_everything_together(
+def test_invariants_hold_under_all_faults_combined(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config
 ) -> None:
     """Nothing acknowledged is lost, the history is linearizable, the nodes agree, rights hold, watchers
@@ -124,7 +124,9 @@ def test_everything_together(
 
 
 @pytest.mark.parametrize("engine", ALL)
-def test_kills(tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config) -> None:
+def test_invariants_hold_under_repeated_kills(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None], pytestconfig: pytest.Config
+) -> None:
     """Kill the leader under load, and all nodes. A separate engine process is killed too, alone and with its node."""
     kills = pytestconfig.getoption(KILLS) or SHORT_KILLS
     names = ["kill the leader"]

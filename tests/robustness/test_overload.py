@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.robustness.overload import Period, Sample, Ticks, describe_overload, ticks_between, was_overloaded
 
 
-def test_overload_is_reported_with_the_faults_that_it_met() -> None:
+def test_overload_is_reported_with_concurrent_faults() -> None:
     """A single busy sample is none, and neither is a little work of other programs."""
     shares = [(0.9, 0.0), (0.1, 0.1), (0.6, 0.0), (0.0, 0.7), (0.1, 0.0)]
     samples = [Sample(100 + 2 * number, 102 + 2 * number, *share) for number, share in enumerate(shares)]
@@ -18,7 +18,7 @@ def test_overload_is_reported_with_the_faults_that_it_met() -> None:
     assert [was_overloaded(samples, period) for period in periods] == [False, True]
 
 
-def test_short_processes_of_the_run_are_no_other_programs() -> None:
+def test_own_short_lived_children_are_not_counted_as_foreign_load() -> None:
     """The time of a child that has ended counts once, and an orphan takes none away."""
     before = {1: Ticks(10, 0), 2: Ticks(500, 0)}
     assert ticks_between(before, {1: Ticks(20, 570)}) == 80

@@ -137,7 +137,7 @@ def test_a_vote_of_a_wiped_member_is_caught(tmp_path: Path, engine: str, report:
     assert outcome.lost
 
 
-def test_half_an_entry_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+def test_partly_applied_entry_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
     """The nodes die with half a commit in storage, and go on from there."""
 
     def schedule(run: Run) -> None:

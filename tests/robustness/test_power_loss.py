@@ -144,7 +144,7 @@ def test_power_loss_right_after_a_log_trim(machine: Callable[..., Machine], stor
     assert struck.end() == []
 
 
-def test_without_sync_the_checker_sees_what_a_power_loss_takes(machine: Callable[..., Machine]) -> None:
+def test_checker_detects_lost_writes_without_sync(machine: Callable[..., Machine]) -> None:
     """With `[log] sync = false` acknowledged writes are lost, and the check that the others rely on says so."""
     struck = machine("lmdb", sync=False, commit_delay_ms=10_000)
     struck.live(lambda load: load.wait_for(100))

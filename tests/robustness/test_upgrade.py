@@ -200,7 +200,7 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
     ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
-def test_one_node_of_today_leads_released_ones(tmp_path: Path, engine: str, report: Report) -> None:
+def test_current_node_leads_nodes_of_a_release(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
     new = NEW.get(LATEST, ())
 
@@ -258,7 +258,7 @@ def test_a_cluster_is_upgraded_node_by_node(
 
 
 @pytest.mark.long
-def test_a_new_cluster_with_a_released_member_gets_times_only_from_its_admin(tmp_path: Path) -> None:
+def test_mixed_cluster_records_times_only_after_finish_upgrade(tmp_path: Path) -> None:
     """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""
     cluster = Cluster(tmp_path, engine="pysyncobj")
     first, _second, old = nodes = list(cluster.nodes.values())

@@ -55,7 +55,7 @@ def test_a_run_that_starts_leaves_an_ending_runs_folder_alone(tmp_path, monkeypa
     assert (listings, ending.parent.exists()) == ([[]], False)
 
 
-def test_the_lock_file_goes_last(tmp_path, monkeypatch):
+def test_lock_file_is_removed_last(tmp_path, monkeypatch):
     """A run that is killed while it cleans up must leave a folder that the next run can lock."""
     monkeypatch.setattr(TemporaryDirectory, "__exit__", lambda self, *_error: self._finalizer.detach() and None)
     with scratch_folder(tmp_path) as folder:
@@ -83,7 +83,7 @@ def test_a_folder_without_a_lock_file_stays(tmp_path):
 
 
 @pytest.mark.parametrize("is_leftover", [True, False])
-def test_a_link_in_a_folders_place_costs_no_files(tmp_path, monkeypatch, is_leftover):
+def test_cleanup_does_not_follow_a_symlink(tmp_path, monkeypatch, is_leftover):
     """Root may clean up where another user can rename the folder."""
     (target := tmp_path / "target").mkdir()
     (target / "precious").touch()

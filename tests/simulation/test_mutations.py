@@ -46,7 +46,7 @@ def test_a_planted_bug_is_noticed(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", cases(CONTROLS.values()))
-def test_without_a_planted_bug_nothing_is_noticed(name: str) -> None:
+def test_no_violation_is_reported_without_a_planted_bug(name: str) -> None:
     """Each bug's conditions alone cause no complaint, so a complaint is due to the bug."""
     conditions = MUTATIONS[name].conditions
     result = run_seed(1, conditions=conditions)

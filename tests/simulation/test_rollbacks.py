@@ -104,7 +104,7 @@ async def test_a_member_that_lacks_one_entry_is_refused_for_good(leader: Host, m
 
 
 @on_three
-async def test_a_follower_remembers_through_a_power_loss(leader: Host, member: Host, other: Host) -> None:
+async def test_follower_detects_a_rollback_after_its_own_power_loss(leader: Host, member: Host, other: Host) -> None:
     """Without the leader, it forms no majority with the member, which would overwrite the newest writes."""
     put_back = snapshot(member)
     await write(leader)
@@ -121,7 +121,7 @@ async def test_a_follower_remembers_through_a_power_loss(leader: Host, member: H
 
 
 @on_three
-async def test_followers_refuse_a_leader_that_went_back(leader: Host, member: Host, other: Host) -> None:
+async def test_followers_refuse_a_rolled_back_leader(leader: Host, member: Host, other: Host) -> None:
     """They know from its commit index what it had synced."""
     put_back = snapshot(leader)
     await write(member)
@@ -132,7 +132,7 @@ async def test_followers_refuse_a_leader_that_went_back(leader: Host, member: Ho
 
 
 @on_three
-async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host, other: Host) -> None:
+async def test_member_detects_its_own_lost_log_tail(leader: Host, member: Host, other: Host) -> None:
     """Its saved mark shows that the lost end was no torn write."""
     put_back = snapshot(member)
     await write(leader)
@@ -149,7 +149,7 @@ async def test_a_member_misses_the_end_of_its_own_log(leader: Host, member: Host
 
 
 @on_three
-async def test_the_only_copy_is_kept(leader: Host, member: Host, other: Host) -> None:
+async def test_node_keeps_writes_that_the_cluster_has_lost(leader: Host, member: Host, other: Host) -> None:
     """A rollback that no running member could see costs writes. The node that has them keeps them, and says so."""
     other.kill()
     put_back = snapshot(member)
@@ -183,7 +183,7 @@ async def test_without_syncs_a_loss_is_only_a_finding(leader: Host, member: Host
 
 
 @on_three
-async def test_a_copy_that_lacks_nothing_is_taken_back(leader: Host, member: Host, other: Host) -> None:
+async def test_up_to_date_data_copy_is_accepted(leader: Host, member: Host, other: Host) -> None:
     """So is a member without its marks, as after an upgrade."""
     snapshot(member)(member)
     member.notes = MemoryNotes()
@@ -208,7 +208,7 @@ async def test_a_clone_is_refused_and_reported_while_it_runs(leader: Host, membe
 
 
 @on_three
-async def test_an_old_clone_points_to_the_member(leader: Host, member: Host, other: Host) -> None:
+async def test_stale_clone_does_not_condemn_the_real_member(leader: Host, member: Host, other: Host) -> None:
     """While the member restarts, its clone looks rolled back. The member needs no replacement."""
     clone = clone_of(member, advertises_itself=False)
     await write(member)
@@ -252,7 +252,7 @@ async def test_a_moved_member_yields_to_the_one_at_the_address(leader: Host, mem
 
 
 @on_three
-async def test_only_the_process_at_the_address_is_a_witness(leader: Host, member: Host, other: Host) -> None:
+async def test_rollback_report_counts_only_from_the_members_address(leader: Host, member: Host, other: Host) -> None:
     """The same word stops no node if it comes from elsewhere, whichever address the caller claims."""
     await roll_back(leader, member, other)
     leader.kill()
@@ -268,7 +268,7 @@ async def test_only_the_process_at_the_address_is_a_witness(leader: Host, member
 
 
 @on_three
-async def test_a_member_returns_after_a_copy_stood_in(leader: Host, member: Host, other: Host) -> None:
+async def test_member_rejoins_after_a_clone_took_its_place(leader: Host, member: Host, other: Host) -> None:
     """Entries that a process at another address has acknowledged do not count against the member."""
     member.kill()
     await forget_meetings(leader, other)
@@ -300,7 +300,7 @@ async def test_a_real_rollback_is_refused_again(leader: Host, member: Host, othe
 
 
 @on_three
-async def test_a_copy_does_not_stand_in_for_its_original(leader: Host, member: Host, other: Host) -> None:
+async def test_clone_cannot_replace_its_original(leader: Host, member: Host, other: Host) -> None:
     """The others remember through a restart where they have met the member, and tell the copy so."""
     for host in (leader, member, other):
         host.kill()
@@ -311,7 +311,7 @@ async def test_a_copy_does_not_stand_in_for_its_original(leader: Host, member: H
 
 
 @on_three
-async def test_a_node_at_an_unlisted_address_calls_nobody(leader: Host, member: Host, other: Host) -> None:
+async def test_node_at_an_unlisted_address_contacts_no_peer(leader: Host, member: Host, other: Host) -> None:
     """So not even peers that would take its word let it in."""
     member.kill()
     await forget_meetings(leader, other)

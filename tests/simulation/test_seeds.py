@@ -75,7 +75,7 @@ def test_locks_leases_and_counters_keep_their_promises(seeds: int) -> None:
 
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
-def test_what_is_told_of_a_write_that_nobody_answered_is_so(seeds: int) -> None:
+def test_reported_outcome_of_an_unanswered_write_is_correct(seeds: int) -> None:
     """The write is applied once or never, also during membership changes."""
     for seed in range(seeds):
         assert not run_seed(seed, conditions={**LOST_WRITES, "faults": ("lost_writes", "add", "remove")}).complaint
@@ -124,7 +124,7 @@ def test_quotas_are_exact_on_every_node(seeds: int) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
-def test_a_copy_over_a_thin_link_outlasts_every_timeout(seed: int) -> None:
+def test_snapshot_over_a_slow_link_completes(seed: int) -> None:
     """The member catches up, and no invariant breaks meanwhile."""
     conditions = {"founders": 3, "keep_entries": 1, "segment_bytes": 16 << 10, "faults": ("long_copy",)}
     result = run_seed(seed, conditions=conditions)
@@ -133,7 +133,7 @@ def test_a_copy_over_a_thin_link_outlasts_every_timeout(seed: int) -> None:
 
 
 @pytest.mark.long
-def test_whole_nodes_compare_what_they_hold() -> None:
+def test_node_digests_match_under_faults() -> None:
     """The digests match under all faults. A planted bug shows that they are really compared."""
     for seed in range(2):
         assert not run_seed(seed, conditions={"digest_every": 8}).complaint
@@ -141,7 +141,7 @@ def test_whole_nodes_compare_what_they_hold() -> None:
 
 @pytest.mark.parametrize(("seed", "what"), REGRESSIONS)
 @pytest.mark.long
-def test_a_seed_that_failed_once_fails_no_more(seed: int, what: str) -> None:
+def test_regression_seeds_pass(seed: int, what: str) -> None:
     """The bug that the seed found stays fixed."""
     assert not run_seed(seed).complaint, what
 
@@ -164,7 +164,7 @@ def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.long
-def test_a_seed_does_the_same_in_every_process() -> None:
+def test_seed_is_deterministic_across_processes() -> None:
     """The run does not depend on the hash order of strings."""
     code = "from tests.simulation.world import run_seed; print(*(run_seed(seed).trace_hash for seed in (3, 4)))"
     hashes = {
@@ -182,14 +182,14 @@ def test_a_seed_does_the_same_in_every_process() -> None:
 
 
 @pytest.mark.long
-def test_a_seed_with_locks_repeats_its_run() -> None:
+def test_seed_with_locks_is_deterministic() -> None:
     """The ids of their leases come from the seed too; their lengths change the size and timing of messages."""
     for seed in range(4):
         assert len({run_seed(seed, conditions=HOLDERS).trace_hash for _run in range(2)}) == 1, f"seed {seed}"
 
 
 @pytest.mark.long
-def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failing_seed_prints_a_reproduction_command(capsys: pytest.CaptureFixture[str]) -> None:
     """The printed command is complete, and reproduces the failure."""
     arguments = ["--seeds", "20", "--mutate", "local-reads"]
     assert main(arguments) == 1
@@ -201,7 +201,7 @@ def test_a_seed_that_fails_says_how_to_see_it_again(capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.long
-def test_a_history_that_was_not_judged_is_no_success(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_undecided_history_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker gives up on a register that takes too long."""
     monkeypatch.setattr(clients, "linearizable", partial(linearizable, steps_max=0))
     assert main(["--seeds", "1"]) == 1

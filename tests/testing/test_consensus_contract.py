@@ -382,7 +382,7 @@ def test_an_engine_may_keep_its_own_log(test: str) -> None:
 
 
 @pytest.mark.long
-def test_an_engine_that_cannot_be_simulated_runs_in_the_real_world() -> None:
+def test_non_simulatable_engine_is_tested_on_real_io() -> None:
     """The contract runs on real files, sockets and time, without the fault tests."""
     contract = _contract(ReferenceRaft, ("replicated", "linearizable_reads"))()
     assert contract.test_a_power_loss_loses_nothing_acknowledged is None
@@ -390,7 +390,7 @@ def test_an_engine_that_cannot_be_simulated_runs_in_the_real_world() -> None:
     contract.test_members_stop_and_start_in_turn()
 
 
-def test_what_is_not_claimed_is_not_tested() -> None:
+def test_unclaimed_capabilities_are_not_tested() -> None:
     """A capability's tests exist only for engines that claim it; for others they do not count as skips."""
     alone, several = _contract(ReferenceRaft, ONE), _contract(ReferenceRaft, SEVERAL)
     assert alone.test_a_follower_forwards is None

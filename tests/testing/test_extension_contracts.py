@@ -102,7 +102,7 @@ class TestGoodSignIn(SignIns):
         (SignIns, "quotes", "foreign_and_damaged_credentials_are_refused", "quotes the credential"),
     ],
 )
-def test_a_fault_is_found(contract, fault, test, message, monkeypatch):
+def test_contract_catches_each_planted_fault(contract, fault, test, message, monkeypatch):
     """The test that is meant for it fails, and says why."""
     monkeypatch.setitem(globals(), "FAULT", [fault])
     suite = contract()

@@ -29,14 +29,14 @@ def test_reads_see_what_was_written_before_them() -> None:
     assert not linearizable([write(A, 1, 9), read(A, 2, 3), read(None, 4, 5)])
 
 
-def test_an_unknown_outcome_stays_open() -> None:
+def test_unknown_write_may_apply_late_or_never() -> None:
     """Such a write may take effect late or never, but at most once."""
     assert linearizable([write(A, 1, None), read(None, 2, 3)])
     assert linearizable([write(A, 1, None), write(B, 2, 3), read(B, 4, 5), read(A, 6, 7)])
     assert not linearizable([write(A, 1, None), write(B, 2, 3), read(A, 4, 5), read(B, 6, 7), read(A, 8, 9)])
 
 
-def test_compare_and_set() -> None:
+def test_checker_models_compare_and_set() -> None:
     """It writes if the register holds the expected value, and otherwise reports the actual one."""
     done = Operation("cas", 3, 4, value=B, expected=A)
     refused = Operation("cas", 5, 6, value=C, expected=A, seen=B, succeeded=False)
@@ -45,7 +45,7 @@ def test_compare_and_set() -> None:
     assert not linearizable([write(A, 1, 2), refused])
 
 
-def test_a_search_without_end_is_given_up() -> None:
+def test_exhausted_search_is_undecided() -> None:
     """The result is then "undecided", neither yes nor no."""
     values = [b"%d" % number for number in range(12)]
     history = [*(write(value, 1, 100) for value in values), read(b"never", 1, 100)]
@@ -56,7 +56,7 @@ def test_a_search_without_end_is_given_up() -> None:
 @given(
     st.lists(st.tuples(st.sampled_from("rw"), st.integers(0, 9), st.integers(1, 9), st.integers(0, 3)), max_size=5)
 )
-def test_it_agrees_with_trying_every_order(drawn: list[tuple[str, int, int, int]]) -> None:
+def test_checker_agrees_with_brute_force(drawn: list[tuple[str, int, int, int]]) -> None:
     """The checker agrees with brute force on small histories, valid or not."""
     history = [
         write(b"w%d" % place, begin, begin + length)

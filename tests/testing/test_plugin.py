@@ -24,7 +24,7 @@ def author(pytester: pytest.Pytester) -> pytest.Pytester:
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["one process", "xdist"])
-def test_what_is_not_claimed_is_shown(author: pytest.Pytester, options: tuple[str, ...]) -> None:
+def test_summary_lists_unclaimed_capabilities(author: pytest.Pytester, options: tuple[str, ...]) -> None:
     """The summary lists each contract class's claims, and how many tests do not apply to it."""
     author.makepyfile(CONTRACT)
     result = author.runpytest_subprocess("-k", "test_a_new_store_is_empty", *options)
@@ -39,7 +39,7 @@ def test_what_is_not_claimed_is_shown(author: pytest.Pytester, options: tuple[st
     )
 
 
-def test_what_is_claimed_is_shown(author: pytest.Pytester) -> None:
+def test_summary_lists_claimed_capabilities(author: pytest.Pytester) -> None:
     """A claim is listed as one, and its tests are there."""
     author.makepyfile(CONTRACT.replace("frozenset()", 'frozenset({"durable"})'))
     result = author.runpytest_subprocess("--collect-only", "-q")
@@ -89,7 +89,7 @@ def test_failures_of_a_suite_show_values(author: pytest.Pytester) -> None:
     )
 
 
-def test_a_transport_without_operations_of_its_own_is_told(author: pytest.Pytester) -> None:
+def test_summary_warns_if_a_transport_has_no_custom_operations(author: pytest.Pytester) -> None:
     """Its author would otherwise take a green run for a test of the whole protocol."""
     author.makepyfile(
         """

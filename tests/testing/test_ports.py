@@ -47,13 +47,13 @@ def drawn_elsewhere(few: range, count: int) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_no_port_twice_in_a_process(few: range) -> None:
+def test_port_is_never_allocated_twice(few: range) -> None:
     assert sorted(ports.free_ports(2) + ports.free_ports(2)) == list(few)
     with pytest.raises(AssertionError, match="fewer than 1 are free"):
         ports.free_ports(1)
 
 
-def test_a_block_is_drawn_as_a_whole(few: range) -> None:
+def test_port_block_is_reserved_atomically(few: range) -> None:
     """Nobody else gets a block's ports, and a block cannot contain a port that is taken."""
     assert ports.free_block([0, -2]) in few[2:]
     left = ports.free_ports(2)
@@ -64,7 +64,7 @@ def test_a_block_is_drawn_as_a_whole(few: range) -> None:
 
 
 @pytest.mark.long
-def test_no_block_where_something_listens(few: range) -> None:
+def test_port_block_avoids_listening_ports(few: range) -> None:
     with socket.create_server(("127.0.0.1", few[1])):
         assert ports.free_block([0, 1]) == few[2]
     refused = drawn_elsewhere(few, 3)
@@ -72,7 +72,7 @@ def test_no_block_where_something_listens(few: range) -> None:
 
 
 @pytest.mark.long
-def test_no_port_of_another_process(few: range) -> None:
+def test_port_reserved_by_another_process_is_skipped(few: range) -> None:
     """A port stays reserved while the process that drew it lives, even if nothing listens there."""
     mine = ports.free_ports(2)
     theirs = drawn_elsewhere(few, 2)
@@ -83,6 +83,6 @@ def test_no_port_of_another_process(few: range) -> None:
     assert len(ports.free_ports(2)) == 2
 
 
-def test_no_port_where_something_listens(few: range) -> None:
+def test_listening_port_is_skipped(few: range) -> None:
     with socket.create_server(("127.0.0.1", few[1])):
         assert sorted(ports.free_ports(3)) == [few[0], few[2], few[3]]

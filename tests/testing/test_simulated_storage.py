@@ -66,7 +66,7 @@ def test_a_restored_store_is_there_wholly_or_not_at_all() -> None:
     assert SimulatedStorage(medium).generation == 2
 
 
-def test_the_dead_write_nothing() -> None:
+def test_dead_process_cannot_write() -> None:
     """A dead process cannot write. A commit also fails on request, and then changes nothing."""
     medium = StoreMedium()
     storage = SimulatedStorage(medium)

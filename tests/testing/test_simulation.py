@@ -64,7 +64,7 @@ def run(work: Callable[[Pair], Coroutine[Any, Any, None]]) -> None:
     run_virtual(whole(), limit_s=100.0)
 
 
-def test_data_arrives_late_in_order_and_then_the_end() -> None:
+def test_connection_delivers_data_in_order_before_eof() -> None:
     """A connection has latency and keeps the order, and closing it delivers the written data."""
 
     async def work(pair: Pair) -> None:
@@ -81,7 +81,7 @@ def test_data_arrives_late_in_order_and_then_the_end() -> None:
     run(work)
 
 
-def test_a_cut_is_one_way_and_healing_delivers() -> None:
+def test_partition_is_one_way_and_delivers_after_healing() -> None:
     """Data on a cut link waits, as TCP would retransmit it; the other direction still works."""
 
     async def work(pair: Pair) -> None:
@@ -136,7 +136,7 @@ def test_a_request_is_delivered_and_its_answer_lost() -> None:
     run(work)
 
 
-def test_who_does_not_listen_or_refuses_is_refused() -> None:
+def test_connect_without_a_listener_is_refused() -> None:
     """The error is one that a real network gives, and comes after the network's delay."""
 
     async def work(pair: Pair) -> None:
@@ -308,7 +308,7 @@ def test_a_failed_task_is_a_fault_of_its_node() -> None:
     run_virtual(work())
 
 
-def test_threads_are_turns_of_the_virtual_loop() -> None:
+def test_thread_jobs_run_on_the_virtual_loop() -> None:
     """Work for a thread runs on the loop, in order, with its result or its error."""
 
     async def work() -> None:
@@ -343,7 +343,7 @@ def test_the_virtual_loop_does_not_wait_for_ever() -> None:
         run_virtual(sleeps(1.0), limit_s=10.0)
 
 
-def test_a_simulated_thread_does_one_thing_after_the_other() -> None:
+def test_simulated_thread_runs_jobs_in_order() -> None:
     """Jobs run in their node's time. If the node dies in between, the job is done but never reported."""
 
     async def work() -> None:
@@ -372,7 +372,7 @@ def test_a_simulated_thread_does_one_thing_after_the_other() -> None:
     run_virtual(work())
 
 
-def test_a_simulated_process_ends_with_all_that_it_began() -> None:
+def test_simulated_process_exit_cancels_its_tasks() -> None:
     """Nested tasks end too. Another process's tasks continue, even if the dead process had connected to it."""
 
     async def work() -> None:

@@ -269,7 +269,7 @@ METHODS = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("wrong", METHODS, ids=lambda wrong: wrong.by.__name__)
-def test_a_broken_engine_is_told(wrong: Wrong, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contract_catches_a_broken_engine(wrong: Wrong, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The matching test fails and names the contract's rule. Without the bug it passes."""
     contract = _contract()
     _run(contract, wrong.test, tmp_path / "right", **wrong.arguments)
@@ -347,7 +347,9 @@ ENGINES = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("false", ENGINES, ids=lambda false: f"{false.engine}-{false.test}")
-def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contract_catches_a_false_capability(
+    false: FalseClaim, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An engine whose claim about other processes or crashes is false fails the test of that claim."""
     contract = _of_broken_storages(false.engine, monkeypatch)
 
@@ -361,7 +363,7 @@ def test_a_false_claim_is_told(false: FalseClaim, tmp_path: Path, monkeypatch: p
 
 @pytest.mark.long
 @pytest.mark.parametrize("test", [COMMIT, NO_ROOM, REOPENING, MAINTAIN, SYNCED])
-def test_a_right_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_correct_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The journal on which the broken engines are built passes the tests that catch them."""
     _run(_of_broken_storages("Journal", monkeypatch), test, tmp_path / "right")
 
@@ -381,7 +383,7 @@ def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatc
         storage.close()
 
 
-def test_the_comparison_with_a_dictionary_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_test_simulates_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
     """An engine that keeps its commits only on a clean close disagrees with the model: after a crash, its rows or its
     generation are too old.
     """
@@ -439,13 +441,13 @@ def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_an_engine_without_readers_elsewhere_is_told(tmp_path: Path) -> None:
+def test_false_shared_readers_claim_is_caught(tmp_path: Path) -> None:
     """An engine that claims shared readers but cannot be read from other processes fails."""
     with pytest.raises(AssertionError, match="open_reader must work in another process"):
         _run(_contract("shared_readers"), "test_a_reader_elsewhere_sees_each_commit", tmp_path / "storage")
 
 
-def test_what_is_not_claimed_is_not_tested() -> None:
+def test_unclaimed_capabilities_are_not_tested() -> None:
     """Tests of a capability exist for engines that claim it, and are no skips for others."""
     assert _contract().test_a_killed_writer_leaves_whole_commits is None
     assert _contract("durable").test_a_killed_writer_leaves_whole_commits is not None

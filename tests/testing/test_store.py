@@ -30,7 +30,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 
 
 @pytest.mark.parametrize("time", ["first", "second"])
-def test_each_test_finds_a_store_as_new(raftkv: LocalCluster, time: str) -> None:
+def test_each_test_gets_a_clean_store(raftkv: LocalCluster, time: str) -> None:
     """Earlier writes, locks and kills leave no trace, and clients find the store without configuration."""
     assert list(raftkv.client.range()) == []
     with Client() as client:
@@ -40,7 +40,7 @@ def test_each_test_finds_a_store_as_new(raftkv: LocalCluster, time: str) -> None
     raftkv.nodes[0].kill()
 
 
-def test_many_keys_are_removed_too(raftkv: LocalCluster) -> None:
+def test_reset_removes_many_keys_and_quotas(raftkv: LocalCluster) -> None:
     """The store has more keys than one request removes, and a quota that would refuse the next test's."""
     for start in range(0, 1_500, 500):
         raftkv.client.txn([], [put(f"{number}", "") for number in range(start, start + 500)])
@@ -49,7 +49,7 @@ def test_many_keys_are_removed_too(raftkv: LocalCluster) -> None:
     assert (list(raftkv.client.range()), raftkv.client.quotas()) == ([], [])
 
 
-def test_a_store_that_runs_is_not_begun_again(raftkv: LocalCluster) -> None:
+def test_running_store_cannot_be_started_again(raftkv: LocalCluster) -> None:
     """Otherwise leaving the block would end the store for all later tests."""
     with pytest.raises(RuntimeError, match="is already running"), raftkv:
         pass
@@ -65,7 +65,7 @@ def test_an_interrupted_test_does_not_harm_the_next(raftkv: LocalCluster, monkey
     assert raftkv.client.put("a", "1")
 
 
-def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: LocalCluster) -> None:
+def test_cluster_fixture_survives_node_kills(raftkv_cluster: LocalCluster) -> None:
     """Writes survive the kill of one node, and of all nodes once they are restarted."""
     first, second, third = raftkv_cluster.nodes
     client = Client(timeout=DEADLINE_S)
@@ -79,7 +79,7 @@ def test_a_cluster_survives_what_is_done_to_its_nodes(raftkv_cluster: LocalClust
     client.close()
 
 
-def test_nothing_is_left_of_tests_that_were_killed(tmp_path: Path) -> None:
+def test_killed_test_run_leaves_no_processes_or_folders(tmp_path: Path) -> None:
     """No process or folder remains, although the tests could not clean up."""
     environ = {**os.environ, "TMPDIR": str(tmp_path), "XDG_RUNTIME_DIR": str(tmp_path)}
     done = subprocess.run([sys.executable, "-c", KILLED], env=environ, stdout=subprocess.PIPE, text=True, check=False)

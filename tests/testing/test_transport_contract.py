@@ -192,7 +192,7 @@ def test_a_broken_transport_is_caught(
         ([], "must list the bound addresses"),
     ],
 )
-def test_lies_about_listeners_are_caught(said: list[Listener], asked: str, tmp_path: Path) -> None:
+def test_wrongly_declared_listeners_are_caught(said: list[Listener], asked: str, tmp_path: Path) -> None:
     """A port that is not bound, and one that is bound and kept quiet about."""
     plugin = replace(IN_PROCESS, listeners=lambda _settings: said)
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
@@ -265,7 +265,7 @@ def test_permissions_are_unchecked_without_a_client_for_tokens(tmp_path: Path) -
     assert "implement `connect_with_token`" in contract.unchecked
 
 
-def test_what_is_not_claimed_is_not_tested() -> None:
+def test_unclaimed_operations_are_not_tested() -> None:
     """Tests of what a protocol does not offer do not exist for it, and are no skips."""
     little = type("Little", (ReferenceContract,), {"claims": frozenset({"delete"})})
     assert little.test_a_watch_resumes_where_it_ended is None
@@ -280,7 +280,7 @@ class SilentClient(ReferenceClient):
         super().put(key, value)
 
 
-def test_answers_may_tell_no_revision(tmp_path: Path) -> None:
+def test_responses_may_omit_revisions_if_declared(tmp_path: Path) -> None:
     """If the test class says so; else it is a fault."""
     body = {"connect": lambda _self, address, credential: SilentClient(address), "claims": frozenset()}
     silent = type("Silent", (ReferenceContract,), {**body, "tells_revisions": False})()
@@ -289,21 +289,21 @@ def test_answers_may_tell_no_revision(tmp_path: Path) -> None:
         _run(type("Not", (ReferenceContract,), body)(), "test_clients_are_served_when_it_has_started", tmp_path, {})
 
 
-def test_keys_may_be_words_alone(tmp_path: Path) -> None:
+def test_protocol_may_restrict_keys_to_words(tmp_path: Path) -> None:
     """A protocol that cannot say every key is tried with those that it can."""
     words = _contract(broken.DecodesKeys)
     words.keys = r"[a-z]+"
     _run(words, "test_every_key_is_a_key_of_its_own", tmp_path, {})
 
 
-def test_operations_of_its_own_are_tested_too() -> None:
+def test_custom_operations_are_tested() -> None:
     """After those that can be claimed."""
     swap = Operation("swap", None, True, lambda client: client.put(b"a", b"b"))
     own = type("Own", (ReferenceContract,), {"own_operations": (swap,)})()
     assert own.operations()[-1] == own.operations(writes_only=True)[-1] == swap
 
 
-def test_a_claim_that_is_none_is_refused() -> None:
+def test_unknown_operation_claim_is_refused() -> None:
     """A misspelt claim would leave tests out in silence."""
     with pytest.raises(TypeError, match=r"unknown capabilities .*'wach'.*; known: delete"):
         type("Misspelt", (ReferenceContract,), {"claims": frozenset({"wach"})})

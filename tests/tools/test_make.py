@@ -59,9 +59,7 @@ esac"""
     [("", {"new"}, "old/python3.11"), ("", {"new", "old"}, "new/python3.13"), ("new/python3.11", {"new"}, None)],
     ids=["the newest that is optimised", "only else the newest", "what PYTHON names"],
 )
-def test_a_python_that_was_built_to_be_fast_is_taken(
-    tmp_path: Path, named: str, slow: set[str], taken: str | None
-) -> None:
+def test_optimized_python_is_preferred(tmp_path: Path, named: str, slow: set[str], taken: str | None) -> None:
     """This holds even if another of its version comes first on PATH, or a folder's name has spaces."""
     for place in ("new/python3.13", "new/python3.11", "old/python3.11", "old/python3.10"):
         folder, _, name = place.partition("/")
@@ -183,7 +181,7 @@ def test_make_check_runs_make_test_and_then_the_rest(tmp_path: Path, status: int
 
 
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM"])
-def test_make_up_hands_on_the_signal_and_waits(tmp_path: Path, name: str) -> None:
+def test_make_up_forwards_signals_and_waits(tmp_path: Path, name: str) -> None:
     """Ctrl-C (to the whole group) and SIGTERM (to make) reach the store, which ends in its own time."""
     stopped = tmp_path / "stopped"
     script = f"""

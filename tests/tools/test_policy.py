@@ -86,7 +86,7 @@ def test_unknown_need_is_an_error(session: Session) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
-def test_forgotten_process_fails_the_run(
+def test_leaked_process_fails_the_run(
     session: Session, options: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A process that outlives the tests is named and ended, even one that left its parent."""
@@ -113,7 +113,7 @@ def test_deselected_tests_are_reported(session: Session) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
-def test_failure_says_what_the_nodes_wrote(session: Session, options: tuple[str, ...]) -> None:
+def test_failure_report_includes_node_logs(session: Session, options: tuple[str, ...]) -> None:
     """The nodes' logs are in the output and in the report that `make test` prints last, when the folder is gone."""
     source = """
         def test_a(tmp_path):

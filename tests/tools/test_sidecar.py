@@ -29,7 +29,7 @@ def run(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
     return sidecar.main()
 
 
-def test_a_start_goes_on_with_an_older_program(
+def test_optional_build_failure_only_warns(
     binary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The warning says what failed, what the consequence is, and whether an old program exists."""
@@ -41,7 +41,7 @@ def test_a_start_goes_on_with_an_older_program(
     assert "runs the program built from older sources." in capsys.readouterr().err
 
 
-def test_what_needs_it_does_not(
+def test_required_build_failure_is_fatal(
     binary: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`make sidecar` and `make test` stop at a failed build."""
@@ -50,7 +50,7 @@ def test_what_needs_it_does_not(
     assert not binary.exists()
 
 
-def test_go_is_not_fetched_for_what_is_there(binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_go_is_not_fetched_if_the_binary_is_current(binary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine without Go and network uses a program that was built for it elsewhere."""
     monkeypatch.setattr(sidecar, "go_here", lambda _module: None)
     binary.touch()
@@ -61,7 +61,7 @@ def test_go_is_not_fetched_for_what_is_there(binary: Path, monkeypatch: pytest.M
         sidecar.install()
 
 
-def test_the_licences_are_those_of_what_is_linked() -> None:
+def test_licence_file_matches_the_linked_modules() -> None:
     """`python -m tools.sidecar --generate` writes them, and its --check compares whole files."""
     kept = (sidecar.MODULE / sidecar.LICENSES).read_text()
     required = re.findall(r"^\t(\S+) (v\S+)", (sidecar.MODULE / "go.mod").read_text(), re.MULTILINE)

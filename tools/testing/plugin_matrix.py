@@ -33,7 +33,10 @@ def find_tests(environment: str) -> list[str]:
             )
     storage, consensus = _find_plugin("storage", environment), _find_plugin("consensus", environment)
     contracts = [f"{PLUGINS[name].directory}/tests/test_contract.py" for name in (storage, consensus, "http")]
-    return [*contracts, f"tests/integration/test_plugin_matrix.py::test_plugins_serve[{storage}-{consensus}]"]
+    return [
+        *contracts,
+        f"tests/integration/test_plugin_matrix.py::test_each_plugin_combination_keeps_writes_through_kills[{storage}-{consensus}]",
+    ]
 
 
 def _list_plugins(kind: str) -> list[str]:

@@ -55,7 +55,10 @@ QUICK: Final[Mapping[str, Sequence[str]]] = {
     "schemas": ["plugins/check_schema/tests/test_subprocess_client.py"],
     "backups": ["plugins/backup/tests/test_service.py"],
     "observers": ["tests/integration/test_observers.py"],
-    "the console and the doctor": ["plugins/console/tests/test_plugin.py", "tests/client/test_diagnosis.py"],
+    "the console and the doctor": [
+        "plugins/console/tests/test_plugin.py",
+        "tests/client/test_wrong_url_diagnosis.py",
+    ],
     "init, deploy and the chart's Jobs": [
         "tests/ops/init/test_init.py",
         "tests/ops/deploy/test_rollout.py",

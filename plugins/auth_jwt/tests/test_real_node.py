@@ -57,7 +57,7 @@ def etcd(node, route, **fields):
         return node.request("GET", "/not/yet")
 
 
-def test_both_ports_give_the_rules_of_the_name(node, issuer, tmp_path):
+def test_jwt_grants_the_users_permissions_on_both_ports(node, issuer, tmp_path):
     """The client follows its token file; the node reports a failing issuer, and a removal ends the access."""
     (tmp_path / "jwt").write_bytes(token(exp=1))
     with Client(f"http://127.0.0.1:{node.port}", token_file=str(tmp_path / "jwt")) as db:
@@ -79,7 +79,7 @@ def test_both_ports_give_the_rules_of_the_name(node, issuer, tmp_path):
 
 
 @pytest.mark.parametrize("transport", ["http", "etcd"])
-def test_a_stream_ends_when_the_token_does(node, transport):
+def test_stream_closes_when_its_token_expires(node, transport):
     """It ends with an error, and not before."""
     watch = json.dumps({"create_request": {"key": b64encode(b"app/a").decode()}})
     port, request = node.port, ("GET", "/v1/watch?prefix=app/", None)
@@ -104,7 +104,7 @@ def test_a_stream_ends_when_the_token_does(node, transport):
 
 
 @pytest.mark.sidecar  # for grpcio
-def test_a_client_of_grpc_logs_in_and_its_watch_ends_with_the_token(node):
+def test_grpc_watch_closes_when_the_login_token_expires(node):
     """The token is as long as one that lists many groups. etcd's clients know the errors by status and text."""
     import grpc
     from raftkv_transport_etcd.generated import etcd_pb2 as pb

@@ -105,7 +105,7 @@ def test_a_withdrawn_key_stops_working(issuer, tmp_path, monkeypatch, source):
     ids=["error", "redirect", "page", "large", "empty"],
 )
 @pytest.mark.long
-def test_the_last_keys_outlast_a_failure_of_the_issuer(issuer, answer, reason, name):
+def test_cached_keys_survive_an_issuer_failure(issuer, answer, reason, name):
     """`run` raises, so that the doctor reports it. An issuer that lists no key has withdrawn them all."""
 
     async def scenario():
@@ -119,7 +119,7 @@ def test_the_last_keys_outlast_a_failure_of_the_issuer(issuer, answer, reason, n
     run(scenario)
 
 
-def test_a_worker_starts_although_the_file_has_gone(tmp_path):
+def test_worker_starts_without_the_keys_file(tmp_path):
     """The file was checked when the node started. Its loss is reported, and must not stop the transport."""
 
     async def scenario():

@@ -39,7 +39,7 @@ def with_keys(tmp_path):
 
 
 @pytest.mark.parametrize("algorithm", ["RS256", "PS512", "ES256", "EdDSA"])
-def test_a_token_gives_its_name_until_exp(with_keys, algorithm):
+def test_token_authenticates_its_user_until_expiry(with_keys, algorithm):
     """Kubernetes sends the audience as a list, and an issuer's clock may be a little ahead."""
     sign_in = with_keys(jwk("other"), jwk("first", algorithm), algorithms=["RS256", algorithm])
     now = int(time.time())
@@ -73,14 +73,14 @@ def test_keys_in_pem_are_tried_for_any_kid(with_keys):
         ({"algorithm": "PS256"}, "must be signed with RS256"),
     ],
 )
-def test_a_wrong_token_is_told_why(with_keys, changes, reason):
+def test_invalid_token_error_gives_the_reason(with_keys, changes, reason):
     """A value that is itself a name in RaftKV does not map either."""
     with pytest.raises(InvalidRequest, match=reason):
         with_keys(jwk("first")).identify(token(**changes))
 
 
 @pytest.mark.parametrize("issuer", [None, "https://issuer", ["https://issuer.example"]])
-def test_another_issuer_is_left_to_other_sign_ins(with_keys, issuer):
+def test_token_of_another_issuer_falls_through_to_other_sign_ins(with_keys, issuer):
     """The issuer must be exactly the configured one."""
     assert with_keys(jwk("first")).identify(token(iss=issuer)) is None
 
@@ -95,7 +95,7 @@ def test_a_token_cannot_choose_its_algorithm(with_keys, algorithm):
         with_keys(pem("first")).identify(signed + b"." + base64.urlsafe_b64encode(signature).rstrip(b"="))
 
 
-def test_keys_that_must_not_verify_are_skipped(with_keys):
+def test_unsuitable_verification_keys_are_skipped(with_keys):
     """A file with no other key is refused before the start."""
     as_jwk = jwt.get_algorithm_by_name("RS256").to_jwk
     unusable = [
@@ -150,7 +150,7 @@ def test_unsafe_settings_are_refused(changes, reason):
         ({"email": "a@example.org", "email_verified": False}, "deploy"),
     ],
 )
-def test_the_first_entry_whose_claims_all_fit_wins(with_keys, claims, name):
+def test_first_entry_with_matching_claims_wins(with_keys, claims, name):
     """`names` comes last, and an address that is not verified fits nothing."""
     match = [
         {"name": "release", "claims": {"repository": "shop", "ref": "main"}},
@@ -177,7 +177,7 @@ def test_the_first_entry_whose_claims_all_fit_wins(with_keys, claims, name):
         ({"https://example.org/roles": "ops"}, {"https://example.org/roles": ["ops"]}, True),
     ],
 )
-def test_claims_fit_as_real_issuers_send_them(with_keys, wanted, claims, fits):
+def test_claims_match_as_text_and_by_nested_path(with_keys, wanted, claims, fits):
     """Flags and ids may come as text, and a path with dots reaches a nested claim."""
     sign_in = with_keys(jwk("first"), match=[{"name": "fits", "claims": wanted}], person_claim="act.sub")
     identity = sign_in.identify(token(**claims, act={"sub": "ada"}))

@@ -47,7 +47,7 @@ def flip(path: Path) -> None:
     path.write_bytes(data[:-9] + bytes([data[-9] ^ 1]) + data[-8:])
 
 
-def test_each_moment_can_be_fetched(rig: Rig) -> None:
+def test_fetch_writes_a_backup_of_any_restore_point(rig: Rig) -> None:
     """The file is an ordinary backup, for its owner only, and `verify` takes it."""
     cuts, file = rig.catalog.cuts, rig.folder / "file"
     assert [rig.answer("fetch", str(file), "--force", "--at", at(cut))["keys"] for cut in cuts] == [0, 1, 2, 3]
@@ -64,7 +64,7 @@ def test_each_moment_can_be_fetched(rig: Rig) -> None:
 
 @pytest.mark.parametrize("harm", [flip, Path.unlink])
 @pytest.mark.parametrize("what", ["part", "manifest"])
-def test_damage_is_named_with_the_newest_moment_left(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
+def test_corruption_error_names_the_newest_restorable_time(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
     """No file appears, and the moment in the message can be restored."""
     *_, broken, last = rig.catalog.cuts
     name = broken.name if what == "manifest" else broken.part_names[0]
@@ -99,7 +99,7 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.long
-def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: Any, is_compacted: bool) -> None:
+def test_fetch_of_a_time_in_a_gap_warns(play: Any, monkeypatch: Any, is_compacted: bool) -> None:
     """The state before an outage comes with a warning. A time at which the store was seen idle needs none."""
     now_s, hours_ago = time.time, [6]
     monkeypatch.setattr(time, "time", lambda: now_s() - hours_ago[0] * 3_600)
@@ -136,7 +136,7 @@ def test_a_moment_in_a_gap_is_not_replaced_in_silence(play: Any, monkeypatch: An
 
 
 @pytest.mark.parametrize("later_keys", ["", "b"])
-def test_a_full_backup_with_wrong_content_is_passed_over(play: Any, later_keys: str) -> None:
+def test_full_backup_with_wrong_content_is_skipped(play: Any, later_keys: str) -> None:
     """Its parts match their manifest. It may be the newest cut, some log entries after the last increment."""
 
     async def scenario(rig: Rig) -> None:
@@ -162,7 +162,7 @@ def test_a_full_backup_with_wrong_content_is_passed_over(play: Any, later_keys: 
     assert (fetched["keys"], cut.name in fetched["faults"][0]) == (1 + len(later_keys), True)
 
 
-def test_a_deletion_during_the_listing_is_no_damage(rig: Rig, monkeypatch: Any) -> None:
+def test_deletion_during_listing_is_not_reported_as_corruption(rig: Rig, monkeypatch: Any) -> None:
     """Retention may run at any time. Folders of others, which may be unreadable, are not listed."""
     last, sizes = rig.catalog.cuts[-1], Target.sizes
     (rig.target / "lost+found").mkdir()
@@ -210,7 +210,7 @@ def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any,
     assert cli_operations.ask_epoch(cli_operations.list_epochs(str(rig.target))).id == EPOCH
 
 
-def test_mistakes_name_their_remedy(rig: Rig) -> None:
+def test_usage_errors_name_their_remedy(rig: Rig) -> None:
     """None quotes a secret."""
     (other := rig.folder / "other.key").write_text(cli_operations.make_key()[0])
     (junk := rig.folder / "junk.key").write_text("hunter2")
@@ -231,7 +231,7 @@ def test_mistakes_name_their_remedy(rig: Rig) -> None:
 
 
 @pytest.mark.long
-def test_without_the_extra_the_error_names_it(tmp_path: Path) -> None:
+def test_missing_extra_is_named_in_the_error(tmp_path: Path) -> None:
     """The plugin and its commands still import."""
     program = (
         "import sys; sys.modules.update(obstore=None, pyrage=None, zstandard=None)\n"

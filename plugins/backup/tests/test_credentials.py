@@ -14,7 +14,7 @@ from raftkv_core.errors import ConfigError
 @pytest.mark.parametrize(
     "line", ['AWS_A="hush', "SET AWS_A=hush", "AWS_A: hush", 'export AWS_A="hush";', 'AWS_A="hush\nAWS_B=b"', "hush"]
 )
-def test_a_bad_line_is_refused_by_its_number(tmp_path, line):
+def test_bad_credentials_line_is_reported_by_line_number(tmp_path, line):
     """The error does not quote it."""
     (file := tmp_path / "backup.env").write_text(f"\ufeffAWS_REGION=here\r\n# a comment\n\n{line}\nAWS_C=c\n")
     with pytest.raises(ConfigError, match="line 4 of") as raised:

@@ -25,7 +25,7 @@ DAY_S = 86_400
 
 
 @pytest.mark.parametrize("keys", ["x", "xy", "xyz"])
-def test_a_store_that_went_back_begins_a_new_chain(play: Any, keys: str) -> None:
+def test_rolled_back_store_starts_a_new_chain(play: Any, keys: str) -> None:
     """Whether it is behind the target, level or past it. The next leader continues there, and both restore."""
 
     async def scenario(rig: Rig) -> None:
@@ -46,7 +46,7 @@ def test_a_store_that_went_back_begins_a_new_chain(play: Any, keys: str) -> None
     assert [rig.answer("verify", "--epoch", chain_id(EPOCH, each))["keys"] for each in (0, 1)] == [2, len(keys) + 1]
 
 
-def test_a_running_leader_notices_cuts_of_a_clone(play: Any) -> None:
+def test_leader_detects_backups_uploaded_by_a_clone(play: Any) -> None:
     """It leaves the chain to the clone."""
 
     async def scenario(rig: Rig) -> None:
@@ -61,12 +61,12 @@ def test_a_running_leader_notices_cuts_of_a_clone(play: Any) -> None:
     play(scenario)
 
 
-def test_chains_are_counted_past_the_highest_id() -> None:
+def test_new_chain_id_follows_the_highest_existing_id() -> None:
     """Other epochs and folders do not count."""
     assert newest_chain("f" * 32, ["f" * 32, "00000001" + "f" * 24, EPOCH, "lost+found"]) == chain_id("f" * 32, 2)
 
 
-def test_a_stores_own_past_is_no_divergence(play: Any) -> None:
+def test_own_earlier_backups_are_not_reported_as_divergence(play: Any) -> None:
     """Whatever happened to the keys since."""
 
     async def scenario(rig: Rig) -> None:

@@ -60,7 +60,7 @@ def port(tmp_path: Path) -> Iterator[int]:
             server.kill()
 
 
-def test_backups_retention_and_the_way_back_from_old_versions(port: int, play: Any, tmp_path: Path) -> None:
+def test_deleted_backups_are_recoverable_from_object_versions(port: int, play: Any, tmp_path: Path) -> None:
     """After all objects were deleted, the manual's command brings them back."""
     credentials = write_credentials(tmp_path, port, AWS_ACCESS_KEY_ID=USER, AWS_SECRET_ACCESS_KEY=PASSWORD)
     target, options = Target(ADDRESS, credentials), ("--target", ADDRESS, "--credentials-file", str(credentials))

@@ -28,7 +28,7 @@ def checks(node: Deployment) -> set[str]:
     return {each["check"] for each in node.status()["findings"] if each["check"].startswith(("backup", "service"))}
 
 
-def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Path) -> None:
+def test_s3_backups_and_restore_work_once_the_missing_bucket_is_created(s3_port: int, tmp_path: Path) -> None:
     """`doctor` fails while the bucket is missing, and nothing shows the credentials. Then every command works."""
     site, credentials = Site(tmp_path), write_credentials(tmp_path, s3_port)
     more = {"credentials_file": credentials, "late_after_s": 1, "keep": "monthly for a year"}
@@ -81,7 +81,7 @@ def test_a_bucket_from_its_first_failure_to_a_restore(s3_port: int, tmp_path: Pa
 
 
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_backups_go_on_after_the_leader_is_killed(engine: str, tmp_path: Path) -> None:
+def test_backups_continue_after_the_leader_is_killed(engine: str, tmp_path: Path) -> None:
     """The new leader needs no new full backup. A member with a folder of its own is reported."""
     site = Site(tmp_path)
     (own := tmp_path / "own").mkdir()

@@ -33,7 +33,7 @@ def without(catalog: Catalog, names: list[str]) -> Catalog:
     return Catalog([each for each in catalog.cuts if each.name not in names], parts)
 
 
-def test_hourly_for_a_day_and_daily_for_a_week() -> None:
+def test_retention_keeps_hourly_backups_for_a_day_and_daily_for_a_week() -> None:
     """Retention runs after each backup, so a backup that a later day needs must survive each run."""
     catalog, rules = catalog_of([]), parse_rules("hourly for a day,  daily for 7 days")
     for now_s in range(0, 10 * DAY + 1, HOUR // 2):
@@ -45,7 +45,7 @@ def test_hourly_for_a_day_and_daily_for_a_week() -> None:
     ]
 
 
-def test_the_state_of_quiet_days_stays() -> None:
+def test_retention_keeps_the_last_backup_before_idle_days() -> None:
     """They have no backup of their own, so the last one before them is theirs, however old it is."""
     morning, evening, mistake = cut(1, 9 * HOUR), cut(2, 17 * HOUR), cut(3, 40 * DAY)
     catalog, rules = catalog_of([morning, evening, mistake]), parse_rules("all for 2 days, daily for a month")
@@ -71,7 +71,9 @@ def test_the_last_good_backup_stays_for_ever() -> None:
     st.integers(0, 5 * HOUR),
     st.data(),
 )
-def test_every_young_moment_stays_restorable(steps: list[tuple[str, int]], idle_s: int, data: st.DataObject) -> None:
+def test_retention_keeps_all_recent_times_restorable(
+    steps: list[tuple[str, int]], idle_s: int, data: st.DataObject
+) -> None:
     """With full backups, changes, a second leader's fork and gaps, and if the deletion stops anywhere."""
     cuts, now_s, tip, before = [cut(1, 0)], 0, 1, 1
     for index, (kind, pause_s) in enumerate(steps, 2):

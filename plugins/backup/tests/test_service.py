@@ -177,7 +177,7 @@ def test_retention_spares_an_upload_that_a_full_backup_has_overtaken(play: Any, 
     play(scenario)
 
 
-def test_a_leader_whose_clock_is_behind_reports_what_is_unsaved(play: Any, monkeypatch: Any) -> None:
+def test_leader_with_a_slow_clock_reports_unsaved_changes(play: Any, monkeypatch: Any) -> None:
     """The last leader's cuts seem to be in the future."""
     now_s = time.time
 
@@ -220,7 +220,7 @@ def test_changes_are_uploaded_during_a_full_backup(play: Any, monkeypatch: Any) 
     assert play(scenario).answer("verify")["keys"] == 1
 
 
-def test_a_gap_is_reported_and_closed(play: Any, caplog: Any) -> None:
+def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog: Any) -> None:
     """The list marks the full backup that follows it."""
 
     async def scenario(rig: Rig) -> None:

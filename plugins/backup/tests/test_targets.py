@@ -93,7 +93,9 @@ def test_object_lock_gets_a_checksum_and_deletes_are_plain(port: int, tmp_path: 
     assert [each.split()[0] for each in Handler.seen[-4:]] == ["PUT", "PUT", "GET", "DELETE"]
 
 
-def test_the_shells_variables_do_not_mix_with_the_files(port: int, tmp_path: Path, monkeypatch: Any) -> None:
+def test_credentials_file_is_not_mixed_with_environment_credentials(
+    port: int, tmp_path: Path, monkeypatch: Any
+) -> None:
     """Unless the file has no identity. Its proxy and timeout count, and the shell's never do."""
     shell = {"AWS_SESSION_TOKEN": "of-the-shell", "AWS_ACCESS_KEY_ID": "shell", "AWS_SECRET_ACCESS_KEY": "shell"}
     shell |= {"AWS_CONNECT_TIMEOUT": "30", "AWS_CA_BUNDLE": str(tmp_path / "none")}
@@ -117,7 +119,9 @@ def test_the_shells_variables_do_not_mix_with_the_files(port: int, tmp_path: Pat
     ],
 )
 @pytest.mark.parametrize("endpoint", ["ENDPOINT", "ENDPOINT_URL", "ENDPOINT_URL_S3"])
-def test_the_environment_gives_what_the_file_lacks(in_file: tuple[str, ...], endpoint: str, monkeypatch: Any) -> None:
+def test_environment_supplies_options_missing_from_the_credentials_file(
+    in_file: tuple[str, ...], endpoint: str, monkeypatch: Any
+) -> None:
     """And no more, under any of its names. A signed URL shows where a request would go, without making one."""
     for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY", "REGION"):
         monkeypatch.setenv(f"AWS_{name}", "shell")
@@ -133,7 +137,7 @@ def test_the_environment_gives_what_the_file_lacks(in_file: tuple[str, ...], end
 
 @pytest.mark.long
 @pytest.mark.parametrize(("scheme", "module"), [("s3", "aws"), ("gs", "gcs"), ("az", "azure")])
-def test_each_option_of_the_library_is_taken_or_refused(
+def test_each_obstore_option_is_accepted_or_refused_without_a_panic(
     scheme: str, module: str, port: int, tmp_path: Path, capfd: Any
 ) -> None:
     """None causes a panic. Opening a bucket makes no request."""

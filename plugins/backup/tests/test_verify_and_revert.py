@@ -43,7 +43,7 @@ def saved_moment(node: Deployment) -> str:
 
 
 @pytest.mark.long
-def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
+def test_revert_restores_one_folder_or_key_from_a_backup(live: Live, monkeypatch: Any) -> None:
     """Its neighbours and leased keys stay as they are, and no decrypted file has a name that a kill would leave."""
     site, node, db = live
     (temporary := site.folder / "tmp").mkdir()
@@ -77,7 +77,7 @@ def test_one_folder_or_key_comes_back(live: Live, monkeypatch: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_large_folder_comes_back_in_parts(live: Live) -> None:
+def test_revert_restores_a_large_folder_in_batches(live: Live) -> None:
     """The preview says so."""
     site, node, db = live
     db.put_many(values := {f"a/{number}": b"%d" % number * 1_000 for number in range(2_500)})

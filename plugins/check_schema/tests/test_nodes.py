@@ -72,7 +72,7 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
         yield site
 
 
-def test_the_command_sets_shows_and_lists(site: Site) -> None:
+def test_schema_command_sets_shows_and_lists_schemas(site: Site) -> None:
     """It lists the keys that break the schema, with nothing that could control a terminal."""
     code, said = site.said
     assert (code, said.splitlines()[1:]) == (
@@ -89,7 +89,7 @@ def test_the_command_sets_shows_and_lists(site: Site) -> None:
     assert site.run("schema", "set", "x", "-", stdin=b"{")[0] == site.run("schema", "set", "x*", "-")[0] == 2
 
 
-def test_no_route_takes_a_bad_value(site: Site) -> None:
+def test_every_route_rejects_an_invalid_value(site: Site) -> None:
     """Each names the path of the fault. An import names the line, and has written those before it."""
     with site.client("team") as db:
         for write in (
@@ -110,7 +110,7 @@ def test_no_route_takes_a_bad_value(site: Site) -> None:
         assert (db.get("flags/a"), db.get("flags/mended").text) == (None, GOOD)
 
 
-def test_a_lease_is_no_way_past_a_schema(site: Site) -> None:
+def test_leased_key_cannot_bypass_a_schema(site: Site) -> None:
     """The key `flags/a/cafe` has the shape of a claim. Locks of both transports work under a schema."""
 
     def ask(path: str, **fields: Any) -> Any:
@@ -152,7 +152,7 @@ def test_only_an_admin_changes_a_schema(site: Site) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_path: Path) -> None:
+def test_schema_requires_the_plugin_on_all_members_and_is_enforced_by_each(engine: str, tmp_path: Path) -> None:
     """The doctor names the member that does not check."""
     with closing(Nodes(tmp_path, engine)) as cluster:
         first, _second, last = nodes = cluster.make("node1", "node2", "node3")
@@ -185,7 +185,7 @@ def test_a_schema_needs_every_member_and_then_holds_at_each(engine: str, tmp_pat
 
 
 @pytest.mark.long
-def test_a_model_guards_its_folder(site: Site) -> None:
+def test_pydantic_model_validates_writes_to_its_folder(site: Site) -> None:
     """The command lists the keys that break it already, and what it cannot check."""
     with site.client("team") as db:
         db.put("shop/pool", "0")

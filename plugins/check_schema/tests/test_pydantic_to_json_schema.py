@@ -56,7 +56,7 @@ BAD = {
 }
 
 
-def test_each_key_is_held_to_its_field() -> None:
+def test_each_key_is_validated_against_its_model_field() -> None:
     """Neither the schema nor a fault shows a value."""
     schema = json.dumps(schema_of(Settings)).encode()
 
@@ -80,7 +80,7 @@ def test_validators_are_named_as_unchecked() -> None:
 
 
 @pytest.mark.parametrize("kind", [dict[int, int], FutureDate, UUID4, Json[int], StrictInt])
-def test_types_that_a_schema_checks_in_part_are_named(kind: object) -> None:
+def test_partly_checked_types_are_reported(kind: object) -> None:
     """The store takes values for them that would stop the next start."""
     assert unchecked(create_model("Model", x=(kind, ...), __config__={"populate_by_name": True}))[1:] == [
         "Python validators in x",

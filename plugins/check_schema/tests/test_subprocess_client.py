@@ -58,7 +58,7 @@ def test_validation_error_is_short_and_has_its_path() -> None:
     assert fits == ""
 
 
-def test_a_schema_fetches_nothing(tmp_path: Path) -> None:
+def test_schema_does_not_fetch_external_references(tmp_path: Path) -> None:
     """Neither from a server nor from a file; its own definitions work."""
     (tmp_path / "other.json").write_text("{}")
     with socket.create_server(("127.0.0.1", 0)) as server:
@@ -87,7 +87,7 @@ def test_validation_timeout_does_not_affect_other_requests() -> None:
     assert during.startswith("checking it takes more than 1 s")
 
 
-def test_a_killed_process_accepts_nothing_and_is_replaced() -> None:
+def test_killed_validator_rejects_the_write_and_is_replaced() -> None:
     """A caller that gives up does not leave its answer to the next one."""
 
     async def run() -> None:

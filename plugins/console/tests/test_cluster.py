@@ -49,7 +49,7 @@ def serving(folder: Path) -> Iterator[str]:
             server.shutdown()
 
 
-def test_a_cluster_that_is_well(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
+def test_overview_shows_a_healthy_cluster(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
     """A browser at `/` arrives here without a token. The README has this picture."""
     tab = open_tab(cluster.nodes[0].url)
     assert tab.page.url == f"{tab.url}/console/"
@@ -73,7 +73,7 @@ def test_the_backup_command_has_the_nodes_own_port(tab: Tab, store: Store) -> No
     assert tab.clipboard() == f'raftkv backup "$(date +%F).backup" --url https://kv1:6000 {files}'
 
 
-def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
+def test_overview_shows_findings_and_snapshot_transfers(tab: Tab, store: Store) -> None:
     """The node's own answer gets a finding and copies, which would take a large, slow cluster to bring about."""
     cluster = store.ask("GET", "/v1/cluster?statuses=true").json()
     status = cluster["statuses"]["node1"]
@@ -92,7 +92,9 @@ def test_a_nodes_finding_and_a_copy_are_shown(tab: Tab, store: Store) -> None:
     tab.inspect("copy")
 
 
-def test_other_pages_get_nothing_of_the_console(browser: Any, cluster: LocalCluster, tmp_path: Path) -> None:
+def test_console_is_isolated_from_stored_pages_and_other_origins(
+    browser: Any, cluster: LocalCluster, tmp_path: Path
+) -> None:
     """A stored page runs no script and has no share in the console's storage. Another origin cannot frame it."""
     url = cluster.nodes[0].url
     cluster.client.put("page", "<title>still</title><script>document.title='run'</script>", content_type="text/html")
@@ -106,7 +108,7 @@ def test_other_pages_get_nothing_of_the_console(browser: Any, cluster: LocalClus
         assert (failed.value.url, failed.value.failure) == (f"{url}/console/", "net::ERR_BLOCKED_BY_RESPONSE")
 
 
-def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
+def test_overview_reports_lost_nodes_and_recovers(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> None:
     """Another node's loss is a finding. If the console's own is lost, it says that the page is old, and recovers."""
     own, _, other = cluster.nodes
     tab = open_tab(own.url)
@@ -131,7 +133,7 @@ def test_lost_nodes(open_tab: Callable[[str], Tab], cluster: LocalCluster) -> No
     expect(tab.main.get_by_role("table").or_(tab.main.get_by_text("No keys yet"))).to_be_visible()
 
 
-def test_the_right_to_back_up_shows_the_command(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_backup_permission_shows_the_backup_command(open_tab: Callable[[str], Tab], store: Store) -> None:
     """Only admins learn the management listener's address, so this user types it."""
     store.add_name("archive", backup=True)
     tab = open_tab(store.url).sign_in(store.tokens["archive"])

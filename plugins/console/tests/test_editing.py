@@ -59,7 +59,7 @@ def test_a_folder_shows_values_and_a_search_finds_them(tab: Tab, store: Store) -
     tab.inspect("search-values")
 
 
-def test_json_is_edited_as_it_is_shown(tab: Tab, store: Store) -> None:
+def test_json_editor_preserves_numbers_and_escapes(tab: Tab, store: Store) -> None:
     """No number or escape changes, and a value that was only looked at keeps its bytes."""
     value = '{"id":9223372036854775807,"rate":1.10,"far":1E400,"text":"\\u00fc, {x}","none":[]}'
     lines = '{\n  "id": 9223372036854775807,\n  "rate": 1.10,\n  "far": 1E400,\n  "text": "\\u00fc, {x}",\n'
@@ -78,7 +78,7 @@ def test_json_is_edited_as_it_is_shown(tab: Tab, store: Store) -> None:
     assert store.get("json/a") == lines.encode()
 
 
-def test_broken_json_needs_a_second_click(tab: Tab, store: Store) -> None:
+def test_saving_invalid_json_needs_confirmation(tab: Tab, store: Store) -> None:
     """Also for a new key, and to settle a conflict. Other text is saved at once."""
     question = tab.page.get_by_role("dialog")
     store.put("json/b", '{"max": 5}', **JSON)
@@ -133,7 +133,7 @@ def test_a_key_gets_and_loses_a_time_to_live(tab: Tab, store: Store) -> None:
     assert "raftkv-lease" not in store.ask("GET", "/v1/kv/brief").headers
 
 
-def test_a_folder_is_renamed_and_brought_back(tab: Tab, store: Store) -> None:
+def test_folder_rename_can_be_undone(tab: Tab, store: Store) -> None:
     """It refuses what `raftkv mv` refuses, and writes nothing that its preview did not show."""
     store.put("old/db/port", "5432")
     store.put("old/limits", '{"max": 5}', **JSON)
@@ -190,7 +190,7 @@ def test_a_copy_replaces_keys_only_if_asked(tab: Tab, store: Store) -> None:
     assert folder(store, "live/") == before
 
 
-def test_a_large_delete_goes_on_after_a_lost_answer(tab: Tab, store: Store) -> None:
+def test_large_delete_continues_after_a_lost_response(tab: Tab, store: Store) -> None:
     """It says that it takes parts and how far it got, and all of it can be undone."""
     store.put_many([f"big/{number:04}" for number in range(1_100)], "x")
     before, sent = folder(store, "big/"), []
@@ -215,7 +215,7 @@ def test_a_large_delete_goes_on_after_a_lost_answer(tab: Tab, store: Store) -> N
     assert folder(store, "big/") == before
 
 
-def test_an_import_stores_what_the_command_stores(tab: Tab, store: Store, tmp_path: Path) -> None:
+def test_console_import_matches_the_import_command(tab: Tab, store: Store, tmp_path: Path) -> None:
     """Plain or typed, with every digit. A bad file names its fault."""
     text = '{"db": {"port": 5432, "none": {}}, "v": 1.10, "gr\\u00fc\\u00df": "a \\"b\\"", "key": null,\n'
     text += '"list": [9223372036854775807,{"a":"\\u00fc"},[ ]]}'
@@ -245,7 +245,7 @@ def test_an_import_stores_what_the_command_stores(tab: Tab, store: Store, tmp_pa
         tab.shows(fault)
 
 
-def test_an_export_brings_a_folder_back(tab: Tab, store: Store) -> None:
+def test_folder_export_can_be_imported_again(tab: Tab, store: Store) -> None:
     """The import can delete what the file lacks, and leaves keys with a lease alone."""
     store.put("saved/limits", '{"max": 5}', **JSON)
     store.put(b"saved/\xff", b"\x00\xfe")
@@ -311,7 +311,7 @@ def test_older_changes_are_found_behind_those_of_other_folders(tab: Tab, store: 
     expect(tab.main.get_by_role("link", name="Older changes")).to_have_count(0)
 
 
-def test_a_reader_is_offered_no_change(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_read_only_user_sees_no_edit_controls(open_tab: Callable[[str], Tab], store: Store) -> None:
     """Nor is it told that nobody holds a lock which it may not see."""
     store.add_name("viewer", read=["seen/*", "motto"])
     store.put("seen/a", "1")
@@ -329,7 +329,7 @@ def test_a_reader_is_offered_no_change(open_tab: Callable[[str], Tab], store: St
     expect(tab.main).not_to_contain_text("Nobody")
 
 
-def test_an_export_of_staging_goes_into_prod(tab: Tab, store: Store) -> None:
+def test_export_can_be_imported_into_another_folder(tab: Tab, store: Store) -> None:
     """The folders are not nested, and settings that are imported later keep their types."""
     store.put("test-site/db/host", '"a"', **JSON)
     tab.go("folder?prefix=live-site/&action=import")
@@ -383,7 +383,7 @@ def test_secrets_are_masked_until_a_click(tab: Tab, store: Store) -> None:
     tab.shows("pg://a:hunter2@b")
 
 
-def test_runs_of_jobs_do_not_bury_an_edit(tab: Tab, store: Store) -> None:
+def test_latest_changes_hide_job_runs_by_default(tab: Tab, store: Store) -> None:
     """A link shows them, and a list shows a job's next run."""
     edit = store.put("timed/theme", "dark")
     for count in range(25):

@@ -18,7 +18,7 @@ JSON = {"Content_Type": "application/json"}
 DATABASE = {"host": "db-1.internal", "port": 5432, "id": 2**63 - 1, "pool": {"min": 2, "max": 20}, "tls": True}
 
 
-def test_folders_lead_to_a_value_with_its_facts(tab: Tab, store: Store) -> None:
+def test_browsing_folders_shows_values_and_metadata(tab: Tab, store: Store) -> None:
     """Folders have their counts. A value shows as JSON without rounding, as text and as bytes, and is no form."""
     store.put_many([f"shop/flags/{name}" for name in ("search", "checkout", "banner")], "on")
     store.put_many([f"shop/stock/{number:03}" for number in range(150)], "1")
@@ -103,7 +103,7 @@ def test_an_edit_changes_only_what_was_typed(tab: Tab, store: Store) -> None:
     assert after.headers["raftkv-lease"] == before["raftkv-lease"]
 
 
-def test_what_users_wrote_stays_text(tab: Tab, store: Store) -> None:
+def test_user_markup_is_rendered_as_text(tab: Tab, store: Store) -> None:
     """Markup in keys, values and holders shows as text on every page, and a stored page runs no script."""
     markup = "<img src=x onerror=document.title='run'>"
     tab.go("live")
@@ -124,7 +124,7 @@ def test_what_users_wrote_stays_text(tab: Tab, store: Store) -> None:
     assert "TrustedHTML" in tab.faults.pop()
 
 
-def test_any_bytes_are_a_key_or_a_value(tab: Tab, store: Store, tmp_path: Path) -> None:
+def test_binary_keys_and_values_are_supported(tab: Tab, store: Store, tmp_path: Path) -> None:
     """Odd keys open. The largest value goes in and out as a file, and only its beginning is laid out."""
     for key, name in ((b"odd/\xff\xc3\xbc %2F#?", "\\xffü %2F#?"), ("odd/a\u202eb".encode(), "a\\xe2\\x80\\xaeb")):
         store.put(key, b"\x00\xfe")
@@ -170,7 +170,7 @@ def test_a_long_search_shows_progress_and_stops(tab: Tab, store: Store) -> None:
     tab.shows("2 matches", "12,002 keys searched", "z/a-needle-b")
 
 
-def test_history_brings_a_key_back(tab: Tab, store: Store) -> None:
+def test_history_restores_a_key(tab: Tab, store: Store) -> None:
     """Each version shows who made it and what it changed."""
     first = store.put("past/database", json.dumps(DATABASE), **JSON)
     store.put("past/database", json.dumps(DATABASE | {"host": "db-2.internal"}), "ops", **JSON)
@@ -189,7 +189,7 @@ def test_history_brings_a_key_back(tab: Tab, store: Store) -> None:
     assert store.get("past/database") == json.dumps(DATABASE).encode()
 
 
-def test_history_brings_a_folder_back(tab: Tab, store: Store) -> None:
+def test_history_restores_a_folder(tab: Tab, store: Store) -> None:
     """It shows the folder at a time, says what will change, and refuses if somebody wrote meanwhile."""
     store.put("site/gone", "kept")
     good = store.put("site/theme", "dark")
@@ -230,7 +230,7 @@ def test_a_team_finds_keys_by_the_name_of_its_folder(open_tab: Callable[[str], T
     tab.shows("No key matches")
 
 
-def test_a_conflict_tells_what_differs_besides_the_value(tab: Tab, store: Store) -> None:
+def test_conflict_shows_lease_and_content_type_differences(tab: Tab, store: Store) -> None:
     """Insisting would make a key with a lease stay for ever, or the reverse, or undo a new content type."""
     lease = store.ask("PUT", "/v1/kv/alive?ttl_s=900", b"a").headers["raftkv-lease"]
     tab.go("edit?key=alive")
@@ -244,7 +244,7 @@ def test_a_conflict_tells_what_differs_besides_the_value(tab: Tab, store: Store)
     tab.shows(f"would expire with their lease {lease}", "text/csv")
 
 
-def test_another_name_ends_the_conflict_of_a_new_key(tab: Tab, store: Store) -> None:
+def test_renaming_a_new_key_clears_its_conflict(tab: Tab, store: Store) -> None:
     """Its button would otherwise replace a key that the form no longer names."""
     store.put("taken", "theirs")
     tab.go("edit")
@@ -255,7 +255,7 @@ def test_another_name_ends_the_conflict_of_a_new_key(tab: Tab, store: Store) -> 
     assert "Replace theirs with mine" not in tab.main.text_content()
 
 
-def test_different_keys_look_different(tab: Tab, store: Store) -> None:
+def test_escaped_and_literal_keys_are_displayed_differently(tab: Tab, store: Store) -> None:
     """A key that spells an escape does not pass for the key with that byte."""
     for key in (b"alike/\\xff", b"alike/\xff", b"alike/a\\b", b"alike/a b", b"alike/a  b"):
         store.put(key, "")

@@ -29,7 +29,7 @@ def test_the_linters_pins_work_with_any_registry() -> None:
 
 @pytest.mark.install
 @pytest.mark.needs("npm")
-def test_the_linter_finds_nothing(tmp_path: Path) -> None:
+def test_console_files_pass_the_linter(tmp_path: Path) -> None:
     """Biome, at its pinned version, accepts the scripts and styles and their format."""
     for name in ("package.json", "package-lock.json"):
         shutil.copy(FOLDER / name, tmp_path)

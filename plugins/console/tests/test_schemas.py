@@ -11,7 +11,7 @@ from raftkv_testing.deployment import Deployment
 pytestmark = IN_A_BROWSER
 
 
-def test_a_refused_value_shows_its_fault_and_can_be_mended(open_tab: Callable[[str], Tab], tmp_path: Path) -> None:
+def test_rejected_value_shows_its_error_and_stays_editable(open_tab: Callable[[str], Tab], tmp_path: Path) -> None:
     """The editor keeps what was typed."""
     extra = 'workers = 1\n[write_check]\nuse = ["schema"]'
     with Deployment(tmp_path / "node", storage="memory", extra=extra).started() as node:

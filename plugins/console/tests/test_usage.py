@@ -57,7 +57,7 @@ def test_an_admin_sets_a_quota_and_a_rate(tab: Tab, store: Store, db: Client) ->
     assert store.ask("GET", "/v1/whoami", name="green").json()["limits"] == {"writes": 200, "write_bytes": 102_400}
 
 
-def test_a_team_sees_its_own_use(open_tab: Callable[[str], Tab], store: Store, db: Client) -> None:
+def test_team_sees_only_its_own_usage(open_tab: Callable[[str], Tab], store: Store, db: Client) -> None:
     """It sees no other name or quota and nothing to edit, and finds its folders, whose names stay text. A page of
     them that its rate refuses is asked for again."""
     db.set_quota("green/", keys_max=4)

@@ -11,7 +11,7 @@ from plugins.console.tests.driving import IN_A_BROWSER, Store, Tab, expect
 pytestmark = IN_A_BROWSER
 
 
-def test_live_filters_pauses_and_misses_nothing(tab: Tab, store: Store) -> None:
+def test_live_view_filters_and_pauses_without_missing_changes(tab: Tab, store: Store) -> None:
     """Changes of a pause appear after it. The copied command is safe in a shell."""
     tab.go("live?prefix=jobs/")
     tab.shows("Waiting for changes")
@@ -37,7 +37,7 @@ def test_live_filters_pauses_and_misses_nothing(tab: Tab, store: Store) -> None:
     assert shlex.split(tab.clipboard()) == ["raftkv", "watch", "--url", store.url, "--", prefix]
 
 
-def test_live_skips_a_flood_and_says_so(tab: Tab, store: Store) -> None:
+def test_live_view_skips_a_flood_of_changes_with_a_notice(tab: Tab, store: Store) -> None:
     """It neither fetches nor keeps all of 10,000 changes, and then shows the present."""
     tab.go("live?prefix=flood/")
     tab.press("Pause")
@@ -50,7 +50,7 @@ def test_live_skips_a_flood_and_says_so(tab: Tab, store: Store) -> None:
     assert sum("/v1/changes" in url for url in tab.requests) < 20
 
 
-def test_ending_a_lease_passes_its_lock_on(tab: Tab, store: Store) -> None:
+def test_revoking_a_lease_passes_its_lock_to_the_next_waiter(tab: Tab, store: Store) -> None:
     """The question names the lock or the keys that go with the lease, and Cancel ends nothing."""
     lease = store.ask("POST", "/v1/locks/nightly-report?ttl_s=900&holder=worker-1").json()["lease"]
     shared = store.ask("POST", "/v1/leases?ttl_s=900").json()["lease"]
@@ -74,7 +74,7 @@ def test_ending_a_lease_passes_its_lock_on(tab: Tab, store: Store) -> None:
     expect(tab.row("nightly-report").get_by_role("cell")).to_contain_text(["", "worker-2", "ago", "nobody"])
 
 
-def test_a_team_sees_its_own(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_team_sees_only_what_its_token_permits(open_tab: Callable[[str], Tab], store: Store) -> None:
     """It has the rights of its token and no more. The token is in no URL, cookie or lasting storage."""
     for key in ("red/plan", "config/plan", "blue/plan"):
         store.put(key, "x")
@@ -119,7 +119,7 @@ def test_a_removed_token_ends_the_session(open_tab: Callable[[str], Tab], store:
     expect(tab.main).not_to_contain_text("private")
 
 
-def test_the_keyboard_is_enough(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_console_is_usable_by_keyboard_alone(open_tab: Callable[[str], Tab], store: Store) -> None:
     """Sign in, create a key and delete it, without a pointer. A question begins on Cancel and returns the focus."""
     tab = open_tab(store.url)
     keyboard = tab.page.keyboard

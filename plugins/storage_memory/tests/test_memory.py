@@ -36,7 +36,7 @@ def _commit_s(storage: MemoryStorage, rows: int) -> float:
 
 
 @pytest.mark.long
-def test_a_commit_costs_its_own_rows(storage: MemoryStorage) -> None:
+def test_commit_cost_is_independent_of_store_size(storage: MemoryStorage) -> None:
     """A commit costs about the same with a hundred times the rows, even while a backup holds a snapshot."""
     fill(storage, {"kv": {b"%08d" % number: b"v" for number in range(2_000)}})
     small = _commit_s(storage, 2_000)
@@ -47,7 +47,7 @@ def test_a_commit_costs_its_own_rows(storage: MemoryStorage) -> None:
     assert large < 10 * small, f"{1e6 * small:.0f} µs among 2,000 rows, {1e6 * large:.0f} µs among 200,000"
 
 
-def test_nothing_of_a_closed_snapshot_is_kept(storage: MemoryStorage) -> None:
+def test_closed_snapshot_frees_removed_rows(storage: MemoryStorage) -> None:
     """Removed rows free their memory and index slots when their last snapshot closes, in any order."""
     empty = storage.space().used_bytes
     for order in ([0, 1, 2], [2, 1, 0], [1, 0, 2]):
@@ -68,7 +68,7 @@ def test_nothing_of_a_closed_snapshot_is_kept(storage: MemoryStorage) -> None:
         assert not len(table.index)
 
 
-def test_free_space_is_what_the_container_leaves(
+def test_free_space_respects_the_cgroup_limit(
     storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Free memory is the lesser of the kernel's figure and the rest of the cgroup's limit, ignoring page cache."""

@@ -26,7 +26,9 @@ def small_blocks() -> None:
     end=st.none() | keys,
     limit=st.integers(1, 70),
 )
-def test_it_is_a_sorted_list(steps: list[tuple[bool, bytes]], start: bytes, end: bytes | None, limit: int) -> None:
+def test_sorted_keys_match_a_sorted_list_model(
+    steps: list[tuple[bool, bytes]], start: bytes, end: bytes | None, limit: int
+) -> None:
     """After any additions and removals, each range comes in order, from either end, cut at the limit."""
     index, model = SortedKeys(), set[bytes]()
     for adding, key in steps:
@@ -42,7 +44,7 @@ def test_it_is_a_sorted_list(steps: list[tuple[bool, bytes]], start: bytes, end:
     assert len(index) == len(model)
 
 
-def test_removing_what_is_not_there_is_an_error() -> None:
+def test_removing_a_missing_key_raises() -> None:
     """Removing a missing key raises, because it means that the owner has lost track."""
     index = SortedKeys()
     index.add(b"b")

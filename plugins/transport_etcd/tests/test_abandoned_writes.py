@@ -41,7 +41,7 @@ def test_a_put_whose_connection_was_closed_is_dropped(server, etcd, resets):
     assert server.grpc()("KV/Range", key=b"old").count == 0
 
 
-def test_a_connection_that_waited_long_gets_reads_and_later_writes(server, monkeypatch):
+def test_long_queued_connection_serves_reads_but_not_its_first_writes(server, monkeypatch):
     """Its first writes may be older than the store promises, as after a worker was replaced."""
     monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
     monkeypatch.setattr(client_socket, "DISTRUST_S", 3_600.0)

@@ -34,7 +34,7 @@ def test_a_lock_goes_to_its_waiters_in_order(server, etcd):
     assert next(second).header.revision == revoked
 
 
-def test_a_free_lock_is_one_write_and_no_read(server, etcd):
+def test_uncontended_lock_takes_one_write_and_no_read(server, etcd):
     """A read would wait for a quorum and for a storage commit."""
     server.call(server.store.reset)
     etcd("Lock/Lock", name=b"locks/x", lease=1)
@@ -42,7 +42,7 @@ def test_a_free_lock_is_one_write_and_no_read(server, etcd):
     assert (asked.count("propose"), asked.count("range")) == (1, 0)
 
 
-def test_the_claims_of_a_name_are_read_up_to_a_size(server, etcd, monkeypatch):
+def test_reading_lock_claims_has_a_size_limit(server, etcd, monkeypatch):
     """Large claims need a second page. Beyond the limit the call fails, as the oldest claim may be missing."""
     for lease in (3, 2, 1):
         server.apply(commands.txn([], [commands.op_put(b"x/%d" % lease, bytes(600_000), lease=lease)]))
@@ -63,7 +63,7 @@ def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
         run(ours.claim("x", HolderInfo(), ttl_ms=60_000))
 
 
-def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
+def test_cancelled_waiter_leaves_the_queue(server, etcd):
     """The waiter behind it keeps waiting until the holder unlocks."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     leaving, staying = wait(server, etcd, 2), wait(server, etcd, 3)
@@ -73,7 +73,7 @@ def test_a_waiter_that_leaves_gives_up_its_place(server, etcd):
     assert next(staying).header.revision == released
 
 
-def test_a_retry_keeps_the_claim_that_its_first_call_gives_up(server, etcd):
+def test_cancelling_a_lock_call_keeps_the_claim_of_its_retry(server, etcd):
     """Cancelling the first call does not remove the claim that its retry depends on."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     first, again = wait(server, etcd, 2), wait(server, etcd, 2)
@@ -98,7 +98,7 @@ def test_a_waiter_whose_lease_has_ended_does_not_get_the_lock(server, etcd):
     assert etcd("Lease/LeaseTimeToLive", ID=lease).grantedTTL == 60
 
 
-def test_a_stop_does_not_wait_for_a_lock(server, etcd):
+def test_shutdown_does_not_wait_for_lock_waiters(server, etcd):
     """The waiter is told to retry, and leaves no claim."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     waiting = wait(server, etcd, 2)
@@ -108,7 +108,7 @@ def test_a_stop_does_not_wait_for_a_lock(server, etcd):
     assert server.store.record(b"locks/x/2") is None
 
 
-def test_an_election_from_campaign_to_resignation(server, etcd):
+def test_election_observers_see_each_leader_until_resignation(server, etcd):
     """Observers see each leader and each of its values, but no waiting candidates."""
     with pytest.raises(Failed, match="election: no leader"):
         etcd("Election/Leader", name=b"e")

@@ -55,7 +55,7 @@ def test_the_published_url_is_one_that_clients_can_use(monkeypatch, settings, ur
     assert EtcdSettings(**settings).client_url == url
 
 
-def test_a_new_history_is_a_new_cluster(server, etcd):
+def test_cluster_id_changes_when_terms_restart(server, etcd):
     """The cluster id changes when terms start again, because Patroni refuses a lower term from the same cluster."""
     before = etcd("KV/Put", key=b"a").header
     server.store.standing = lambda: Standing(1, b"n" * 16, 0)
@@ -74,7 +74,7 @@ def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
     assert [options["node_id"] for name, options in server.store.asked if name == "transfer_leadership"] == ["node2"]
 
 
-def test_alarms_are_the_nodes_own(server, etcd):
+def test_clients_cannot_raise_or_disarm_alarms(server, etcd):
     """Clients can neither raise nor disarm one."""
     assert not etcd("Maintenance/Alarm").alarms
     server.store.facts["space"] = {"used_bytes": 1, "file_bytes": 4, "low": True}
@@ -95,7 +95,7 @@ def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
 
 
 @pytest.mark.parametrize("way", ["grpc", "json"])
-def test_a_snapshot_is_a_backup_that_etcdctl_keeps(server, tmp_path, way):
+def test_snapshot_has_the_checksum_that_etcdctl_expects(server, tmp_path, way):
     """It has whole sectors and their SHA-256. A file that lacks part of that end is refused."""
     server.put(b"a", b"b", value=bytes(200_000))
     parts = [*getattr(server, way)().responses("Maintenance/Snapshot")]

@@ -28,7 +28,7 @@ def test_failing_metrics_and_logging_stop_no_request(etcd, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(("kind", "lines"), [(StorageDamaged, 0), (RuntimeError, 1)])
-def test_damage_is_not_logged_as_a_defect(monkeypatch, kind, lines):
+def test_corruption_is_logged_without_a_traceback(monkeypatch, kind, lines):
     """A read that meets damage logs no traceback, while an unexpected error does."""
     monkeypatch.setattr(logging.getLogger("raftkv.transport"), "handle", logged := Mock())
     failure_of(kind("a read failed"))

@@ -72,13 +72,13 @@ def test_every_message_is_converted_as_protobuf_does_it():
         (json.loads('{"success":[{"request_txn":' * 60 + "{}" + "}]}" * 60), "more than 100 levels"),
     ],
 )
-def test_nothing_is_guessed(document, said):
+def test_field_of_the_wrong_type_is_rejected(document, said):
     """A value of the wrong type is refused, and the error names its field."""
     with pytest.raises(InvalidRequest, match=said):
         message_of(pb.TxnRequest, document)
 
 
-def test_what_clients_really_send_is_understood():
+def test_lenient_json_of_real_clients_is_accepted():
     """The gateway accepts unquoted numbers, null, unknown fields, and base64 that is URL-safe or has line breaks."""
     document = {"key": "-_8=", "value": "YW\nJj\n", "lease": 5, "prev_kv": None, "newer": 1}
     assert message_of(pb.PutRequest, document) == pb.PutRequest(key=b"\xfb\xff", value=b"abc", lease=5)
@@ -88,7 +88,7 @@ def test_what_clients_really_send_is_understood():
 @pytest.mark.parametrize(
     "body", [b"{", b"[" * 100_000, b'{"key": "\xff"}x', b"1"], ids=["cut", "deep", "bytes", "number"]
 )
-def test_a_body_that_is_no_request_is_refused(server, path, body):
+def test_malformed_body_is_rejected(server, path, body):
     """The error has etcd's format."""
     response = ask(server, "POST", path, body)
     text = response.read().splitlines()[-1]
@@ -96,7 +96,7 @@ def test_a_body_that_is_no_request_is_refused(server, path, body):
     assert (response.status, json.loads(text)["code"]) == (400, 3)
 
 
-def test_an_error_has_etcds_document_and_our_headers(server):
+def test_error_has_etcds_json_body_and_raftkv_headers(server):
     """The error text is exactly etcd's, because Patroni compares it."""
     response = ask(server, "POST", "/v3beta/kv/lease/revoke?x=1", b'{"ID": 5}')
     text = "etcdserver: requested lease not found"
@@ -111,7 +111,7 @@ def test_a_web_page_cannot_write_to_an_open_listener(server, headers):
     assert not server.store.commands
 
 
-def test_a_stream_takes_documents_as_they_arrive(server):
+def test_json_stream_handles_messages_as_they_arrive(server):
     """Each response is one chunk, which etcd3gw parses by itself."""
     connection = server.keep(open_socket(server.address))
     connection.sendall(b"POST /v3/lease/keepalive HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
@@ -146,7 +146,7 @@ def test_pipelined_requests_are_answered_in_order(server):
     assert answers[3].endswith(b"\r\n\r\n")
 
 
-def test_an_offer_to_upgrade_is_ignored(server):
+def test_upgrade_header_is_ignored(server):
     """Java's client makes one with each request. The body is read, and the connection stays usable."""
     offer = PUT.replace(b"\r\n\r\n", b"\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n")
     answers = until_closed(server, offer + offer.replace(b": Upgrade", b": Upgrade, close"))
@@ -154,7 +154,7 @@ def test_an_offer_to_upgrade_is_ignored(server):
     assert len(server.store.commands) == 2
 
 
-def test_an_unfinished_document_of_a_stream_times_out(server):
+def test_incomplete_stream_message_times_out(server):
     """The stream ends with the reason."""
     connection = server.keep(open_socket(server.address))
     connection.sendall(b'POST /v3/watch HTTP/1.1\r\nContent-Length: 100\r\n\r\n{"create')
@@ -163,7 +163,7 @@ def test_an_unfinished_document_of_a_stream_times_out(server):
     assert b"not complete after 30 s" in connection.recv(1_000)
 
 
-def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
+def test_fast_sender_gets_backpressure_instead_of_an_error(server):
     """The server stops reading while it is busy with earlier documents."""
     body = b'{"create_request":{"key":"YQ=="}}' + b" " * (4 << 20) + b'{"create_request":{"key":"Yg=="}}'
 
@@ -179,7 +179,7 @@ def test_a_stream_that_sends_ahead_is_slowed_and_not_failed(server):
         assert all(json.loads(asking.result().readline())["result"]["created"] for _ in range(2))
 
 
-def test_long_answers_are_encoded_over_many_turns(server, etcd, monkeypatch):
+def test_encoding_a_long_response_yields_to_the_event_loop(server, etcd, monkeypatch):
     """Ranges, transactions and events are the same as over gRPC, and events keep their order."""
     monkeypatch.setattr(gateway, "TIME_SLICE_S", -1.0)
     turns, step = [], Exchange._step
@@ -206,7 +206,7 @@ def test_a_request_of_too_many_values_is_refused_at_once(server):
     assert "65536" in response.headers["raftkv-detail"]
 
 
-def test_old_and_careful_clients_are_served(server):
+def test_http_1_0_and_expect_continue_are_supported(server):
     """An HTTP/1.0 client gets a stream without chunks, and `Expect: 100-continue` is answered."""
     answer = until_closed(server, b'POST /v3/lease/keepalive HTTP/1.0\r\nContent-Length: 8\r\n\r\n{"ID":1}')
     assert json.loads(answer.partition(b"\r\n\r\n")[2])["result"]["ID"] == "1"
@@ -242,7 +242,7 @@ def test_unfinished_headers_time_out(server):
     assert connection.recv(100).startswith(b"HTTP/1.1 408 ")
 
 
-def test_a_client_that_has_closed_its_side_gets_its_write_and_the_answer(server):
+def test_half_closed_connection_gets_its_write_response(server):
     """As with `nc -N`. The worker finds the end of the input together with the request."""
     connection = server.keep(open_socket(server.address))
     server.call(server.store.hold)
@@ -279,7 +279,7 @@ def test_a_client_cannot_pile_up_requests(server):
 
 
 @pytest.mark.long
-def test_a_slow_reader_of_a_watch_loses_nothing_and_holds_little(server):
+def test_slow_watcher_misses_no_events_and_uses_bounded_memory(server):
     """The worker buffers little for a slow client, and reads the rest from the history later."""
     watch = server.json().responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)

@@ -14,7 +14,7 @@ Setting = h2.settings.SettingCodes
 
 
 @pytest.mark.parametrize("window", [1, 1_000, 1 << 30])
-def test_answers_keep_to_the_clients_windows(server, etcd, window):
+def test_responses_respect_flow_control_windows(server, etcd, window):
     """Several large answers share the connection, and each arrives whole."""
     value = random.Random(window).randbytes(200 * min(window, 1_000))
     server.put(b"a", value=value)
@@ -25,7 +25,7 @@ def test_answers_keep_to_the_clients_windows(server, etcd, window):
 
 
 @pytest.mark.parametrize("window", [65_535, 1 << 20])
-def test_answers_at_the_limits_of_a_frame_a_window_and_a_write_arrive_whole(server, etcd, window):
+def test_responses_at_frame_and_window_boundaries_arrive_whole(server, etcd, window):
     """Each length is sent alone, and to several streams at once, whose ends may share a write."""
     etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: window})
     etcd.h2.increment_flow_control_window(window)
@@ -42,7 +42,7 @@ def test_answers_at_the_limits_of_a_frame_a_window_and_a_write_arrive_whole(serv
             assert [each.kvs[0].value for stream in streams for each in stream] == [value] * count
 
 
-def test_a_window_may_be_opened_by_a_setting(server, etcd):
+def test_initial_window_setting_applies_to_open_streams(server, etcd):
     """A change of the initial window applies to streams that are open."""
     server.put(b"a")
     etcd.h2.update_settings({Setting.INITIAL_WINDOW_SIZE: 0})
@@ -55,7 +55,7 @@ def test_a_window_may_be_opened_by_a_setting(server, etcd):
     assert next(stream).count == 1
 
 
-def test_a_request_may_arrive_in_any_pieces(server, etcd):
+def test_fragmented_request_is_parsed(server, etcd):
     """The server reads a request byte by byte, with padding, a priority, continued headers and trailers."""
     pseudo = [(":method", "POST"), (":scheme", "http"), (":path", path_of("KV/Put")), (":authority", "x")]
     etcd.h2.max_outbound_frame_size = 20
@@ -100,13 +100,13 @@ def test_repeated_headers_are_decoded_once(serve, tmp_path, monkeypatch, huffman
         put("5S")
 
 
-def test_a_client_may_go_without_a_header_table(etcd):
+def test_client_without_a_dynamic_header_table_is_served(etcd):
     """The server's header blocks do not use the dynamic table."""
     etcd.h2.update_settings({Setting.HEADER_TABLE_SIZE: 0})
     assert [etcd("KV/Put", key=b"a").header.revision for _ in range(2)] == [1, 2]
 
 
-def test_a_cancelled_read_stops_and_a_cancelled_write_runs_on(server, etcd):
+def test_cancellation_stops_a_read_but_not_a_write(server, etcd):
     """Whether a write that was sent is applied must not depend on when its client left."""
     server.put(b"a")
     server.call(server.store.hold)
@@ -160,14 +160,14 @@ def test_a_bad_message_ends_a_stream(etcd, body, code):
         ("KV/Nothing", "unknown service or method"),
     ],
 )
-def test_what_is_left_out_names_the_remedy(etcd, method, remedy):
+def test_unsupported_method_error_names_the_remedy(etcd, method, remedy):
     """The server refuses an unsupported method without waiting for its request."""
     said = etcd.whole(etcd.begin(path_of(method))).headers
     assert said["grpc-status"] == "12"
     assert remedy in said["grpc-message"]
 
 
-def test_a_stop_tells_streams_to_go_elsewhere(server, etcd):
+def test_shutdown_closes_streams_with_unavailable(server, etcd):
     """Streams end with Unavailable, and with a text that lets Go's client resume its watches."""
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
     next(watch)

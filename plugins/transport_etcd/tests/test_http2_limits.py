@@ -115,7 +115,7 @@ def frames_until_closed(connection):
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_ends_its_connection_with_the_reason(server, etcd, monkeypatch, name):
+def test_protocol_error_closes_only_its_connection(server, etcd, monkeypatch, name):
     """Another client notices nothing."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     sent, code = FAULTS[name]
@@ -129,7 +129,7 @@ def test_a_fault_ends_its_connection_with_the_reason(server, etcd, monkeypatch, 
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
-def test_answers_earn_the_credit_for_pings(server, monkeypatch):
+def test_ping_after_each_response_is_not_a_flood(server, monkeypatch):
     """Go's client sends a ping and a window update for each answer, which must not count as a flood."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     monkeypatch.setattr(http2, "CREDIT_MAX", 200)
@@ -141,7 +141,7 @@ def test_answers_earn_the_credit_for_pings(server, monkeypatch):
     assert etcd.farewell is None
 
 
-def test_errors_earn_credit_like_answers(serve, monkeypatch):
+def test_control_frames_after_errors_are_not_a_flood(serve, monkeypatch):
     """A client may follow each error with control frames, and may still be sending a request that was refused."""
     monkeypatch.setattr(http2, "CREDIT_PER_S", 0)
     monkeypatch.setattr(http2, "CREDIT_MAX", 150)
@@ -154,7 +154,7 @@ def test_errors_earn_credit_like_answers(serve, monkeypatch):
     assert etcd.farewell is None
 
 
-def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
+def test_tiny_frames_do_not_starve_other_clients(server, monkeypatch):
     """A request in frames of one byte is parsed over several turns of the loop, and served."""
     monkeypatch.setattr(flow_control, "TIME_SLICE_S", 0.0)
     body = framed(pb.PutRequest(key=b"a", value=bytes(20_000)))
@@ -171,7 +171,7 @@ def test_tiny_frames_let_other_clients_take_turns(server, monkeypatch):
     wait_for(lambda: server.store.commands, "the put")
 
 
-def test_half_a_request_is_freed_when_its_client_leaves(server):
+def test_partial_request_is_freed_on_disconnect(server):
     """It must not wait for the garbage collector, which a worker runs seldom."""
     with open_socket(server.address) as client:
         client.sendall(PREFACE + frame(HEADERS, END_HEADERS, 1, block("KV/Put")) + frame(DATA, 0, 1, bytes(100)))
@@ -183,7 +183,7 @@ def test_half_a_request_is_freed_when_its_client_leaves(server):
 
 
 @pytest.mark.long
-def test_random_frames_find_no_defect(server, caplog):
+def test_random_frames_cause_no_exception_or_leak(server, caplog):
     """Whatever follows a real request, the server raises nothing and frees everything."""
     chance = random.Random(1)
     payloads = [b"", number(1), number(0), bytes(5), bytes(8), BLOCK, block("KV/Put"), b"\0\4" + number(3), b"\1ab"]
@@ -208,7 +208,7 @@ def test_random_frames_find_no_defect(server, caplog):
 
 
 @pytest.mark.long
-def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
+def test_streams_beyond_the_worker_limit_are_refused(serve):
     """Requests beyond the worker's limit are told to retry, and succeed once other streams have ended."""
     server = serve(streams_max=2 * http2.STREAMS_MAX)
     idle = [server.keep(open_socket(server.address)) for _ in range(2)]
@@ -225,7 +225,7 @@ def test_thousands_of_idle_streams_meet_the_workers_limit(serve):
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
-def test_writes_that_were_reset_still_count(serve):
+def test_cancelled_writes_count_towards_the_stream_limit(serve):
     """Cancelled writes count towards the limit, so a client cannot pile them up."""
     server = serve(streams_max=3)
     etcd = server.grpc()
@@ -272,7 +272,7 @@ def test_an_unfinished_message_of_a_stream_times_out(server, etcd):
 
 
 @pytest.mark.long
-def test_streams_that_send_ahead_are_slowed_and_not_failed(serve):
+def test_fast_senders_get_backpressure_instead_of_an_error(serve):
     """While the server is busy with a stream, its window closes, no deadline runs, and little memory is held."""
     server = serve(bodies_bytes_max=4 << 20)
     etcd, count = server.grpc(), 40
@@ -362,7 +362,7 @@ def test_one_large_event_for_many_watchers_drops_none(serve):
     assert all(next(watch).events[0].kv.value == value for watch in watches)
 
 
-def test_large_requests_share_a_limit_that_spares_small_ones(serve):
+def test_body_memory_limit_does_not_block_small_requests(serve):
     """Small requests still succeed while incomplete large ones use up the limit on bodies."""
     server = serve(bodies_bytes_max=4 << 20)
     hoarder, etcd = server.grpc(), server.grpc()
@@ -377,7 +377,7 @@ def test_large_requests_share_a_limit_that_spares_small_ones(serve):
     assert etcd("KV/Put", key=b"a", value=bytes(10_000)).header.revision == 2
 
 
-def test_a_stranger_cannot_use_up_that_limit(serve):
+def test_unauthenticated_client_cannot_exhaust_body_memory(serve):
     """The server checks the token before it buffers a large body."""
     etcd = serve(access="names").grpc()
     stream = etcd.begin(path_of("KV/Put"))

@@ -9,7 +9,7 @@ from raftkv_core import commands
 from raftkv_core.limits import LEASE_TTL_MS_MAX
 
 
-def test_a_lease_takes_its_keys_with_it(server, etcd):
+def test_revoking_a_lease_deletes_its_keys(server, etcd):
     """A revocation deletes the lease's keys, and each method then reports the missing lease as etcd does."""
     lease = etcd("Lease/LeaseGrant", TTL=60).ID
     etcd("KV/Put", key=b"a", lease=lease)
@@ -25,7 +25,7 @@ def test_a_lease_takes_its_keys_with_it(server, etcd):
             etcd("Lease/LeaseRevoke", ID=gone)
 
 
-def test_the_response_tells_the_time_that_was_granted(etcd):
+def test_grant_returns_the_clamped_ttl(etcd):
     """The server raises a short TTL to its minimum, and lowers a long one to its maximum."""
     granted = [etcd("Lease/LeaseGrant", TTL=ttl).TTL for ttl in (-5, 1, 3, 8_000_000_000)]
     assert granted == [2, 2, 3, LEASE_TTL_MS_MAX // 1_000]

@@ -66,14 +66,14 @@ def read_on(call):
 
 
 @pytest.mark.parametrize("way", ["grpc", "json"])
-def test_a_range_beyond_the_memory_is_answered_whole(server, way):
+def test_range_larger_than_the_memory_limit_is_returned_whole(server, way):
     """Only the request's limit ends it."""
     found = getattr(server, way)()("KV/Range", **ALL, limit=20)
     assert [(each.key, each.value) for each in found.kvs] == [(key, value_of(key)) for key in KEYS[:20]]
     assert (found.more, found.count, found.header.revision) == (True, 24, 24)
 
 
-def test_a_slow_client_holds_little_and_gets_one_revision(server):
+def test_slow_range_reader_gets_one_revision_with_bounded_memory(server):
     """The rest is read only when the client has room, and later writes do not show in it."""
     call = stalled_range(server)
     before = reads(server)
@@ -97,7 +97,7 @@ def test_a_compaction_during_the_answer_is_an_error(server, revision, code):
     assert failed.value.code == code
 
 
-def test_json_that_a_compaction_cuts_is_no_document(server, monkeypatch):
+def test_json_response_interrupted_by_compaction_does_not_parse(server, monkeypatch):
     """Its status is already sent, so the body must not parse."""
     read_again = ranges._read_again
 
@@ -116,7 +116,7 @@ def test_json_that_a_compaction_cuts_is_no_document(server, monkeypatch):
         json.loads(body)
 
 
-def test_a_range_that_fits_is_read_once_also_after_others_failed(server, etcd, monkeypatch):
+def test_failed_ranges_release_their_memory_budget(server, etcd, monkeypatch):
     """Answers give their room back when they end, fail or lose their client."""
     monkeypatch.setattr(paging, "PAGE_BYTES", 1)
     stalled_range(server, limit=7).client.close()
@@ -196,7 +196,7 @@ def test_the_parts_of_a_stream_add_up_to_the_range(server, etcd, fields):
     assert whole == etcd("KV/Range", **fields)
 
 
-def test_only_two_sorts_get_much_memory(server, monkeypatch):
+def test_only_two_concurrent_sorts_get_a_large_memory_budget(server, monkeypatch):
     """A third one scans more often and gives the same rows. Clients that leave give their memory back."""
     monkeypatch.setattr(paging, "PAGE_BYTES", 64 << 10)
     memory = sort_within(8 << 20, monkeypatch)
@@ -216,7 +216,7 @@ def test_only_two_sorts_get_much_memory(server, monkeypatch):
     wait_for(lambda: not memory.large_sorts, "the release of their memory")
 
 
-def test_a_stream_waits_for_its_client(server):
+def test_range_stream_pauses_for_a_slow_client(server):
     """It reads no further page meanwhile, and a compaction then ends it with an error."""
     call = server.grpc(reads=False).responses("KV/RangeStream", **ALL)
     wait_for(lambda: unread_bytes(server) > CONGESTED_BYTES + FIRST_WINDOW_BYTES, "a congested stream")

@@ -63,7 +63,7 @@ def test_a_node_without_a_quorum_is_live_but_not_ready(server):
     assert server.grpc()("Health/Check").status == SERVING
 
 
-def test_a_node_without_data_is_live_and_sends_readers_on(serve):
+def test_node_without_data_is_live_and_refuses_reads_as_unavailable(serve):
     """It waits to be added, and a restart would not help. Clients retry code 14 at their next endpoint."""
     server = serve()
     server.store.error = Unavailable("no data; ask another node", code="no_data")
@@ -118,7 +118,7 @@ def test_health_watches_leave_streams_for_callers_with_a_token(serve):
     assert next(server.grpc().responses("Health/Watch")).status == SERVING
 
 
-def test_metrics_need_their_right(server):
+def test_metrics_require_the_metrics_permission(server):
     """They have the node's own, and some under etcd's names."""
     names, run = Administration(server.store), server.host.loop.run
     run(names.add("boss", admin=True))
@@ -131,7 +131,7 @@ def test_metrics_need_their_right(server):
     assert found["etcd_debugging_mvcc_current_revision"] == found["raftkv_node_revision"] == server.store.revision
 
 
-def test_etcds_usual_alerts_have_their_series(serve):
+def test_metrics_for_etcds_standard_alerts_are_exported(serve):
     """Each call counts once, by its code."""
     etcd = (server := serve()).grpc()
     etcd("KV/Put", key=b"a")

@@ -25,7 +25,7 @@ PLAIN, MUTUAL = Port(has_tls=False), Port(needs_certificate=True)
         (MUTUAL, MUTUAL._replace(takes_certificate=False), ["refuses the client certificate"]),
     ],
 )
-def test_each_difference_is_named(etcd, raftkv, expected):
+def test_certificate_differences_are_reported(etcd, raftkv, expected):
     """The hosts of etcd's own members are no difference."""
     for line, part in zip(compare_ports(etcd, raftkv, {"etcd1"}), expected, strict=True):
         assert part in line
@@ -42,14 +42,14 @@ def test_each_difference_is_named(etcd, raftkv, expected):
         (None, False, ["cannot tell"]),
     ],
 )
-def test_certificates_count_as_users_only_where_they_did(are_users, with_subjects, expected):
+def test_check_reports_mismatched_certificate_authentication(are_users, with_subjects, expected):
     """The check is clean only if --certificates is known to fit etcd."""
     for line, part in zip(check_subjects(are_users=are_users, with_subjects=with_subjects), expected, strict=True):
         assert part in line
 
 
 @pytest.mark.parametrize("is_mutual", [True, False])
-def test_a_real_port_is_read(serve, tmp_path, is_mutual):
+def test_certificate_check_inspects_a_live_tls_port(serve, tmp_path, is_mutual):
     """The check learns a port's names, and whether a client of another authority would get in."""
 
     def issue(name):

@@ -20,7 +20,7 @@ from raftkv_core.commands import MovedKey
         (Page(401, '{"errorCode":110}'), ["cannot list"]),
     ],
 )
-def test_keys_of_the_v2_api_are_named(monkeypatch, page, expected):
+def test_migration_check_reports_v2_keys(monkeypatch, page, expected):
     """The check finds them even if the first member is down. An API without keys is no difference."""
     monkeypatch.setattr(
         unsupported_features, "read_page", lambda url, *_: page if url == "up" else Page(0, "refused")
@@ -38,7 +38,7 @@ def test_keys_of_the_v2_api_are_named(monkeypatch, page, expected):
         ([bytes(1 << 20)] * 2, ["revision 7 puts 2,097,154 bytes"]),
     ],
 )
-def test_a_transaction_above_a_limit_is_named(values, expected):
+def test_migration_check_reports_oversized_transactions(values, expected):
     """The delete of a large range is within the limits."""
     history = [(7, [MovedKey(b"k", value) for value in values]), (8, [MovedKey(b"later", b"")])]
     lines = unsupported_features.check_transactions(SimpleNamespace(changes=lambda _after: history), 3)

@@ -28,7 +28,7 @@ def test_only_a_write_that_was_not_sent_is_repeated(server, etcd, error, text):
         assert (failed.value.code, failed.value.outcome) == (error.code, error.outcome)
 
 
-def test_a_lock_is_not_repeated(server, etcd):
+def test_lock_call_is_not_retried_after_the_node_disconnects(server, etcd):
     """It takes several steps, and may have put its claim before the node went away."""
     server.store.error = AWAY
     with pytest.raises(Failed, match="14: raftkv: not connected"):

@@ -45,7 +45,7 @@ def test_streams_count_until_their_member_reports_none(pages, etcd):
     assert (etcd.find_open(), etcd.warnings()) == ("", [])
 
 
-def test_a_member_without_metrics_is_named(pages, etcd):
+def test_member_without_metrics_is_reported(pages, etcd):
     """Another member's answer at its address does not count for it."""
     pages["b"] = metrics("a")
     assert etcd.find_open() == ""

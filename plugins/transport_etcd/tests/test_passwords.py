@@ -77,7 +77,7 @@ def test_a_password_is_exchanged_for_one_token(server):
         ("bob", "correct"),
     ],
 )
-def test_a_wrong_password_admits_nobody(server, name, password):
+def test_wrong_password_is_rejected(server, name, password):
     """Not even after the right one was accepted, nor for a user without a password."""
     log_in(server)
     with pytest.raises(Failed, match="authentication failed"):
@@ -85,7 +85,7 @@ def test_a_wrong_password_admits_nobody(server, name, password):
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
-def test_tokens_end_with_their_password(server, is_removed):
+def test_password_change_revokes_its_tokens(server, is_removed):
     """The same password again leaves them valid."""
     token = log_in(server)
     move_names(server, HASH)
@@ -107,7 +107,7 @@ def test_a_new_process_finds_the_stored_token(server):
     assert len(tokens(server)) == 2
 
 
-def test_a_removed_token_does_not_return(server, monkeypatch):
+def test_login_does_not_reissue_a_revoked_token(server, monkeypatch):
     """Its client gets etcd's error, and a login in the same second gets another token."""
     now_s = time.time()
     monkeypatch.setattr(session_tokens, "time", SimpleNamespace(time=lambda: now_s))
@@ -128,7 +128,7 @@ def add_random_login(server):
     return token.decode()
 
 
-def test_a_full_store_gives_up_only_unused_random_tokens(server, monkeypatch):
+def test_full_user_table_evicts_only_unused_random_tokens(server, monkeypatch):
     """Another name's old token makes room for root. A further login fails rather than evict a token in use."""
     names = [MovedName(name, ["app/*"], password_hash=HASH) for name in ("ann", "bob", "root")]
     server.apply(commands.move_names("etcd", names, 1))
@@ -141,7 +141,7 @@ def test_a_full_store_gives_up_only_unused_random_tokens(server, monkeypatch):
     assert [works(server, each) for each in (root, *used, unused)] == [True, True, True, False]
 
 
-def test_a_guess_delays_the_next_one_from_that_address(server, monkeypatch):
+def test_wrong_password_delays_the_next_login_from_that_address(server, monkeypatch):
     """Even the right password waits there, while another address gets in."""
     monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 3600)
     door = server.host._transport._access._passwords
@@ -155,7 +155,7 @@ def test_a_guess_delays_the_next_one_from_that_address(server, monkeypatch):
     server.host.loop.run(scenario())
 
 
-def test_repeats_of_a_wrong_password_take_no_turn(server, monkeypatch):
+def test_repeated_wrong_password_fails_without_queueing(server, monkeypatch):
     """Twelve clients with one old password all fail without a wait, even while a new guess waits."""
     monkeypatch.setattr(passwords, "GUESS_INTERVAL_S", 3600)
     door = server.host._transport._access._passwords
@@ -171,7 +171,7 @@ def test_repeats_of_a_wrong_password_take_no_turn(server, monkeypatch):
     server.host.loop.run(scenario())
 
 
-def test_a_wrong_password_can_become_the_right_one(server):
+def test_rejected_password_works_once_it_is_set(server):
     """A client that got the new password too early logs in once the store has it."""
     with pytest.raises(Failed, match="authentication failed"):
         log_in(server, "new")
@@ -180,7 +180,7 @@ def test_a_wrong_password_can_become_the_right_one(server):
 
 
 @pytest.mark.parametrize("password", [b"correct", b"wrong"])
-def test_a_check_counts_although_its_client_has_given_up(server, monkeypatch, password):
+def test_password_check_is_cached_after_the_client_disconnects(server, monkeypatch, password):
     """The next attempt needs no hashing, so a crowd of clients with short timeouts gets in one by one."""
     door, derive = server.host._transport._access._passwords, passwords._derive_secret
     checked, has_given_up = [], threading.Event()
@@ -202,7 +202,7 @@ def test_a_check_counts_although_its_client_has_given_up(server, monkeypatch, pa
     assert checked == [password]
 
 
-def test_a_node_without_a_leader_calls_no_password_wrong(server, monkeypatch):
+def test_leaderless_node_does_not_report_a_password_as_wrong(server, monkeypatch):
     """A user that it may have missed is sent to another member. The token file works with any user's name."""
 
     async def get_many(_keys):
@@ -216,7 +216,7 @@ def test_a_node_without_a_leader_calls_no_password_wrong(server, monkeypatch):
     assert log_in(server, FILE_TOKEN) == FILE_TOKEN
 
 
-def test_a_member_that_lags_takes_a_new_password(server, monkeypatch):
+def test_lagging_member_accepts_a_new_password(server, monkeypatch):
     """It catches up before it refuses a login."""
     names, is_stuck = server.store.names, threading.Event()
 

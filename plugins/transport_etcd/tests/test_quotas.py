@@ -6,7 +6,7 @@ from plugins.transport_etcd.tests.clients import Failed
 from raftkv_core import commands
 
 
-def test_a_full_quota_refuses_growth_with_its_numbers(server, etcd):
+def test_quota_error_reports_usage_and_limit(server, etcd):
     """The text is ours, because etcd's would send its operators to an alarm that is not there. A leader keeps its
     claim, and may proclaim a value that is no longer."""
     lease = etcd("Lease/LeaseGrant", TTL=60).ID

@@ -26,7 +26,7 @@ def limited(server, **limits):
     return server.grpc(token=token)
 
 
-def test_a_name_in_debt_is_refused_but_keeps_and_releases_its_locks(server):
+def test_rate_limited_user_can_still_renew_and_release_locks(server):
     """A keep-alive that is not free does not end the stream, which carries the others too."""
     red = limited(server, write_bytes=1_000)
     lease = red("Lease/LeaseGrant", TTL=600).ID
@@ -43,7 +43,7 @@ def test_a_name_in_debt_is_refused_but_keeps_and_releases_its_locks(server):
     assert red("KV/Range", key=b"red/", range_end=b"red0", keys_only=True).count == 1
 
 
-def test_a_refusal_leaves_nothing_to_collect(server):
+def test_refused_request_leaves_no_reference_cycles(server):
     """A flood of them would keep its bodies in memory, and then stall the worker for a collection."""
 
     def left():
@@ -62,7 +62,7 @@ def test_a_refusal_leaves_nothing_to_collect(server):
         gc.enable()
 
 
-def test_a_range_of_many_pages_passes_as_a_whole(server):
+def test_rate_limit_does_not_interrupt_a_paged_range(server):
     """The next range then pays for it."""
     red = limited(server, reads=1)
     server.put(*(b"red/%d" % number for number in range(300)))
@@ -88,7 +88,7 @@ def test_a_call_over_the_rate_is_delayed(server, monkeypatch):
     assert red("KV/Range", key=b"red/a").kvs[0].version == 2
 
 
-def test_each_watch_and_lease_counts(server):
+def test_watches_and_leases_count_towards_user_limits(server):
     """Watches of one range count singly, and a cancelled or refused one makes room."""
     red = limited(server, watches=2, leases=1)
     red("Lease/LeaseGrant", TTL=600)
@@ -108,7 +108,7 @@ def test_each_watch_and_lease_counts(server):
     assert (ended.watch_id, ended.cancel_reason) == (2, "etcdserver: too many requests")
 
 
-def test_new_connections_do_not_take_the_last_streams(serve):
+def test_new_connections_count_towards_the_users_stream_share(serve):
     """The first stream of a connection counts towards its name's share too."""
     server = serve(access="names", streams_max=30)
     names, run = Administration(server.store), server.host.loop.run

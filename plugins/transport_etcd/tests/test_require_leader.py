@@ -26,7 +26,7 @@ def set_state(server, state):
 
 
 @pytest.mark.parametrize("state", [LeaderState.ELECTION, LeaderState.CUT_OFF])
-def test_calls_are_refused_when_they_begin(server, etcd, state, monkeypatch):
+def test_require_leader_calls_are_refused_without_a_leader(server, etcd, state, monkeypatch):
     """The store is not asked, and calls without the metadata are served."""
     monkeypatch.setattr(rpc_dispatch, "ELECTION_WAIT_S", 0.0)
     set_state(server, state)

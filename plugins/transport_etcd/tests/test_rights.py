@@ -172,7 +172,7 @@ def refusal(client, row):
     return None
 
 
-def test_every_method_has_a_row():
+def test_permission_table_covers_every_method():
     """A new method needs a decision about who may call it."""
     assert {row.method for row in ROWS} == METHODS.keys()
 
@@ -185,7 +185,7 @@ def test_every_method_has_a_row():
     ],
     ids=lambda each: getattr(each, "method", each),
 )
-def test_each_caller_is_served_or_refused(shared_teams, row, way):
+def test_each_method_enforces_its_permission(shared_teams, row, way):
     """Refused callers change nothing. After a write, later callers may fail, but not for lack of a right."""
     teams, store = shared_teams, shared_teams.server.store
     teams.start_over()
@@ -251,7 +251,7 @@ def test_snapshots_are_audited(teams):
     wait_for(lambda: {("backup_request", "boss"), ("refused", "owner")} <= events(), "both events")
 
 
-def test_callers_see_only_their_own(teams):
+def test_callers_see_only_permitted_leases_and_addresses(teams):
     """Anonymous callers see no peer addresses, and a name sees only its leases. A refusal names the missing right."""
     peers = [teams.client(each)("Cluster/MemberList").members[0].peerURLs for each in ("no token", "reader")]
     assert peers == [[], ["http://127.0.0.1:8088"]]
@@ -265,7 +265,7 @@ def test_callers_see_only_their_own(teams):
     assert failed.value.detail == "reader may not write 'app/a'"
 
 
-def test_a_withdrawn_right_ends_what_depends_on_it(teams):
+def test_revoked_permission_closes_dependent_streams(teams):
     """Watches, observers and waiters end with an error, and another name's watch of the same range goes on."""
     teams.add("colleague", read=["news"])
     colleague, reader = teams.client("colleague"), teams.client("reader")
@@ -289,7 +289,7 @@ def test_a_withdrawn_right_ends_what_depends_on_it(teams):
         list(kept)
 
 
-def test_an_expired_token_is_refused_by_the_listeners_date(teams, monkeypatch):
+def test_token_expires_by_the_listeners_clock(teams, monkeypatch):
     """No command has removed it. It is no token and no password any more, and its watch ends."""
     token = teams.tokens["ending"] = teams.add("reader", ttl_s=3_600)
     watch = teams.client("ending").responses("Watch/Watch", create_request=MINE)
@@ -305,7 +305,7 @@ def test_an_expired_token_is_refused_by_the_listeners_date(teams, monkeypatch):
         list(watch)
 
 
-def test_a_node_that_is_cut_off_refuses_names(teams):
+def test_partitioned_node_refuses_user_tokens(teams):
     """The node cannot know whether a name was removed, so it only accepts the token file."""
     row = Row("KV/Range", READER, {"key": b"app/a", "serializable": True})
     teams.server.call(lambda: setattr(teams.server.store, "is_cut_off", True))
@@ -314,7 +314,7 @@ def test_a_node_that_is_cut_off_refuses_names(teams):
     assert refusal(teams.client("token file"), row) is None
 
 
-def test_the_right_to_back_up_allows_only_snapshots(teams):
+def test_backup_permission_allows_only_snapshots(teams):
     """Every other call that needs a right is refused."""
     teams.tokens["archive"] = teams.add("archive", backup=True)
     assert next(iter(teams.client("archive").responses("Maintenance/Snapshot"))).blob.startswith(b"RAFTKVST")

@@ -15,7 +15,7 @@ from raftkv_core.values import Record
 
 @pytest.mark.parametrize("count", [0, 1, 100])
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_encoded_rows_are_one_message(count: int, keys_only: bool) -> None:
+def test_encoded_rows_match_protobufs_encoding(count: int, keys_only: bool) -> None:
     """They have the bytes of a response that protobuf encodes as a whole."""
     rows = [(b"k%d" % n, Record(n + 1, n + 200, n + 3, n % 2 << 62, b"v" * (n % 3 * 200))) for n in range(count)]
     wanted = [key_value(key, record._replace(value=b"") if keys_only else record) for key, record in rows]
@@ -23,7 +23,7 @@ def test_encoded_rows_are_one_message(count: int, keys_only: bool) -> None:
 
 
 @pytest.mark.parametrize("bits", [7, 12, 14, 21, 28, 35, 56, 63])
-def test_numbers_and_lengths_of_every_width(bits: int) -> None:
+def test_varints_of_every_width_are_encoded(bits: int) -> None:
     """Each is tried on both sides of a power of two."""
     numbers = range(max(1, 2**bits - 60), min(2**bits + 2, 2**63))
     rows = [(b"k" * min(n, LONG_KEY_BYTES_MAX), Record(n, n, n, n, bytes(n % 40_000))) for n in numbers]
@@ -35,6 +35,6 @@ NUMBERS = st.integers(0, 3) | st.integers(0, 2**63 - 1) | st.integers(0, 62).map
 
 @given(st.lists(st.tuples(st.binary(min_size=1), st.builds(Record, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.binary()))))
 @pytest.mark.long
-def test_no_row_affects_its_neighbours(rows) -> None:
+def test_mixed_rows_are_encoded_independently(rows) -> None:
     """Rows are encoded together, whatever their widths, and whichever fields they lack."""
     assert encode_rows(rows) == pb.RangeResponse(kvs=[key_value(*row) for row in rows]).SerializeToString()

@@ -49,7 +49,7 @@ def read_all(path):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
+def test_converted_snapshot_keeps_keys_and_revisions(tmp_path, release):
     """Deleted keys and older values are gone, and the backup restores."""
     convert(unpack(tmp_path, release), backup := tmp_path / "backup", remedy="", accept=True)
     records = dict(read_records([backup.read_bytes()], b""))
@@ -63,7 +63,7 @@ def test_a_backup_has_the_keys_with_their_numbers(tmp_path, release):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("widens", [True, False])
-def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
+def test_permission_is_widened_only_with_consent(tmp_path, release, widens):
     """Each difference is listed. A range of whole prefixes is none."""
     said = []
     with open_snapshot(unpack(tmp_path, release)) as snapshot:
@@ -86,7 +86,7 @@ def test_a_right_is_widened_only_with_consent(tmp_path, release, widens):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("widens", [True, False])
-def test_roles_come_along_with_their_exact_ranges(tmp_path, release, widens):
+def test_roles_are_converted_with_exact_ranges(tmp_path, release, widens):
     """Only a right to write without a right to read needs consent."""
     said = []
     with open_snapshot(unpack(tmp_path, release)) as snapshot:
@@ -103,7 +103,7 @@ def test_roles_come_along_with_their_exact_ranges(tmp_path, release, widens):
 
 
 @pytest.mark.parametrize(("count", "expected"), [(4, []), (5, ["later logins will fail"])])
-def test_the_check_counts_the_room_for_logins(monkeypatch, count, expected):
+def test_check_includes_the_space_needed_for_logins(monkeypatch, count, expected):
     """Five users would fit into 900 bytes, but not with their logins."""
     monkeypatch.setattr("raftkv_transport_etcd.migration.users.VALUE_BYTES_MAX", 900)
     users = [pb.StoredUser(name=b"user%d" % number, password=b"$2a$04$" + b"." * 53) for number in range(count)]
@@ -122,7 +122,7 @@ def plan_name(user, *roles):
 @pytest.mark.parametrize(
     ("key", "end", "rules"), [(b"", b"\0", []), (b"", b"m", []), (b"", b"", []), (b"\0", b"\0", ["*"])]
 )
-def test_a_right_from_the_empty_key_allows_nothing(key, end, rules):
+def test_permission_from_the_empty_key_allows_nothing(key, end, rules):
     """Even with --accept, only a right from the zero byte on covers all keys."""
     role = pb.StoredRole(name=b"odd", keyPermission=[{"permType": "READWRITE", "key": key, "range_end": end}])
     name = plan_name(pb.StoredUser(name=b"ann", roles=[b"odd"]), role)
@@ -138,7 +138,7 @@ def test_a_user_without_a_password_gains_none(tmp_path, release):
     assert plan_name(users[b"svc"]).password_hash == ""
 
 
-def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):
+def test_bumped_revision_is_not_reported_as_corruption(tmp_path, monkeypatch):
     """`etcdutl snapshot restore --bump-revision` leaves a row without a key."""
     rows, bump = Bolt.rows, Row((5_000).to_bytes(8, "big") + b"_" + bytes(8), b"", 0)
     monkeypatch.setattr(Bolt, "rows", lambda bolt, bucket: [*rows(bolt, bucket), *[bump] * (bucket == b"key")])
@@ -146,7 +146,7 @@ def test_a_bumped_revision_is_no_damage(tmp_path, monkeypatch):
         assert (snapshot.revision, [each.key for each in snapshot.keys()]) == (5_000, KEYS)  # noqa: SIM118 - no mapping
 
 
-def test_differences_need_consent(tmp_path):
+def test_lossy_conversion_needs_consent(tmp_path):
     """Without it, no file is written."""
     with pytest.raises(ConfigError, match=r"nothing was changed\. Say so"):
         convert(unpack(tmp_path), tmp_path / "backup", remedy="Say so")
@@ -164,7 +164,7 @@ def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, c
 
 
 @pytest.mark.parametrize("given", ["", "member", "member/snap"])
-def test_a_members_folder_stands_for_its_file(tmp_path, given):
+def test_etcd_data_directory_is_accepted_as_a_snapshot(tmp_path, given):
     """It is not taken for a folder of encrypted backups."""
     (folder := tmp_path / "member/snap").mkdir(parents=True)
     file = unpack(tmp_path, end=-32).rename(folder / "db")
@@ -178,7 +178,7 @@ def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, caps
 
 
 @pytest.mark.parametrize("end", [0, 20, 100, 4096, 8192, 20_000, 8192 + 32, -33, -1])
-def test_a_cut_file_is_refused(tmp_path, end):
+def test_truncated_snapshot_is_refused(tmp_path, end):
     """The error says what to do."""
     with pytest.raises(StreamInvalid, match="save"):
         read_all(unpack(tmp_path, end=end))
@@ -196,7 +196,7 @@ def pack(folder, kind, data):
 
 
 @pytest.mark.parametrize("kind", ["gzip", "zip"])
-def test_a_packed_snapshot_is_read_up_to_a_size(tmp_path, monkeypatch, kind):
+def test_compressed_snapshot_is_read_up_to_a_size_limit(tmp_path, monkeypatch, kind):
     """An archive gives the same keys, leases and users as the plain file, unless it unpacks to too much."""
     plain = unpack(tmp_path)
     packed = pack(tmp_path, kind, plain.read_bytes())

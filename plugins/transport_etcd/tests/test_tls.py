@@ -27,7 +27,7 @@ def context(*protocols):
     return made
 
 
-def test_all_three_ways_are_served(serve):
+def test_grpc_and_json_are_served_over_tls(serve):
     """curl chooses HTTP/2 and still sends JSON. Large answers pass through the TLS layer's own buffers."""
     server = serve(**TLS)
     etcd = server.grpc(tls=context("http/1.1", "h2"))
@@ -41,7 +41,7 @@ def test_all_three_ways_are_served(serve):
     assert etcd("Cluster/MemberList").members[0].clientURLs == [f"https://{server.host.settings.bind}"]
 
 
-def test_a_certificate_leads_to_its_name(serve):
+def test_client_certificate_authenticates_its_user(serve):
     """A client certificate gives the rights of its name, and a client without one is refused."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS, access="names")
     server.host.loop.run(Administration(server.store).add("app", write=["app/*"], subject="app.example", token=False))
@@ -107,7 +107,7 @@ with grpc.secure_channel(sys.argv[1], trust, [("grpc.enable_http_proxy", 0)]) as
 
 
 @pytest.mark.long
-def test_grpcs_own_library_is_served(serve):
+def test_grpcio_client_works_over_tls(serve):
     """grpcio can send more calls at once than a connection has streams."""
     server = serve(**TLS)
     command = [sys.executable, "-c", GRPCIO, f"127.0.0.1:{server.address.port}", CERTIFICATE]

@@ -65,7 +65,7 @@ def test_each_operation_reports_the_revision_that_it_saw(server, etcd):
 
 
 @pytest.mark.parametrize("more", [{}, {"range_end": b"z"}])
-def test_a_range_inside_reads_at_its_revision(server, etcd, more):
+def test_range_in_a_transaction_reads_at_its_requested_revision(server, etcd, more):
     """A revision that cannot be read refuses the whole transaction."""
     server.put(b"a", value=b"old")
     server.put(b"a", value=b"new")
@@ -108,7 +108,7 @@ def test_a_transaction_without_writes_is_a_read(server, etcd):
     assert (answer.header.revision, server.store.commands) == (2, [])
 
 
-def test_a_plain_transaction_has_the_limits_of_a_wide_one(server, etcd):
+def test_plain_transaction_has_the_48_mib_size_limit(server, etcd):
     """It may compare, read and delete more than 16 MiB, in one revision; beyond 48 MiB it is refused."""
     keys = [b"%02d" % number for number in range(51)]
     server.put(*keys, value=bytes(1_000_000))

@@ -95,7 +95,7 @@ def test_a_refusal_gives_its_reason(boss, method, fields, error):
         boss(f"Auth/{method}", **fields)
 
 
-def test_auth_enable_claims_no_missing_protection(serve, server, boss, monkeypatch):
+def test_auth_enable_reports_unprotected_listeners(serve, server, boss, monkeypatch):
     """It names the setting if this port admits everybody, or a listener of another member does."""
 
     async def statuses():
@@ -110,7 +110,7 @@ def test_auth_enable_claims_no_missing_protection(serve, server, boss, monkeypat
         boss("Auth/AuthEnable")
 
 
-def test_auth_enable_asks_for_the_role_of_root(boss):
+def test_auth_enable_requires_the_root_role(boss):
     """After this error, etcdctl grants the role by itself, and scripts rely on that."""
     boss("Auth/UserAdd", name="root", password="secret")
     with pytest.raises(Failed, match="9: etcdserver: root user does not have root role"):

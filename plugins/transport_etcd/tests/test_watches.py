@@ -47,7 +47,7 @@ def revisions(found):
     return [event.kv.mod_revision for event in found]
 
 
-def test_each_watch_gets_what_it_asked_for(server, stream):
+def test_filters_and_prev_kv_apply_per_watch(server, stream):
     """Filters and previous values differ between watches of the same key."""
     options = [{}, {"prev_kv": True}, {"filters": ["NOPUT"]}, {"filters": ["NODELETE"]}]
     assert [create(stream, key=b"a", **each).watch_id for each in options] == [0, 1, 2, 3]
@@ -71,7 +71,7 @@ def test_a_key_put_and_deleted_in_one_revision_has_its_older_value_as_previous(s
     ]
 
 
-def test_watches_that_begin_anywhere_miss_and_repeat_nothing(server, etcd, stream):
+def test_watch_from_any_revision_misses_and_repeats_no_event(server, etcd, stream):
     """In the past, now or in the future, while others write."""
     chance, starts = random.Random(1), []
     for _ in range(30):
@@ -84,7 +84,7 @@ def test_watches_that_begin_anywhere_miss_and_repeat_nothing(server, etcd, strea
     assert [revisions(found[number]) for number in range(30)] == wanted
 
 
-def test_a_watch_far_in_the_future_disturbs_nobody(serve):
+def test_watch_from_a_future_revision_blocks_no_other_request(serve):
     """Neither the other watches of its range, nor reads that wait for the newest revision that was told."""
     server = serve(progress_s=0.01)
     server.put(b"first")
@@ -137,7 +137,7 @@ def test_the_number_of_watches_is_limited(serve):
     assert not create(stream, key=b"a").canceled
 
 
-def test_an_ended_watch_leaves_nothing_to_collect(serve):
+def test_closed_watch_leaves_no_reference_cycles(serve):
     """Thousands of them would stall the worker for a second, once the garbage collector comes to them."""
 
     def left():
@@ -176,7 +176,7 @@ def test_a_watch_may_begin_at_the_compacted_revision_but_not_before(server, stre
     assert revisions(gather(stream, 2)[1]) == [3, 4]
 
 
-def test_a_watch_from_the_compacted_revision_gets_its_deletes_or_is_told(server, stream):
+def test_watch_from_the_compacted_revision_gets_its_deletes_or_an_error(server, stream):
     """A node that lacks them names the first revision that it can serve."""
     server.put(b"a")
     server.apply(commands.delete(b"a"))
@@ -204,7 +204,7 @@ def test_a_compaction_below_its_start_does_not_end_a_watch(server, stream):
     assert (response.canceled, revisions(response.events)) == (False, [5, 6])
 
 
-def test_events_in_a_steady_flow_neither_prevent_nor_pass_a_progress_answer(server, etcd, stream):
+def test_progress_response_is_ordered_within_a_steady_flow_of_events(server, etcd, stream):
     """Each answer lies between the events before it and those after it, for two busy watches beside a quiet one."""
     for key in b"a", b"b", b"quiet":
         create(stream, key=key)
@@ -218,7 +218,7 @@ def test_events_in_a_steady_flow_neither_prevent_nor_pass_a_progress_answer(serv
         assert sorted(seen) == [*range(2, response.header.revision + 1)]
 
 
-def test_a_wide_revision_is_encoded_once_and_in_steps(server, stream, monkeypatch):
+def test_large_revision_is_encoded_once_and_incrementally(server, stream, monkeypatch):
     """Other clients of the worker get their turn meanwhile."""
     for _ in range(3):
         create(stream, **ALL)
@@ -273,7 +273,7 @@ def test_progress_comes_after_all_events_up_to_its_revision(server, stream):
     assert (seen, response.header.revision) == ([*range(2, 252)], 252)
 
 
-def test_only_a_watch_that_asks_is_told_its_progress(serve):
+def test_progress_notifications_are_sent_only_on_request(serve):
     """It learns of revisions that did not concern it."""
     server = serve(progress_s=0.02)
     server.put(b"first")
@@ -298,7 +298,7 @@ def test_a_revision_is_split_only_into_fragments(server, stream, monkeypatch, fr
     assert [(len(each.events), each.fragment) for each in islice(stream, len(wanted))] == wanted
 
 
-def test_a_slow_client_holds_little_and_loses_nothing(server, stream):
+def test_slow_watcher_misses_no_events_and_uses_bounded_memory(server, stream):
     """Its watches leave their group, which goes on for another client, and later read the history."""
     other = server.grpc().stream("Watch/Watch")
     for each in (*[stream] * 8, other):
@@ -310,7 +310,7 @@ def test_a_slow_client_holds_little_and_loses_nothing(server, stream):
     assert [revisions(found) for found in gather(stream, 64).values()] == [[*range(2, 10)]] * 8
 
 
-def test_only_a_stream_that_needs_a_leader_ends_without_one(serve):
+def test_leader_loss_closes_only_require_leader_streams(serve):
     """Go's client gives a watch up after this text."""
     server = serve()
     etcd = server.grpc()
@@ -391,7 +391,7 @@ def test_notifications_never_overtake_events(server, stream, await_polls):
 
 
 @pytest.mark.parametrize("is_left_to_clients", [False, True])
-def test_idle_watch_behind_an_early_compaction(server, stream, await_polls, is_left_to_clients):
+def test_idle_watch_is_notified_after_an_early_compaction(server, stream, await_polls, is_left_to_clients):
     """It is notified, unless the limits on the history are lifted."""
     if is_left_to_clients:
         server.apply(commands.settings({"history_revisions": 1 << 62, "history_bytes": 1 << 62}))

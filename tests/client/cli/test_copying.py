@@ -25,7 +25,9 @@ from tests.client.cli.contents import stored
         (("mv", "--prefix", "a", "b"), "b/x b/y/z bb"),
     ],
 )
-def test_keys_get_their_new_names(run: Run, db: Client, words: tuple[str, ...], expected: str) -> None:
+def test_keys_are_copied_or_moved_in_one_revision(
+    run: Run, db: Client, words: tuple[str, ...], expected: str
+) -> None:
     """It takes one revision, and values keep their bytes and content types."""
     for key in ("a/x", "a/y/z", "ab"):
         db.put(key, b"\xff\0", content_type="image/png")
@@ -52,7 +54,9 @@ def test_keys_get_their_new_names(run: Run, db: Client, words: tuple[str, ...], 
     ],
     ids=lambda each: each[:20] if isinstance(each, str) else "",
 )
-def test_a_refusal_changes_nothing(run: Run, db: Client, command: str, words: Any, code: int, message: str) -> None:
+def test_refused_copy_changes_nothing(
+    run: Run, db: Client, command: str, words: Any, code: int, message: str
+) -> None:
     """All keys are checked before the first is written."""
     db.put_many({"a/1": "1", "a/2": "2", "b/2": "other"})
     revision = db.put("leased/2", "2", ttl=600)

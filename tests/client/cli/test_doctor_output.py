@@ -39,7 +39,7 @@ class Cluster:
         return [(each["check"], each["severity"], each["node_id"]) for each in found]
 
 
-def test_the_worst_comes_first_and_a_shared_remedy_once(served: Any) -> None:
+def test_findings_are_sorted_by_severity_and_share_remedies(served: Any) -> None:
     """The limits for lag are exact, and the exit code is 1."""
     cluster = Cluster(served)
     cluster.lags.update(node1=10_000, node2=10_001)
@@ -115,7 +115,9 @@ def test_a_plugins_finding_about_disk_space_keeps_its_node(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
-def test_the_number_of_members(served: Any, count: int, code: int, severities: list[str]) -> None:
+def test_member_count_findings_have_the_right_severity(
+    served: Any, count: int, code: int, severities: list[str]
+) -> None:
     """Notes do not fail the command."""
     cluster = Cluster(served, count)
     assert cluster.findings() == [("spare_members", severity, None) for severity in severities]
@@ -135,7 +137,7 @@ def test_one_voter_with_observers_is_not_the_only_member(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("form", "severity"), [(4, "note"), (5, "warning")])
-def test_a_member_without_a_status(served: Any, form: int, severity: str) -> None:
+def test_member_without_a_status_is_reported(served: Any, form: int, severity: str) -> None:
     """Only a member of an older release has a good reason to send none. The doctor vouches for neither."""
     cluster = Cluster(served)
     cluster.statuses["node1"]["format"] = form
@@ -145,7 +147,7 @@ def test_a_member_without_a_status(served: Any, form: int, severity: str) -> Non
     assert [each["severity"] for each in shown if each["check"] == "not_checked"] == [severity]
 
 
-def test_an_engine_that_cannot_ask_members_is_named(served: Any) -> None:
+def test_engine_without_peer_status_support_is_reported(served: Any) -> None:
     """The remedy names the optional method, and the way to check the other members without it."""
     cluster = Cluster(served)
     cluster.statuses["node1"].update(format=9, asks_members=False)
@@ -153,7 +155,7 @@ def test_an_engine_that_cannot_ask_members_is_named(served: Any) -> None:
     assert "lacks the optional `ask_description`; give the URL of every member" in cluster.run("doctor")[1]
 
 
-def test_the_doctor_fails_if_it_may_not_see_everything(served: Any) -> None:
+def test_doctor_fails_without_permission_to_see_the_full_status(served: Any) -> None:
     """An open listener would be hidden from this caller. `status` does not take that for a fault of the cluster."""
     cluster = Cluster(served)
     for status in cluster.statuses.values():
@@ -162,7 +164,7 @@ def test_the_doctor_fails_if_it_may_not_see_everything(served: Any) -> None:
     assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "ok"
 
 
-def test_without_any_status_the_error_of_a_node_that_answers_comes_first(served: Any) -> None:
+def test_error_of_a_responding_node_is_preferred_when_no_status_is_available(served: Any) -> None:
     """If none answers, the error says that all were tried, and that they may be starting."""
     away = "http://127.0.0.1:1"
     ended = run_here("doctor", environ={"RAFTKV_URL": f"{away},http://127.0.0.1:{served.management.port}"})
@@ -172,7 +174,7 @@ def test_without_any_status_the_error_of_a_node_that_answers_comes_first(served:
     assert (ended.returncode, b"all 2 URLs fail" in ended.stderr, b"is starting" in ended.stderr) == (4, True, True)
 
 
-def test_a_member_at_another_address(served: Any) -> None:
+def test_member_address_mismatch_is_reported(served: Any) -> None:
     """That is a finding. A list that lacks a member, or names a former one, is none."""
     cluster = Cluster(served)
     members = [{"node_id": "node1", "address": "node1:1"}, {"node_id": "former", "address": "node3:1"}]
@@ -183,14 +185,14 @@ def test_a_member_at_another_address(served: Any) -> None:
 
 
 @pytest.mark.parametrize("command", ["doctor", "status"])
-def test_text_from_nodes_stays_text(served: Any, command: str) -> None:
+def test_control_characters_from_nodes_are_escaped(served: Any, command: str) -> None:
     """Control characters do not reach the terminal."""
     cluster = Cluster(served)
     cluster.statuses["node2"]["alarms"] = ["\x1b[2Jgone"]
     assert "\\x1b[2Jgone" in cluster.run(command)[1]
 
 
-def test_a_url_that_is_no_listener_for_clients(served: Any) -> None:
+def test_url_of_the_wrong_listener_is_one_finding(served: Any) -> None:
     """It is one finding, and the members are still checked through the other URL."""
     cluster = Cluster(served)
     cluster.url = f"http://127.0.0.1:{served.management.port},{cluster.url}"
@@ -216,7 +218,7 @@ def test_backups_are_shown_and_must_run_on_every_member(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("zones", "count"), [("aaa", 0), ("abc", 0), ("aab", 1)])
-def test_a_zone_with_a_majority(served: Any, zones: str, count: int) -> None:
+def test_voter_majority_in_one_zone_is_reported(served: Any, zones: str, count: int) -> None:
     """It counts only in a cluster that spans several."""
     cluster = Cluster(served)
     for status, zone in zip(cluster.statuses.values(), zones, strict=True):
@@ -259,7 +261,7 @@ def test_a_node_with_another_token_file_is_not_called_broken(serve: Any, tmp_pat
     assert (b"may still accept the old one" in ended.stdout, b"repair its listener" in ended.stdout) == (True, False)
 
 
-def test_a_removed_node_does_not_judge_the_cluster(served: Any) -> None:
+def test_removed_nodes_stale_member_list_is_ignored(served: Any) -> None:
     """Its list of members is out of date, so the doctor reports the removal and no lost majority."""
     cluster = Cluster(served)
     removed = {

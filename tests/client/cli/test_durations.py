@@ -22,7 +22,7 @@ def options():
     return [option for command in commands for option in command.params]
 
 
-def test_no_option_takes_only_seconds(options) -> None:
+def test_all_duration_options_accept_units(options) -> None:
     """A plain float would be a duration that refuses units."""
     usages = [record[0].lower() for option in options if (record := option.get_help_record(CONTEXT))]
     assert any(" <int" in usage for usage in usages)

@@ -29,7 +29,7 @@ def read(name: str, data: str | bytes, chosen: Format | None = None) -> dict[str
 
 
 @pytest.mark.parametrize("name", SAMPLES)
-def test_a_file_is_known_however_it_was_saved(name: str) -> None:
+def test_format_is_detected_for_any_encoding_and_line_ending(name: str) -> None:
     """Its name may be missing, and encoding, line breaks and empty lines make no difference."""
     text = SAMPLES[name]
     for data in (
@@ -63,7 +63,7 @@ def test_a_file_is_known_however_it_was_saved(name: str) -> None:
         ("-", '{"key":"name","create_revision":1,"value":"true"}', "true"),
     ],
 )
-def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
+def test_untyped_import_does_not_convert_values(name: str, text: str, expected: str) -> None:
     """Nothing becomes a number, a date or a truth value on its way, and lists are JSON."""
     assert "|".join(read(name, text).values()) == expected
 
@@ -89,7 +89,7 @@ def test_values_stay_as_typed(name: str, text: str, expected: str) -> None:
         ("a.json", '{"end":true,"revision":4,"rows":0}', {}),
     ],
 )
-def test_a_file_is_read_as_its_author_meant(name: str, text: str, expected: dict[str, str]) -> None:
+def test_untidy_files_parse_like_clean_ones(name: str, text: str, expected: dict[str, str]) -> None:
     """Commas in a TSV, quoted spaces, joined files and settings on one line give what a clean file gives."""
     assert read(name, text) == expected
 
@@ -176,7 +176,7 @@ TEXTS = st.lists(st.sampled_from(PIECES), max_size=4).map("".join)
 @pytest.mark.parametrize("chosen", [each for each in Format if each is not Format.ndjson])
 @settings(max_examples=15)
 @given(data=st.data())
-def test_an_export_comes_back_as_the_same_bytes(chosen: Format, data: st.DataObject) -> None:
+def test_export_round_trips_byte_for_byte(chosen: Format, data: st.DataObject) -> None:
     """Any text fits, except into .env where a shell would run it."""
     names = (
         st.sampled_from(["A", "b_1"])
@@ -201,14 +201,14 @@ def test_an_export_comes_back_as_the_same_bytes(chosen: Format, data: st.DataObj
         (Format.consul, b"\xff", b""),
     ],
 )
-def test_the_key_that_does_not_fit_is_named(chosen: Format, key: bytes, value: bytes) -> None:
+def test_export_names_the_key_that_its_format_cannot_hold(chosen: Format, key: bytes, value: bytes) -> None:
     """A format never gets a key that it would change or lose."""
     with pytest.raises(Unfit) as raised:
         formats.write([Row(b"A" if chosen is Format.env else b"a/x", b"1"), Row(key, value)], chosen)
     assert raised.value.key == key
 
 
-def test_other_programs_read_an_export_as_it_is_meant(tmp_path: Path) -> None:
+def test_exports_are_safe_for_spreadsheets_shells_and_parsers(tmp_path: Path) -> None:
     """A spreadsheet and a shell run nothing, and YAML and JSON have types only where nothing is lost."""
     values = ["=1+1", "@x", "-a", " +1", "'=x", "-5", "$(echo x) `y`", "it's \"\\", "NO", "1.10", "[1, 2]"]
     rows = [Row(b"K%02d" % number, value.encode()) for number, value in enumerate(values)]
@@ -222,7 +222,7 @@ def test_other_programs_read_an_export_as_it_is_meant(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["48213e07", "0918273645", "0o17", "1E3", "-.5", "1_0e3", "y", "2024-1-2"])
-def test_yaml_quotes_what_other_readers_take_for_no_text(text: str) -> None:
+def test_yaml_export_quotes_ambiguous_scalars(text: str) -> None:
     """PyYAML knows only YAML 1.1, and would leave these without quotes."""
     assert formats.write([Row(text.encode(), text.encode())], Format.yaml).decode() == f"'{text}': '{text}'\n"
 

@@ -61,7 +61,7 @@ def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> No
 
 
 @pytest.mark.parametrize("size", [1, 7, 1_000])
-def test_parts_may_end_anywhere(size: int) -> None:
+def test_json_is_parsed_across_any_chunk_boundary(size: int) -> None:
     """Also in joined and indented files."""
     data, rows = export(3) + export(2, 600, indent=2), []
     assert etcd_file.read_parts((data[at : at + size] for at in range(0, len(data), size)), rows.append) == 600
@@ -69,7 +69,7 @@ def test_parts_may_end_anywhere(size: int) -> None:
 
 
 @pytest.mark.long
-def test_memory_stays_flat() -> None:
+def test_large_import_uses_constant_memory() -> None:
     """The file has 64 MiB."""
     head, _bracket, tail = export(1).partition(b"[")
     parts = chain([head + b"["], repeat(b'{"key":"YQ==","value":"%s"},' % (b"A" * (64 << 10)), 1_024), [tail])

@@ -65,7 +65,7 @@ def test_readers_share_a_lock(run: Run, served: Any) -> None:
 
 
 @pytest.mark.long
-def test_the_manuals_cron_line_needs_nothing_of_a_shell_profile(served: Any, tmp_path: Path) -> None:
+def test_documented_cron_line_works_without_a_shell_profile(served: Any, tmp_path: Path) -> None:
     """It runs with cron's PATH and the crontab's variables, once its programs are at the paths that it names."""
     page = (Path(__file__).parents[3] / "docs/reference/command-line.md").read_text()
     ((variable, line),) = re.findall(r"^(RAFTKV_URL)=.*\n0 2 \* \* \* +(.*)", page, re.MULTILINE)
@@ -77,7 +77,7 @@ def test_the_manuals_cron_line_needs_nothing_of_a_shell_profile(served: Any, tmp
     assert (done.returncode, done.stdout + done.stderr, (tmp_path / "ran").exists()) == (0, b"", True)
 
 
-def test_one_line_of_cron_runs_once_on_all_machines(run: Run, tmp_path: Path) -> None:
+def test_cron_job_runs_only_once_across_machines(run: Run, tmp_path: Path) -> None:
     """Latecomers do not run the job again. All others end quietly, with their own exit code."""
     line = ("lock", "job", "--wait", "0", "--keep", "--ttl", "60", "--", "sh", "-c", f"echo ran >>{tmp_path}/out")
     assert [run(*line).returncode for _machine in range(3)] == [0, ExitCode.HELD, ExitCode.HELD]
@@ -85,7 +85,7 @@ def test_one_line_of_cron_runs_once_on_all_machines(run: Run, tmp_path: Path) ->
     assert (tmp_path / "out").read_text() == "ran\n"
 
 
-def test_who_leads_is_told(run: Run, served: Any, started: Path) -> None:
+def test_elect_without_a_command_prints_the_leader(run: Run, served: Any, started: Path) -> None:
     """While the command runs, `raftkv elect` without a command prints the leader's name."""
 
     def look() -> None:
@@ -103,7 +103,7 @@ def test_who_leads_is_told(run: Run, served: Any, started: Path) -> None:
 
 
 @pytest.mark.parametrize("stubborn", [False, True])
-def test_a_command_ends_with_its_lock(
+def test_command_is_terminated_when_its_lock_is_lost(
     run: Run, served: Any, started: Path, stubborn: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The command and its children get SIGTERM, and after a grace time SIGKILL."""
@@ -121,7 +121,7 @@ def test_a_command_ends_with_its_lock(
     assert Path(f"{started}.term").exists() is not stubborn
 
 
-def test_a_command_ends_before_others_may_have_its_lock(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_is_terminated_before_its_lock_can_expire(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """If no node answers, the command is stopped while there is time left."""
     monkeypatch.setattr(child_process, "_LOST_GRACE_S", 2 * DEADLINE_S)
     no_node: Any = None
@@ -160,7 +160,7 @@ def runs(file: Path) -> bool:
 
 @pytest.mark.parametrize("kind", ["lock", "elect", "lease", "watch"])
 @pytest.mark.long
-def test_a_stopped_command_leaves_nothing_behind(run: Run, tmp_path: Path, work: str, kind: str) -> None:
+def test_stopped_command_leaves_no_processes(run: Run, tmp_path: Path, work: str, kind: str) -> None:
     """All its processes have cleaned up and ended before the next holder begins, even those in other sessions."""
     script = f"{work}0 & setsid {work}1 & (setsid {work}2 &); wait"
     run("put", "key", "value")
@@ -175,7 +175,7 @@ def test_a_stopped_command_leaves_nothing_behind(run: Run, tmp_path: Path, work:
     assert all((tmp_path / f"{i}.cleaned").exists() for i in range(3))
 
 
-def test_what_does_not_listen_is_killed(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_that_ignores_sigterm_is_killed(started: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that ignores SIGTERM delays the release of the lock only for a limited time."""
     monkeypatch.setattr(child_process, "_GRACE_S", 0.1)
     stubborn = "trap '' TERM; echo $$ >$0.new; mv $0.new $0; exec sleep 600"
@@ -217,7 +217,7 @@ def test_a_command_dies_with_raftkv(served: Any, tmp_path: Path, work: str) -> N
     wait_for(lambda: not runs(tmp_path / "job"), "the job to end")
 
 
-def test_signals_are_for_the_command(started: Path) -> None:
+def test_signals_are_forwarded_to_the_command(started: Path) -> None:
     """The command gets our signals, and we pass on its exit status, whichever thread receives the signal."""
     told = started.with_suffix(".told")
 
@@ -234,7 +234,7 @@ def test_signals_are_for_the_command(started: Path) -> None:
         assert child_process.run(["sh", "-c", script, str(started)], {}) == 42
 
 
-def test_what_is_ignored_stays_so(run: Run) -> None:
+def test_ignored_signals_stay_ignored(run: Run) -> None:
     """`nohup raftkv lock …` and its command keep running after a logout."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -243,7 +243,7 @@ def test_what_is_ignored_stays_so(run: Run) -> None:
         signal.signal(signal.SIGHUP, before)
 
 
-def test_a_terminal_tells_the_command_itself(served: Any) -> None:
+def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     """The command gets Ctrl-C once, and can read from the terminal."""
     terminal, inner = pty.openpty()
     script = "n=0; trap 'n=$((n+1)); echo told' INT; echo ready; read x; read x; echo got $n $x"

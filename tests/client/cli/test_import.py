@@ -32,7 +32,7 @@ def variables(count: int) -> bytes:
     return b"".join(b"K%04d=1\n" % number for number in range(count))
 
 
-def test_only_what_differs_is_written(run: Run, db: Client) -> None:
+def test_import_writes_only_changed_keys(run: Run, db: Client) -> None:
     """A file is one revision, a second import is none, and a changed key keeps its content type."""
     db.put("app/a", "0", content_type="text/plain")
     db.put("app/b", "2")
@@ -140,7 +140,7 @@ def test_an_empty_file_can_be_allowed(run: Run, db: Client, file: bytes) -> None
     assert (run(*PRUNE, "--allow-empty", "--yes", stdin=file).returncode, stored(db)) == (0, {})
 
 
-def test_typed_flags_reach_a_view_and_come_back(run: Run, db: Client) -> None:
+def test_typed_import_round_trips_through_view_and_export(run: Run, db: Client) -> None:
     """A view that decodes JSON sees what the file has, and the export is the same document."""
     flags = {"on": True, "banner": "Summer sale", "version": "1.10", "shops": [1, "2"], "limit": None}
     run("import", "--typed", "--prefix", "flags/", stdin=json.dumps(flags).encode())
@@ -152,7 +152,7 @@ def test_typed_flags_reach_a_view_and_come_back(run: Run, db: Client) -> None:
     assert b"has no types" in run("import", "--typed", stdin=b'{"key":"a","value":"1"}\n').stderr
 
 
-def test_only_rows_are_streamed(run: Run, db: Client, tmp_path: Path) -> None:
+def test_single_line_settings_are_not_parsed_as_ndjson_rows(run: Run, db: Client, tmp_path: Path) -> None:
     """Settings on one line are none, whatever their names, and the node reads joined files."""
     (tmp_path / "a.json").write_text('{"key":"abc","region":"eu"}\n')
     run("import", str(tmp_path / "a.json"))
@@ -170,7 +170,7 @@ def test_an_export_warns_if_its_readers_would_change_a_value(run: Run, db: Clien
 @pytest.mark.parametrize(
     ("answer", "meanwhile", "left"), [("y", "other", "app/a"), ("", "other", "app/old"), ("y", "app/old", "app/old")]
 )
-def test_prune_asks_and_does_only_what_it_showed(
+def test_prune_needs_confirmation_and_removes_only_previewed_keys(
     served: Any, db: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answer: str, meanwhile: str, left: str
 ) -> None:
     """It needs a yes, and fails if one of its keys changes while the user reads."""
@@ -239,7 +239,9 @@ def test_an_export_restores_its_prefix(run: Run, db: Client, chosen: str) -> Non
 
 
 @pytest.mark.parametrize("chosen", ["ndjson", "json"])
-def test_an_export_of_an_older_state(run: Run, db: Client, monkeypatch: pytest.MonkeyPatch, chosen: str) -> None:
+def test_export_reads_an_older_revision_or_time(
+    run: Run, db: Client, monkeypatch: pytest.MonkeyPatch, chosen: str
+) -> None:
     """A revision or a time chooses it. The time's revision is shown, but not in the file."""
     old = db.put("a", "old")
     db.put("a", "new")
@@ -249,7 +251,7 @@ def test_an_export_of_an_older_state(run: Run, db: Client, monkeypatch: pytest.M
     assert (b'"old"' in by_time.stdout, by_time.stderr.endswith(b" is revision 1\n")) == (True, True)
 
 
-def test_an_export_that_does_not_fit_prints_nothing(run: Run, db: Client) -> None:
+def test_failed_export_prints_no_partial_output(run: Run, db: Client) -> None:
     """The error has the whole key, and a format that holds it."""
     db.put_many({"app/a": "1", "app/b": b"\xff"})
     result = run("export", "app/", "--format", "yaml")
@@ -266,7 +268,7 @@ def test_long_values_are_shown_where_they_differ(capsys: pytest.CaptureFixture[s
 
 @pytest.mark.long
 @pytest.mark.needs("etcd", "etcdctl")
-def test_moving_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
+def test_documented_recipe_copies_keys_from_a_live_etcd(run: Run, db: Client, tmp_path: Path) -> None:
     """The manual's recipe copies every key exactly, except those with a lease; a snapshot is named as one."""
     recipe = "etcdctl --command-timeout 10m get '' --prefix -w json > etcd.json"
     assert f"$ {recipe}\n" in (Path(__file__).parents[3] / "docs/use/import-export.md").read_text("utf-8")

@@ -40,7 +40,7 @@ def test_put_get_delete(run: Run) -> None:
     assert run("delete", "greeting").stdout == b"nothing to remove, revision 2\n"
 
 
-def test_answers_as_json(run: Run) -> None:
+def test_every_command_supports_json_output(run: Run) -> None:
     """Every command that prints something can print JSON."""
     assert json.loads(run("put", "a", "1", "--json").stdout) == {"revision": 1}
     assert json.loads(run("get", "a", "--json").stdout) == {"key": "a", "value": "1", "mod_revision": 1}
@@ -55,7 +55,7 @@ def test_answers_as_json(run: Run) -> None:
 
 
 @pytest.mark.parametrize("value", [b"5432", b"", b"\xff\n"])
-def test_one_key_is_brought_back_alone(run: Run, value: bytes) -> None:
+def test_documented_recipe_restores_a_single_key(run: Run, value: bytes) -> None:
     """The manual's recipe restores value and content type, and leaves the keys that begin with its name alone."""
     run("put", "user/10", "yesterday")
     run("put", "user/1", "-", "--content-type", "x/y", stdin=value)
@@ -67,7 +67,7 @@ def test_one_key_is_brought_back_alone(run: Run, value: bytes) -> None:
     assert json.loads(run("get", "user/1", "--json").stdout)["content_type"] == "x/y"
 
 
-def test_counting(run: Run) -> None:
+def test_counter_increments_and_decrements(run: Run) -> None:
     """A counter starts at 0 and goes up and down. Other values stay unchanged."""
     assert [run("incr", "n", *delta).stdout for delta in ((), ("41",), ("--", "-2"))] == [b"1\n", b"42\n", b"40\n"]
     run("put", "n", "many")
@@ -94,7 +94,7 @@ def test_a_key_with_a_time_to_live(run: Run, served: Any) -> None:
     assert "lease" in served.get("/v1/kv?prefix=a").json()["rows"][0]
 
 
-def test_keys_with_their_values(run: Run) -> None:
+def test_ls_prints_keys_with_values(run: Run) -> None:
     """A tab separates key and value. Options that would make this ambiguous are refused."""
     run("put", "a", "one")
     run("put", "b", "two")
@@ -102,7 +102,7 @@ def test_keys_with_their_values(run: Run) -> None:
     assert run("ls", "--values", "--null").returncode == ExitCode.CONFIGURATION
 
 
-def test_another_node_is_asked_when_one_is_away(served: Any) -> None:
+def test_command_fails_over_to_the_next_url(served: Any) -> None:
     """The command tries each URL in turn. If all fail, the error names them."""
     there, away = f"http://127.0.0.1:{served.port}", "http://127.0.0.1:1"
     assert run_at(f"{away},{there}", "put", "a", "1").returncode == 0
@@ -110,7 +110,7 @@ def test_another_node_is_asked_when_one_is_away(served: Any) -> None:
     assert b"http://127.0.0.1:1 or http://127.0.0.1:2" in run_at(f"{away},http://127.0.0.1:2", "get", "a").stderr
 
 
-def test_bytes_stay_as_they_are(run: Run, served: Any) -> None:
+def test_binary_keys_and_values_round_trip(run: Run, served: Any) -> None:
     """Keys and values of any bytes work in arguments, standard input and pipes."""
     key, value = b"\xff/ %\n", b"\x00\xff\r\n"
     assert run("put", key, "-", stdin=value).returncode == 0
@@ -129,7 +129,7 @@ def test_bytes_stay_as_they_are(run: Run, served: Any) -> None:
         (("members", "transfer"), b"`raftkv members transfer --url http://127.0.0.1:6100`"),
     ],
 )
-def test_a_host_that_nobody_could_look_up_is_named(
+def test_unresolvable_host_is_named_in_the_error(
     words: tuple[str, ...], example: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The error is that of an unreachable node. Only a user who chose no address gets an example on this machine."""
@@ -161,7 +161,7 @@ def test_raftkv_up_is_suggested_only_without_an_address(
     assert (b"is starting" in said, b"`raftkv up`" in said) == (True, is_new)
 
 
-def test_a_value_that_is_too_large_is_refused_by_name(run: Run) -> None:
+def test_oversized_value_error_is_shown_during_the_upload(run: Run) -> None:
     """The refusal arrives while the value is still being sent, and is shown anyway."""
     for _ in range(5):
         result = run("put", "large", "-", stdin=b"v" * 10_000_000)
@@ -169,14 +169,14 @@ def test_a_value_that_is_too_large_is_refused_by_name(run: Run) -> None:
         assert b"1572864" in result.stderr
 
 
-def test_a_missing_key(run: Run) -> None:
+def test_missing_key_exits_with_1(run: Run) -> None:
     """The exit code is 1, standard output is empty, and the error names the key."""
     result = run("get", "missing")
     assert (result.returncode, result.stdout) == (1, b"")
     assert result.stderr == b"raftkv: 'missing': the key does not exist\n"
 
 
-def test_conditions(run: Run) -> None:
+def test_failed_condition_exits_with_1(run: Run) -> None:
     """`--create` and `--if-revision` are respected; a failed condition is exit code 1."""
     assert run("put", "a", "1", "--create").returncode == 0
     again = run("put", "a", "2", "--create")
@@ -187,19 +187,19 @@ def test_conditions(run: Run) -> None:
     assert [run("put", "b", "1", "--if-revision", "0").returncode for _time in range(2)] == [0, 1]
 
 
-def test_trying_again_is_safe_with_a_key(run: Run) -> None:
+def test_retry_with_an_idempotency_key_is_applied_once(run: Run) -> None:
     """A retry with the same `--idempotency-key` is applied once."""
     for _ in range(2):
         assert run("put", "a", "1", "--idempotency-key", "k").stdout == b"revision 1\n"
 
 
-def test_content_type(run: Run, served: Any) -> None:
+def test_put_stores_the_content_type(run: Run, served: Any) -> None:
     """HTTP returns the stored content type."""
     run("put", "a", "{}", "--content-type", "application/json")
     assert served.get("/v1/kv/a").headers["content-type"] == "application/json"
 
 
-def test_older_revisions_and_levels(run: Run) -> None:
+def test_revision_and_level_options_are_forwarded(run: Run) -> None:
     """`--revision` and `--level` are passed on."""
     run("put", "a", "1")
     run("put", "a", "2")
@@ -209,7 +209,7 @@ def test_older_revisions_and_levels(run: Run) -> None:
 
 
 @pytest.mark.long
-def test_ls_shows_everything(run: Run, served: Any) -> None:
+def test_ls_lists_keys_in_order_across_pages(run: Run, served: Any) -> None:
     """Keys come in order, across pages, as of one revision, with a prefix and a limit."""
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(2_100)}, other=b"x"))
     result = run("ls", "k")
@@ -229,7 +229,9 @@ def test_ls_shows_folders(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch
     assert run("ls", "--delimiter", "/", "--limit", "3").stdout == b"a\nb/\nc\n"
 
 
-def test_ls_goes_on_after_a_long_pause(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ls_continues_after_its_idle_connection_is_closed(
+    serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The listing continues even if the node has closed the idle connection."""
     monkeypatch.setattr(cli_ls, "_PAGE_ROWS", 1)
     served = serve(keepalive_s=0.05)
@@ -245,7 +247,7 @@ def test_ls_goes_on_after_a_long_pause(serve: Callable[..., Any], monkeypatch: p
     assert run_at(f"http://127.0.0.1:{served.port}", "ls").stdout == b"a\nb\nc\n"
 
 
-def test_what_other_stores_call_a_command(run: Run) -> None:
+def test_command_name_of_another_store_suggests_ours(run: Run) -> None:
     """For `set`, the error suggests `put`, although `get` is spelt more alike."""
     for word, meant in ((b"set", b"put"), (b"rm", b"delete"), (b"list", b"ls")):
         assert run(
@@ -257,7 +259,7 @@ def test_what_other_stores_call_a_command(run: Run) -> None:
 
 
 @pytest.mark.long
-def test_many_keys_are_removed(run: Run, served: Any) -> None:
+def test_delete_removes_a_prefix_or_all_keys(run: Run, served: Any) -> None:
     """`--prefix` and `--all` remove any number of keys, but an empty variable removes nothing."""
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(2_100)}, other=b"x"))
     for wrong in ((), ("--prefix", ""), ("other", "--prefix", "k"), ("--all", "--if-revision", "1")):
@@ -267,7 +269,7 @@ def test_many_keys_are_removed(run: Run, served: Any) -> None:
     assert run("delete", "--all").stdout == b"1 keys removed, revision 2111\n"
 
 
-def test_a_write_that_was_given_up_does_not_come_later(run: Run, served: Any) -> None:
+def test_timed_out_write_is_not_applied_later(run: Run, served: Any) -> None:
     """The command ends with an unknown outcome, and the write cannot undo later ones."""
     served.store.hold()
     assert run("put", "a", "old", "--timeout", "0.5").returncode == ExitCode.OUTCOME_UNKNOWN
@@ -276,7 +278,7 @@ def test_a_write_that_was_given_up_does_not_come_later(run: Run, served: Any) ->
     assert run("get", "a").returncode == ExitCode.ERROR
 
 
-def test_settings(served: Any) -> None:
+def test_settings_are_listed_and_changed(served: Any) -> None:
     """Settings are shown with their meaning and changed by name. With an unknown name, nothing is changed."""
     url = f"http://127.0.0.1:{served.management.port}"
     result = run_at(url, "settings", "history_revisions=500", "tick_ms=200", "--url", url)
@@ -289,7 +291,7 @@ def test_settings(served: Any) -> None:
     assert json.loads(run_at(url, "settings", "--json", "--url", url).stdout)["tick_ms"] == 200
 
 
-def test_status(run: Run, served: Any) -> None:
+def test_status_prints_a_table_or_json(run: Run, served: Any) -> None:
     """The status is shown as a table or as JSON."""
     result = run("status")
     assert result.returncode == 0
@@ -309,7 +311,7 @@ def test_status(run: Run, served: Any) -> None:
         (OutcomeUnknown("who knows"), ExitCode.OUTCOME_UNKNOWN),
     ],
 )
-def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, code: int) -> None:
+def test_exit_codes_distinguish_not_applied_from_unknown(run: Run, served: Any, error: Exception, code: int) -> None:
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
     served.store.error = error
     # No retry, and no race with a timeout.
@@ -318,7 +320,7 @@ def test_exit_codes_tell_the_outcome(run: Run, served: Any, error: Exception, co
     assert (result.returncode, result.stderr.decode()) == (code, f"raftkv: {error}\n")
 
 
-def test_nothing_answers(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_node_is_reported_as_not_applied(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing was applied. At the default address, the error contains a command that works once the URL is right."""
     result = run_at("http://127.0.0.1:1", "put", "a", "1")
     assert result.returncode == ExitCode.NOT_APPLIED
@@ -359,7 +361,7 @@ def answering(*answer: bytes) -> Iterator[str]:
     ],
 )
 @pytest.mark.long
-def test_a_connection_that_breaks(arguments: tuple[str, ...], code: int) -> None:
+def test_broken_connection_makes_a_write_outcome_unknown(arguments: tuple[str, ...], code: int) -> None:
     """The outcome of a write that was sent is unknown; a read can be retried."""
     with answering() as url:
         assert run_at(url, *arguments, "--timeout", "0.2").returncode == code
@@ -371,7 +373,7 @@ def test_a_connection_that_breaks(arguments: tuple[str, ...], code: int) -> None
     "answer",
     [b"HTTP/1.1 404 Not Found\r\nContent-Length: 4\r\n\r\nnope", b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n"],
 )
-def test_something_else_answers(answer: bytes) -> None:
+def test_response_from_another_kind_of_server_is_reported(answer: bytes) -> None:
     """The error says so, and the token is not sent to the target of a redirect."""
     with answering(answer) as url:
         result = run_at(url, "status")
@@ -390,14 +392,14 @@ def test_proxy_failure_is_unknown_only_for_a_write(arguments: tuple[str, ...], c
 
 
 @pytest.mark.parametrize("url", ["127.0.0.1", "ftp://127.0.0.1", "http://", "http://a:b", "http://a/x"])
-def test_urls_that_are_none(url: str) -> None:
+def test_invalid_urls_exit_with_2(url: str) -> None:
     """Invalid URLs are exit code 2."""
     result = run_at(url, "status")
     assert result.returncode == ExitCode.CONFIGURATION
     assert b"expected a URL like" in result.stderr
 
 
-def test_tokens(serve: Callable[..., Any], tmp_path: Any) -> None:
+def test_commands_need_the_right_token_file(serve: Callable[..., Any], tmp_path: Any) -> None:
     """Without the right `--token-file`, commands are refused."""
     (tmp_path / "token").write_text("# ours\nsecret\n")
     (tmp_path / "empty").write_text("")
@@ -425,7 +427,7 @@ def refusal(url: str, *arguments: str) -> str:
 
 
 @pytest.mark.long
-def test_who_answers_instead_of_the_listener_is_named(serve: Callable[..., Any]) -> None:
+def test_wrong_scheme_or_listener_error_suggests_the_remedy(serve: Callable[..., Any]) -> None:
     """The error suggests the remedy: another scheme, a CA file or the other listener."""
     plain, secure = serve(), serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE)
     trusted = {"RAFTKV_URL": f"https://localhost:{secure.port}", "RAFTKV_CA_FILE": CERTIFICATE}
@@ -441,7 +443,7 @@ def test_who_answers_instead_of_the_listener_is_named(serve: Callable[..., Any])
     assert "/v1/txn" in json.loads(plain.get("/v1/no-such-path").body)["detail"]
 
 
-def test_a_port_that_speaks_no_http_is_named() -> None:
+def test_non_http_port_is_reported() -> None:
     """An example is the port between nodes. Its data is not printed."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -460,7 +462,7 @@ def test_a_port_that_speaks_no_http_is_named() -> None:
     assert "greeting" not in said
 
 
-def test_a_node_that_asks_for_a_certificate_is_told_from_one_that_is_away(tmp_path: Path) -> None:
+def test_missing_client_certificate_is_reported(tmp_path: Path) -> None:
     """Nothing was applied, and the error names the missing certificate."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=CERTIFICATE)
     context.load_cert_chain(CERTIFICATE)
@@ -479,7 +481,7 @@ def test_a_node_that_asks_for_a_certificate_is_told_from_one_that_is_away(tmp_pa
     assert "RAFTKV_CERT_FILE" in said
 
 
-def test_a_certificate_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_certificate_file_is_named(tmp_path: Path) -> None:
     """The error names the file, before anything is sent."""
     result = run_here("get", "a", "--url", "https://localhost:1", environ={"RAFTKV_CERT_FILE": f"{tmp_path}/missing"})
     assert result.returncode == ExitCode.CONFIGURATION
@@ -537,7 +539,7 @@ def test_other_clients_text_cannot_forge_lines_or_steer_a_terminal(run: Run, ser
 
 @pytest.mark.parametrize("option", ["--content-type", "--idempotency-key"])
 @pytest.mark.parametrize("text", ["a\r\nif-match: *", "€"])
-def test_an_option_stays_in_its_header(run: Run, option: str, text: str) -> None:
+def test_invalid_header_text_in_an_option_is_refused(run: Run, option: str, text: str) -> None:
     """Text that a header cannot carry is refused before anything is sent."""
     result = run("put", "a", "1", option, text)
     assert (result.returncode, option.encode() in result.stderr) == (ExitCode.CONFIGURATION, True)
@@ -558,7 +560,7 @@ def test_each_listener_has_a_variable_for_its_token(serve: Callable[..., Any], t
     assert [run_here(name, environ=environ).returncode for name in ("ls", "settings", "members")] == [0, 0, 0]
 
 
-def test_an_export_without_its_last_line(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_truncated_export_fails_export_and_import(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Export and import both fail, because keys may be missing. Lines written by hand need no end line."""
     served.call(lambda: served.store.set_up(a=b"1", b=b"2"))
     lines = run("export").stdout.splitlines(keepends=True)
@@ -588,7 +590,7 @@ def test_progress_is_shown_on_a_terminal(served: Any, tmp_path: Path, monkeypatc
     assert "10 lines sent, 100 %" in terminal.getvalue()
 
 
-def test_an_import_names_the_line_to_go_on_from(run: Run) -> None:
+def test_failed_import_names_the_line_to_resume_from(run: Run) -> None:
     """The error comes at once, however much data follows."""
     lines = b'{"key":"a","value":"1"}\n{"key":"b"}\n' + b'{"key":"c","value":"%b"}\n' % (b"v" * 1_000) * 50_000
     result = run("import", stdin=lines)
@@ -599,7 +601,7 @@ def test_an_import_names_the_line_to_go_on_from(run: Run) -> None:
     assert run("import", "nowhere").returncode == ExitCode.CONFIGURATION
 
 
-def test_an_export_that_broke_off_is_no_success(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_export_exits_with_an_error(run: Run, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The exit code reports the failure, whatever was printed."""
     store = served.store
     served.call(lambda: store.set_up(**{f"k{number:04}": b"v" for number in range(1_500)}))

@@ -80,7 +80,7 @@ def test_a_node_without_a_majority_gives_a_backup_only_on_request(
     assert read_backup(tmp_path / "backup").label.complete_s is None
 
 
-def test_a_restore_says_if_its_members_are_not_the_backups(cluster: Cluster, tmp_path: Path) -> None:
+def test_restore_warns_if_members_differ_from_the_backup(cluster: Cluster, tmp_path: Path) -> None:
     """Here node4 has replaced node3, and lists no members. The right list, and a new cluster, get no warning."""
     reports = [commands.report(f"node{number}", [1], low_space=False) for number in (1, 2, 4)]
     cluster.served.call(lambda: [cluster.served.store.apply(report) for report in reports])
@@ -117,7 +117,7 @@ def test_compact_drops_the_history_after_a_confirmation(cluster: Cluster) -> Non
 
 
 @pytest.mark.long
-def test_compacted_values_are_gone_when_the_answer_comes(tmp_path: Path) -> None:
+def test_compacted_values_are_gone_when_compact_returns(tmp_path: Path) -> None:
     """Watches and stale reads ask storage, which would show the compaction only at its next commit."""
     with Deployment(tmp_path, storage="memory", extra="[limits]\ncommit_delay_ms = 10_000").started() as node:
         for value in (b"secret", b"harmless"):

@@ -54,7 +54,7 @@ def cluster(served: Any) -> list[MemberStatus]:
     return statuses
 
 
-def test_the_list(run: Run, cluster: list[MemberStatus]) -> None:
+def test_list_prints_one_line_per_member(run: Run, cluster: list[MemberStatus]) -> None:
     """The list has one line per member, with a dash for unknown values. JSON is available, too."""
     for words in ((), ("list",)):
         result = run(*words)
@@ -70,7 +70,7 @@ def test_the_list(run: Run, cluster: list[MemberStatus]) -> None:
     assert len(cluster) == 3
 
 
-def test_names_and_addresses_stay_whole(run: Run, cluster: list[MemberStatus]) -> None:
+def test_long_names_and_addresses_are_not_truncated(run: Run, cluster: list[MemberStatus]) -> None:
     """Long names and addresses are neither truncated nor reformatted."""
     addresses = [f"{'long.' * 40}example:8088", "[fd00:a::1]:8088"]
     cluster[:] = [
@@ -89,7 +89,7 @@ def test_options_before_the_command_are_refused(served: Any, run: Run) -> None:
     assert all(what != "remove_member" for what, _options in served.store.asked)
 
 
-def test_a_newcomer_is_seen_to_catch_up(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
+def test_add_reports_the_new_members_progress(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
     """The command reports each step of the new member's progress once."""
     learner = MemberStatus("node4", "d:8088", "learner", reachable=False, match_index=0, lag=1_234)
 
@@ -115,7 +115,7 @@ def test_a_newcomer_is_seen_to_catch_up(served: Any, run: Run, cluster: list[Mem
     ]
 
 
-def test_a_long_copy_is_waited_for_and_shown_in_few_lines(
+def test_add_waits_for_a_long_snapshot_with_little_output(
     served: Any, run: Run, cluster: list[MemberStatus], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request that times out is repeated while the copy advances. A log does not get a line for each look."""
@@ -165,7 +165,7 @@ def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeyp
     assert (result.stdout, result.stderr) == ("node4 is a member\n", "node4 does not answer; retrying\n")
 
 
-def test_replacing_goes_on_until_it_is_done(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
+def test_replace_retries_temporary_failures(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
     """The command retries temporary failures, and shows the new member's progress."""
     asked: list[str] = []
 
@@ -196,7 +196,7 @@ def test_replacing_goes_on_until_it_is_done(served: Any, run: Run, cluster: list
         (("node3", "node2", "c:8088"), "replace node3 node2 b:8088"),
     ],
 )
-def test_a_member_is_no_newcomer(
+def test_replace_refuses_wrong_or_swapped_names(
     served: Any, run: Run, cluster: list[MemberStatus], words: tuple[str, ...], remedy: str
 ) -> None:
     """If a name is wrong, or both are swapped, the error suggests the right command, and nothing is changed."""
@@ -207,7 +207,7 @@ def test_a_member_is_no_newcomer(
 
 
 @pytest.mark.parametrize("words", [("node3", "node4"), ("node3", "node4", "c:8088"), ("node9", "node4", "c:8088")])
-def test_an_interrupted_replacement_goes_on(
+def test_interrupted_replacement_resumes(
     served: Any, run: Run, cluster: list[MemberStatus], words: tuple[str, ...]
 ) -> None:
     """The new node is already a member, at the address that the same command gave it."""
@@ -236,7 +236,7 @@ def test_remove_and_transfer(served: Any, run: Run, cluster: list[MemberStatus])
     assert len(cluster) == 3
 
 
-def test_changes_as_json(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
+def test_membership_changes_print_json(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
     """The JSON output has the added, removed and leading members; null if no leader was named."""
 
     async def change(*_given: Any, timeout_s: float) -> None:
@@ -255,7 +255,9 @@ def test_changes_as_json(served: Any, run: Run, cluster: list[MemberStatus]) -> 
     assert len(cluster) == 3
 
 
-def test_what_waits_says_for_what(served: Any, cluster: list[MemberStatus], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_terminal_shows_the_running_step(
+    served: Any, cluster: list[MemberStatus], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A terminal shows the running step, because a change may take half a minute."""
 
     async def change(*_given: Any, timeout_s: float) -> None:
@@ -273,7 +275,7 @@ def test_what_waits_says_for_what(served: Any, cluster: list[MemberStatus], monk
     assert len(cluster) == 3
 
 
-def test_removing_what_is_needed_is_refused(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
+def test_removal_that_loses_the_quorum_needs_force(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
     """With node3 down, node1 and node3 would have no majority. `--force` removes node2 anyway."""
     result = run("remove", "node2")
     assert result.returncode == ExitCode.CONFIGURATION
@@ -294,7 +296,7 @@ def test_removing_what_is_needed_is_refused(served: Any, run: Run, cluster: list
     ],
 )
 @pytest.mark.parametrize("words", [("add", "n", "a:1"), ("remove", "n", "--force"), ("transfer",)])
-def test_exit_codes_tell_the_outcome(
+def test_exit_codes_distinguish_not_applied_from_unknown(
     served: Any, run: Run, words: tuple[str, ...], error: Exception, code: int
 ) -> None:
     """Exit code 4 means retry, 5 means check first. Standard error has the node's message."""
@@ -307,7 +309,7 @@ def test_exit_codes_tell_the_outcome(
     assert (result.returncode, result.stderr) == (code, f"raftkv: {error}\n")
 
 
-def test_the_wrong_listener(served: Any) -> None:
+def test_change_at_the_client_listener_names_the_management_listener(served: Any) -> None:
     """The clients' listener lists members but cannot change them. The error names the right one."""
     assert run_at(served.port, "list").returncode == 0
     for words in (("add", "n", "a:1"), ("transfer",)):
@@ -316,7 +318,7 @@ def test_the_wrong_listener(served: Any) -> None:
         assert "management_bind" in result.stderr
 
 
-def test_nothing_answers() -> None:
+def test_unreachable_node_is_reported_as_not_applied() -> None:
     """Nothing was applied, and the error proposes no address in place of the chosen one."""
     result = run_at(1, "list")
     assert result.returncode == ExitCode.NOT_APPLIED

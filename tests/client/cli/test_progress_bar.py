@@ -34,7 +34,7 @@ def test_a_terminal_sees_amount_rate_and_time_left(monkeypatch: pytest.MonkeyPat
     assert " left" in last
 
 
-def test_a_script_sees_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_no_progress_is_printed_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
     """Cron would mail it."""
     with progress_bar("backup") as show:
         show(1, 2)

@@ -51,7 +51,7 @@ def test_a_team_gets_its_quotas_and_sees_only_those(cluster: Cluster) -> None:
         (("a" * 481, "--keys", "1"), "at most 480 bytes"),
     ],
 )
-def test_a_slip_sets_no_quota(cluster: Cluster, words: tuple[str, ...], said: str) -> None:
+def test_invalid_arguments_set_no_quota(cluster: Cluster, words: tuple[str, ...], said: str) -> None:
     """The error says what to type instead."""
     status, _out, error = cluster.run("quota", "set", *words)
     assert (status, said in error, cluster.served.store.commands) == (ExitCode.CONFIGURATION, True, [])

@@ -78,7 +78,7 @@ def test_a_caller_over_a_limit_gets_429_and_shows_in_top(cluster: Cluster) -> No
 
 
 @pytest.mark.long
-def test_clients_and_commands_wait_and_go_on(cluster: Cluster) -> None:
+def test_clients_and_commands_retry_after_a_rate_limit(cluster: Cluster) -> None:
     """Each does more than a second's worth, and nothing is lost or doubled."""
     given = limit(cluster, "--writes", "300/s", "--reads", "1000/s")
 
@@ -102,7 +102,7 @@ def test_clients_and_commands_wait_and_go_on(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_du_and_a_revert_wait_for_the_debt_of_their_own_reads(cluster: Cluster) -> None:
+def test_du_and_revert_wait_when_rate_limited(cluster: Cluster) -> None:
     """Each page, and the revert's own look at the keys, costs more than a second's worth."""
     given = limit(cluster, "--reads", "400/s")
     with Client(**given) as db, Client(**{**given, "timeout": 1}) as impatient:
@@ -113,7 +113,7 @@ def test_du_and_a_revert_wait_for_the_debt_of_their_own_reads(cluster: Cluster) 
         assert db.get("red/0/a").value == b""
 
 
-def test_a_view_without_a_watch_still_follows(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+def test_view_polls_when_its_watch_is_refused(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
     """It learns of changes once in each interval, and reports no loss."""
     with Client(**limit(cluster, "--watches", "0")) as db, db.view("red/", interval=0.05) as view:
         wait_for(

@@ -40,7 +40,7 @@ NEEDED = {
 TYPER = {"typer", "click", "typing_extensions", "annotated_doc", "shellingham", "colorama"}
 
 
-def test_asking_a_node_imports_the_client_and_typer() -> None:
+def test_client_commands_import_only_the_client_and_typer() -> None:
     """No command imports plugins, engines, msgspec or rich, except `run`, which a plugin may replace."""
     names = [name for name, _load, _help in COMMANDS if name != "run"]
     words = [[name, *ARGUMENTS.get(name, []), "--url", "http://127.0.0.1:1"] for name in names]

@@ -44,7 +44,7 @@ def test_a_token_is_added_rotated_and_removed(cluster: Cluster) -> None:
     assert cluster.run("get", "app/a", caller="deploy")[0] == ExitCode.CONFIGURATION
 
 
-def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
+def test_token_can_reports_access_by_exit_code(cluster: Cluster) -> None:
     """`token can` exits with 0 or 1, and names the rule that allows the access."""
     cluster.add("deploy", "--write", "app/*", "--metrics")
     assert cluster.run("token", "can", "deploy", "read", "app/a") == (0, "yes, by the permission 'app/*'\n", "")
@@ -54,14 +54,14 @@ def test_can_answers_by_its_exit_code(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("option", ["--id", "--read", "--write"])
-def test_an_empty_variable_does_not_remove_the_name(cluster: Cluster, option: str) -> None:
+def test_empty_option_does_not_remove_the_user(cluster: Cluster, option: str) -> None:
     """An empty option is refused, because without it the command would remove the whole name."""
     cluster.add("deploy", "--admin")
     assert cluster.run("token", "remove", "deploy", option, "")[0] == ExitCode.CONFIGURATION
     assert cluster.run("token", "can", "deploy", "admin")[0] == 0
 
 
-def test_a_removal_that_a_member_has_not_confirmed(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unconfirmed_removal_exits_as_unknown_outcome(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The exit code is that of an unknown outcome, and the error names the member."""
 
     async def late(*_arguments: object, **_options: object) -> list[str]:
@@ -83,7 +83,7 @@ def test_a_removal_that_a_member_has_not_confirmed(cluster: Cluster, monkeypatch
         ("settings",),
     ],
 )
-def test_a_refusal_has_the_line_that_allows_it(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_permission_error_suggests_a_working_grant_command(cluster: Cluster, words: tuple[str, ...]) -> None:
     """An admin can run the suggested command unchanged for any key, and it creates no token."""
     cluster.add("deploy", "--write", "app/*")
     status, _out, said = cluster.run(*words, caller="deploy")
@@ -156,7 +156,7 @@ def test_a_team_gets_its_keys_locks_elections_and_semaphores(cluster: Cluster) -
     ],
     ids=lambda options: " ".join(options)[:30],
 )
-def test_a_wrong_team_or_duration_makes_no_name(cluster: Cluster, options: tuple[str, ...]) -> None:
+def test_invalid_team_or_duration_creates_no_user(cluster: Cluster, options: tuple[str, ...]) -> None:
     """An empty variable gives neither all keys nor a token that lasts for ever."""
     assert cluster.run("token", "add", "ci", *options)[:2] == (ExitCode.CONFIGURATION, "")
     assert cluster.run("token", "list", "--json")[1] == "[]\n"
@@ -190,7 +190,7 @@ def test_warnings_leave_the_token_alone_on_standard_output(cluster: Cluster) -> 
     assert cluster.run("token", "can", "ci", "read", "green/")[0] == 0
 
 
-def test_a_token_with_an_end_shows_it(cluster: Cluster) -> None:
+def test_token_expiry_is_shown_consistently(cluster: Cluster) -> None:
     """The command, the list and the token itself name the same moment."""
     _status, token, said = cluster.run("token", "add", "ci", "--expires", "90d")
     (listed,) = json.loads(cluster.run("token", "list", "--json")[1])[0]["tokens"]
@@ -200,7 +200,7 @@ def test_a_token_with_an_end_shows_it(cluster: Cluster) -> None:
     assert all(f"until {end:%Y-%m-%d %H:%M:%S} UTC" in text for text in (said, cluster.run("token", "list")[1]))
 
 
-def test_the_right_to_back_up(cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_permission_allows_backups_but_no_reads(cluster: Cluster, tmp_path: Path) -> None:
     """It is given, shown and taken like the others, and allows a backup but no read."""
     backup = "backup", str(tmp_path / "file"), "--force"
     cluster.add("archive", "--metrics")

@@ -36,7 +36,7 @@ def test_changes_are_printed(run: Run) -> None:
 
 
 @pytest.mark.usefixtures("changes")
-def test_a_command_is_run_for_each(run: Run, tmp_path: Path) -> None:
+def test_command_runs_once_per_change(run: Run, tmp_path: Path) -> None:
     """The commands run one after the other, with the value on standard input."""
     out = tmp_path / "out"
     script = f'printf "%s %s %s " $RAFTKV_REVISION $RAFTKV_TYPE $RAFTKV_KEY >>{out}; cat >>{out}; echo . >>{out}'
@@ -44,7 +44,7 @@ def test_a_command_is_run_for_each(run: Run, tmp_path: Path) -> None:
     assert out.read_text() == "1 put config/a one\ntwo.\n3 delete config/a .\n"
 
 
-def test_a_key_that_no_variable_can_hold_ends_no_watch(run: Run, served: Any, tmp_path: Path) -> None:
+def test_key_with_a_nul_byte_is_passed_as_base64(run: Run, served: Any, tmp_path: Path) -> None:
     """Variables cannot contain zero bytes, so the command gets such a key as base64."""
     served.request("PUT", "/v1/kv/a%00b", b"x")
     out = tmp_path / "out"
@@ -54,7 +54,7 @@ def test_a_key_that_no_variable_can_hold_ends_no_watch(run: Run, served: Any, tm
 
 
 @pytest.mark.usefixtures("changes")
-def test_no_change_is_passed_over_when_the_command_fails(run: Run) -> None:
+def test_failed_command_skips_no_change(run: Run) -> None:
     """The watch ends with the command's status, and prints how to continue with the same change."""
     result = run("watch", "", "--after", "1", "--", "sh", "-c", "exit 9")
     assert result.returncode == 9

@@ -67,7 +67,7 @@ def now() -> datetime:
     return datetime.now(timezone.utc)
 
 
-def test_jobs_are_shared(start: Start) -> None:
+def test_jobs_are_shared_between_processes(start: Start) -> None:
     """Each process sees the others' changes. Paused jobs are listed last."""
     first, second = start(), start()
     for name, hours in (("paused", 1), ("a/late", 3), ("soon", 2)):
@@ -110,7 +110,7 @@ def test_a_former_leader_runs_nothing(start: Start, db: Client, runs: Queue[Any]
 
 
 @pytest.mark.parametrize("leave", ["pause", "shutdown"])
-def test_a_leader_that_stops_working_hands_over(start: Start, runs: Queue[Any], leave: str) -> None:
+def test_stopped_scheduler_resigns_leadership(start: Start, runs: Queue[Any], leave: str) -> None:
     """Its time to live is ten minutes."""
     first, second = start(), start()
     first.turn()
@@ -193,7 +193,7 @@ def test_a_large_job_runs(start: Start, runs: Queue[Any]) -> None:
     assert [*runs.queue] == [(scheduler, "job")]
 
 
-def test_a_refused_record_stops_no_other_job(
+def test_failure_to_record_one_job_stops_no_other_job(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A write check may refuse one, for example."""
@@ -208,7 +208,7 @@ def test_a_refused_record_stops_no_other_job(
     assert ([*runs.queue], "'jobs/a'" in caplog.text) == ([(scheduler, "b")], True)
 
 
-def test_the_runs_that_start_are_those_recorded(
+def test_started_runs_match_recorded_runs_despite_jitter(
     start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With jitter, a trigger may put a run into the future when it is asked first, and into the past after that."""
@@ -246,7 +246,7 @@ def test_an_event_loop_does_not_wait_for_the_election(
     asyncio.run(serve())
 
 
-def test_an_event_loop_does_not_wait_for_a_record(
+def test_recording_a_run_does_not_block_the_event_loop(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If its scheduler stops meanwhile, the run is left to the next leader."""
@@ -316,7 +316,7 @@ def test_the_command_lists_jobs(start: Start, db: Client, served: Any) -> None:
     assert "interval[1:00:00]" in said_here("jobs", "jobs/", url).stdout
 
 
-def test_a_lost_offer_is_made_again(
+def test_deleted_job_offer_is_recreated(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A revert of the folder removes it, for example."""
@@ -379,7 +379,7 @@ def test_a_bad_trigger_fails_only_its_job(
 
 
 @pytest.mark.parametrize("error", [RuntimeError, asyncio.CancelledError])
-def test_a_leader_that_fails_hands_over(start: Start, runs: Queue[Any], error: type[BaseException]) -> None:
+def test_failing_leader_resigns(start: Start, runs: Queue[Any], error: type[BaseException]) -> None:
     """Another process runs the jobs, whether or not the exception ends the leader's thread."""
     first, second = start(), start()
     first.turn()

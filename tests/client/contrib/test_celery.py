@@ -79,7 +79,7 @@ def test_a_takeover_neither_postpones_nor_repeats_a_run(hosts: Hosts, schedule: 
     }
 
 
-def test_a_takeover_keeps_the_zone_of_an_entry(hosts: Hosts) -> None:
+def test_takeover_keeps_the_time_zone_of_an_entry(hosts: Hosts) -> None:
     """`nowfun` gives it another than the app's. Celery 5.4 reads the hour in that zone, later ones in the app's."""
 
     def schedule() -> Any:
@@ -130,7 +130,7 @@ def test_corrupt_record_is_reset(hosts: Hosts, caplog: pytest.LogCaptureFixture)
     assert hosts.sent == [beat]
 
 
-def test_a_leader_without_its_broker_hands_over(
+def test_leader_resigns_without_its_broker(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The due run is not lost, and the standby has said whom it waited for."""
@@ -159,7 +159,7 @@ def test_a_failed_send_is_not_repeated(hosts: Hosts, caplog: pytest.LogCaptureFi
     assert (beat.send_task.call_count, "'report' may or may not" in caplog.text) == (1, True)
 
 
-def test_a_nameless_app_is_warned(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_app_without_a_name_logs_a_warning(db: Client, caplog: pytest.LogCaptureFixture) -> None:
     """It would share its election with other projects."""
     app = Celery(broker="memory://", set_as_current=False)
     app.conf.raftkv_client = db
@@ -167,7 +167,7 @@ def test_a_nameless_app_is_warned(db: Client, caplog: pytest.LogCaptureFixture) 
     assert "set `raftkv_prefix`" in caplog.text
 
 
-def test_records_of_the_last_release_are_continued(hosts: Hosts) -> None:
+def test_records_of_the_previous_release_are_used(hosts: Hosts) -> None:
     """A removed task is no longer listed, while other keys and another app's folder stay."""
     for name in ("report", "removed", "eu/report"):
         hosts.db.put(
@@ -182,7 +182,7 @@ def test_records_of_the_last_release_are_continued(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("handover", [40, 61], ids=["before the run", "after the run"])
-def test_old_code_that_leads_in_between_neither_loses_nor_repeats_a_run(hosts: Hosts, handover: int) -> None:
+def test_interim_leader_with_old_code_loses_and_repeats_no_run(hosts: Hosts, handover: int) -> None:
     """It lacks the task."""
     first, old = hosts.start(), hosts.start(86_400, task="other")
     hosts.tick(0, first)
@@ -215,7 +215,7 @@ def test_unrecordable_task_does_not_affect_other_tasks(hosts: Hosts, caplog: pyt
     assert "refuses to record the run of the task 'longlong" in caplog.text
 
 
-def test_a_leader_that_may_not_write_hands_over(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_resigns_without_write_permission(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     """A standby sends the run that the leader could not record."""
     first, second = hosts.start(), hosts.start()
     hosts.tick(0, first, second)

@@ -199,7 +199,7 @@ def test_celery_beat_sends_each_run_once(store: LocalCluster, tmp_path: Path) ->
     assert all(later - earlier > 0.249 for later, earlier in pairwise(times))
 
 
-def test_a_stopped_beat_hands_over(store: LocalCluster, tmp_path: Path) -> None:
+def test_stopped_beat_resigns_leadership(store: LocalCluster, tmp_path: Path) -> None:
     """It leaves the election as it ends."""
     code = CELERY.replace("raftkv_ttl=3", "raftkv_ttl=600")
     with program(store, tmp_path, code, "-m", "celery", "-A", "shop", "beat", "-S", "raftkv") as beat:
@@ -224,7 +224,7 @@ def test_a_worker_that_was_forked_during_a_request_adds_jobs(store: LocalCluster
         assert wait_for(lambda: runs_in(tmp_path), "a run") == [(parent.pid, parent.pid)]
 
 
-def test_a_process_that_waits_for_a_job_to_exit_hands_over(store: LocalCluster, tmp_path: Path) -> None:
+def test_exiting_process_resigns_while_it_waits_for_a_job(store: LocalCluster, tmp_path: Path) -> None:
     """Its executor takes no more jobs, so each run that it recorded would be lost."""
     with program(store, tmp_path, EXITING, "shop.py") as process:
         wait_for(lambda: runs_in(tmp_path), "a run")

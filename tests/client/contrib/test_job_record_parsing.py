@@ -16,7 +16,7 @@ from tests.support.commands import said_here
     ],
     ids=["apscheduler", "celery"],
 )
-def test_only_the_jobs_own_election_gives_its_leader(db, served, record):
+def test_job_leader_is_read_only_from_its_own_election(db, served, record):
     """Elections that are named like a folder above or below the scheduler's are not shown."""
 
     def leaders():

@@ -42,7 +42,7 @@ def settings_of(db: Client, *prefixes: str, **options: Any) -> Any:
     return Settings
 
 
-def test_keys_are_fields_nested_by_slashes(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slashes_in_keys_map_to_nested_fields(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """In any case, as a `.env` file has them. Earlier sources win, and keys that are no fields do no harm."""
     db.put_many({"shop/POOL_SIZE": "8", "shop/banner": "1.10", "shop/hosts": '["a"]', "shop/database/port": "1"})
     db.put_many({"shop/logo": b"\xff", "shopping/banner": "other"})

@@ -49,7 +49,7 @@ def site(monkeypatch):
     )
 
 
-def test_empty_volumes_begin_only_the_first_cluster(site):
+def test_empty_volumes_bootstrap_a_cluster_only_once(site):
     """One pod begins, and the record then lets none begin again, not even the same node."""
     site.run_job()
     assert [bool(pod.history) for pod in site.pods] == [True, False, False]
@@ -60,7 +60,7 @@ def test_empty_volumes_begin_only_the_first_cluster(site):
 
 
 @pytest.mark.parametrize("keeps_volume", [True, False])
-def test_an_interrupted_beginning_goes_on_only_on_the_same_volume(site, keeps_volume):
+def test_interrupted_bootstrap_resumes_only_on_the_same_volume(site, keeps_volume):
     """A volume that was lost meanwhile may have had writes."""
     site.objects[RECORD] = {"data": {"recorded": "", "first_node": site.pods[0].volume}}
     if keeps_volume:
@@ -72,7 +72,7 @@ def test_an_interrupted_beginning_goes_on_only_on_the_same_volume(site, keeps_vo
     assert bool(site.pods[0].history) == keeps_volume
 
 
-def test_doubt_means_waiting(site):
+def test_bootstrap_waits_if_a_pod_or_backup_target_is_unreachable(site):
     """After a silent pod or an unreadable target nothing is recorded, so the next Job may still begin."""
 
     def unreadable():
@@ -86,7 +86,7 @@ def test_doubt_means_waiting(site):
     assert not site.objects
 
 
-def test_an_objection_is_recorded(site):
+def test_refused_bootstrap_is_recorded(site):
     """The admin may restore now, and no Job would see that cluster before its loss."""
     with pytest.raises(RaftkvError, match="it has backups, so the pods wait"):
         site.run_job(lambda: "it has backups")
@@ -94,7 +94,7 @@ def test_an_objection_is_recorded(site):
         site.run_job()
 
 
-def test_a_cluster_without_a_record_gets_one(site):
+def test_existing_cluster_gets_a_bootstrap_record(site):
     """One member is enough to show it, even while the first pod is empty."""
     site.pods[2].history = "an epoch"
     site.run_job()

@@ -41,7 +41,7 @@ def made_days_ago(days):
     ("days", "changed"),
     [(0, set()), (230, set()), (250, {"tls/node.pem"}), (3400, {"tls/node.pem", "tls/ca.pem", "authority/ca.pem"})],
 )
-def test_only_what_is_due_is_renewed(days, changed):
+def test_only_expiring_certificates_are_renewed(days, changed):
     """Keys and tokens stay, and the next run changes nothing."""
     namespace = made_days_ago(days)
     assert run_job(namespace) == changed

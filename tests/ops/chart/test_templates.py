@@ -52,14 +52,14 @@ def options(values):
     return pod_template(values)["metadata"]["annotations"]["raftkv/config"]
 
 
-def test_no_template_depends_on_the_cluster_or_on_chance():
+def test_templates_use_no_lookup_or_random_values():
     """ArgoCD renders without Kubernetes, and at each sync."""
     for path in (ROOT / CHART / "templates").iterdir():
         unstable = r"\b(lookup|rand[A-Z]\w+|uuidv4|gen[A-Z]\w+|now|Is(Install|Upgrade)|Revision|Capabilities)\b"
         assert not re.search(rf"{{{{[^}}]*{unstable}", path.read_text()), path
 
 
-def test_the_package_is_the_same_each_time(tmp_path):
+def test_chart_package_is_reproducible(tmp_path):
     """It has the release's version."""
     first = package(ROOT, tmp_path).read_bytes()
     archive = package(ROOT, tmp_path)
@@ -89,7 +89,7 @@ def test_scaling_leaves_the_pods_as_they_are():
 
 
 @needs_helm
-def test_the_pods_can_be_fitted_to_a_platform():
+def test_pod_labels_and_platform_settings_can_be_customized():
     """No label enters a selector or a claim, Jobs keep their accounts, and the management port stays inside."""
     values = {
         "enabled": True,
@@ -193,7 +193,7 @@ def test_a_node_accepts_the_options(tmp_path):
 
 
 @needs_helm
-def test_any_text_reaches_the_file_as_it_is():
+def test_config_text_is_rendered_verbatim():
     """Also in keys, and in lists of tables."""
     table = {"a.b": 'x"\n[node]\\ <é> {{ .Values }} $(POD)', "no": False, "list": [{"k y": {"z": [1, "2"]}}]}
     assert tomlkit.parse(options({"config": {"sign_in": {"mine": table}}})).unwrap()["sign_in"]["mine"] == table

@@ -31,7 +31,7 @@ def having(files: Files, text: str) -> Files:
     return files | {"raftkv.toml": edit(files["raftkv.toml"], parse(text.encode(), ""))}
 
 
-def test_only_the_steps_of_the_recipes_pass(folder: Path) -> None:
+def test_only_documented_config_transitions_are_allowed(folder: Path) -> None:
     """Each refusal names its recipe."""
     old = contents(folder / "node1")
     for text, recipe in [('consensus.use = "pysyncobj"', "raftkv migrate"), ('storage.use = "memory"', "--add")]:

@@ -53,7 +53,7 @@ def plan(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
     return show
 
 
-def test_a_cluster_from_the_installer_alone_counts_as_begun(plan: Plan) -> None:
+def test_manually_installed_cluster_counts_as_bootstrapped(plan: Plan) -> None:
     """Two empty members would be a majority."""
     assert plan(1, {}).count("its data is gone") == 2
 
@@ -138,7 +138,7 @@ def test_a_removed_host_that_hangs_is_not_waited_for(
     assert "node4: not stopped (the host does not answer over SSH)" in capsys.readouterr().out
 
 
-def test_lists_of_tables_name_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
+def test_options_in_table_arrays_resolve_files_and_hide_secrets(plan: Plan, tmp_path: Path) -> None:
     """As several issuers of JWTs do. The operator hears that git would take the secret."""
     (tmp_path / "raftkv.toml").write_text('[[sign_in.own.issuers]]\nkeys_file = "ci.pem"\nclient_secret = "hush"\n')
     (tmp_path / "ci.pem").touch()

@@ -9,7 +9,7 @@ import pytest
 from raftkv_ops.deploy import pod
 
 
-def test_a_pod_that_is_never_made_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pod_creation_failure_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     """Kubernetes makes no pod whose service account is missing, and says so only in an event."""
     monkeypatch.setattr(pod, "_WAIT_S", -1)
     empty = SimpleNamespace(get=lambda _name: {})

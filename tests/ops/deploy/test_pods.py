@@ -63,7 +63,7 @@ def site(tmp_path, monkeypatch):
     return kubernetes, first, shutil.copytree(first, tmp_path / "second")
 
 
-def test_a_replaced_token_comes_back_only_on_purpose(site):
+def test_rotated_token_is_redeployed_only_explicitly(site):
     """Kubernetes keeps the history, so even a copy that has not pulled is refused."""
     kubernetes, first, second = site
     (first / "admin.token").write_bytes(new := b"the-new-token-of-the-admin\n")

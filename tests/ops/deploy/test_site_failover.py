@@ -114,7 +114,7 @@ def test_an_interrupted_take_over_is_finished(sites: Sites, step: str, is_forgot
     assert sites.is_finished()
 
 
-def test_another_admin_finishes_it(sites: Sites, tmp_path: Path) -> None:
+def test_another_admin_can_finish_a_take_over(sites: Sites, tmp_path: Path) -> None:
     """The first admin's changes to the folder are lost, and the recovered node leads already."""
     shutil.copytree(sites.folder, other := tmp_path / "other")
     sites.take_over()
@@ -145,7 +145,7 @@ def test_a_stopped_node_takes_over_after_a_second_disaster(sites: Sites) -> None
 
 
 @pytest.mark.long
-def test_a_choice_that_only_one_host_got_founds_no_third_cluster(sites: Sites) -> None:
+def test_partly_recorded_choice_creates_no_third_cluster(sites: Sites) -> None:
     """The first run recorded node2 on one host. The second did not reach that host, and recovered node3."""
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
     sites.recovered, sites.running = ["node3"], set()
@@ -178,7 +178,7 @@ def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_a_folder_whose_choice_was_overruled_founds_no_third_cluster(sites: Sites) -> None:
+def test_overruled_choice_creates_no_third_cluster(sites: Sites) -> None:
     """Its run ended before the recovery. Another admin then chose node2, and may have recovered it."""
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         patched.setattr(site_failover, "_recover", Mock(side_effect=KeyboardInterrupt))
@@ -216,7 +216,7 @@ def test_an_empty_zone_is_refused(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_waiting_for_dead_hosts_does_not_move_the_last_write(
+def test_ssh_timeouts_do_not_skew_the_reported_last_write_time(
     sites: Sites, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The observers are 9 s behind at 00:01:00, and ssh gives up on the voter's host 20 s later."""
@@ -268,7 +268,7 @@ def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch:
     assert sites.is_finished()
 
 
-def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_over_aborts_if_voters_return_during_confirmation(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     """No node is stopped."""
     sites.unreachable.clear()
     monkeypatch.setattr(site_failover, "confirm_by_name", lambda _name, yes: sites.running.add("node1"))
@@ -278,7 +278,7 @@ def test_voters_that_return_during_the_question_end_it(sites: Sites, monkeypatch
 
 
 @pytest.mark.long
-def test_a_repeat_warns_and_asks_again(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+def test_repeated_take_over_asks_for_confirmation_again(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
     """The old site may be back by then. The deployment that follows asks nothing, not even before an outage."""
     sites.take_over()
     with pytest.raises(ConfigError, match="no terminal"):
@@ -287,7 +287,7 @@ def test_a_repeat_warns_and_asks_again(sites: Sites, capsys: pytest.CaptureFixtu
 
 
 @pytest.mark.long
-def test_the_revision_is_printed_as_watch_takes_it(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+def test_revision_is_printed_without_separators(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
     """It has no commas."""
     sites.take_over()
     assert capsys.readouterr().out.count("up to revision 1234") == 2

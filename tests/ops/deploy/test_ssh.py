@@ -15,7 +15,7 @@ from raftkv_testing.waiting import wait_for
 
 
 @pytest.mark.long
-def test_a_silent_holder_loses_the_lock_after_its_installer(tmp_path, monkeypatch):
+def test_unresponsive_holder_loses_the_lock_once_its_installer_exits(tmp_path, monkeypatch):
     """Until then the refusal names the holder. If the holder returns, it can run nothing."""
 
     def command(_ssh, script):
@@ -42,7 +42,7 @@ def test_a_silent_holder_loses_the_lock_after_its_installer(tmp_path, monkeypatc
             assert third.run("echo works") == b"works\n"
 
 
-def test_a_hung_host_is_given_up(monkeypatch):
+def test_hung_host_times_out(monkeypatch):
     """Neither its lock nor a later command waits for ever, so it blocks no take-over and no deployment."""
     hang = ["tail", "-f", "/dev/null"]
     commands = iter([hang, ["sh", "-c", "echo locked; exec tail -f /dev/null"], hang])
@@ -70,7 +70,7 @@ def test_a_hung_host_is_given_up_although_the_error_was_ignored(monkeypatch):
 
 
 @pytest.mark.parametrize("is_frozen", [True, False])
-def test_a_lock_that_is_stuck_on_a_frozen_disk_is_no_deployment(tmp_path, monkeypatch, is_frozen):
+def test_lock_stuck_on_a_frozen_disk_is_not_reported_as_a_deployment(tmp_path, monkeypatch, is_frozen):
     """An earlier run gave the host up, and its script still has the lock. On a sound host, the holder is named."""
 
     def command(_ssh, script):

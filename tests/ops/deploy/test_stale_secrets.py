@@ -49,21 +49,21 @@ def test_a_stale_file_is_refused_even_after_an_edit(site, content):
     site.deploy(NEW + b"another-token\n")
 
 
-def test_either_the_hosts_or_the_folder_suffice(site):
+def test_stale_secret_is_detected_from_hosts_or_folder_alone(site):
     """The folder protects new hosts after a total loss, and the hosts protect against a folder without the record."""
     site.refuses(OLD, ["node4"])
     site.record.unlink()
     site.refuses(OLD)
 
 
-def test_a_host_that_was_down_does_not_make_its_secret_new(site):
+def test_secret_on_a_host_that_was_down_still_counts_as_stale(site):
     """Not even if a stale folder reaches only that host."""
     site.deploy(OLD, ["node3"])
     site.refuses(OLD, ["node4"])
     site.deploy(NEW, ["node1", "node2", "node3"])
 
 
-def test_an_admin_can_go_back_on_purpose(site):
+def test_admin_can_explicitly_restore_an_older_secret(site):
     """The other secret is the older one then."""
     site.deploy(OLD, reinstated=[NAME])
     site.deploy(OLD, ["node4"])
@@ -78,7 +78,7 @@ def test_the_history_outlasts_a_new_cluster_secret(site):
         site.deploy(NEW, ["node4"])
 
 
-def test_the_record_confirms_no_guess_and_does_not_grow(site, tmp_path):
+def test_fingerprint_record_is_keyed_and_bounded(site, tmp_path):
     """Another cluster with the same token has no line in common with it."""
     before, other = site.record.read_text(), Site(tmp_path / "other")
     for content in (OLD, NEW):
@@ -111,7 +111,7 @@ def test_a_secret_may_begin_with_a_hash_sign(site):
 
 
 @pytest.mark.parametrize("form", [b'{\n"region": "%s",\n"key": "%d"\n}', b"-----BEGIN %s KEY-----\n%d"])
-def test_a_line_of_a_document_may_return(site, form):
+def test_new_key_document_may_share_a_line_with_an_old_one(site, form):
     """A new key in JSON or PEM passes, although it shares a line with one that was replaced."""
     for number, kind in enumerate((b"RSA", b"EC", b"RSA")):
         site.deploy(form % (kind, number), name="bucket.key")

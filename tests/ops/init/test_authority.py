@@ -55,7 +55,7 @@ def in_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expiring_ca_is_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Old and new certificates pass under the old and the new root, so hosts and clients may change in any order."""
     with monkeypatch.context() as earlier:
         earlier.setattr(certificates, "AUTHORITY_LIFETIME", timedelta(days=20))
@@ -70,7 +70,7 @@ def test_an_old_authority_is_renewed_too(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 @pytest.mark.long
-def test_the_authority_changes_in_three_rounds() -> None:
+def test_ca_rotates_in_three_rounds() -> None:
     """In each, the hosts that have it and those that do not yet accept each other. A deleted key is replaced."""
     for name in ("c", "other"):
         said_here("init", name, "--hosts", HOSTS)
@@ -90,7 +90,7 @@ def test_the_authority_changes_in_three_rounds() -> None:
 
 @pytest.mark.needs("openssl")
 @pytest.mark.long
-def test_an_intermediate_authority_signs() -> None:
+def test_intermediate_ca_signs_node_certificates() -> None:
     """Nodes send the chain and trust the root. Its key is not copied, and later runs find it again."""
     make_authority("root", *STRICT)
     make_authority("team", *STRICT, options=("-nodes", "-CA", "root.pem", "-CAkey", "root.key"))
@@ -122,7 +122,7 @@ def test_an_intermediate_authority_signs() -> None:
         (STRICT, "other.key", "is not the key of the first certificate"),
     ],
 )
-def test_an_unfit_authority_is_refused(extensions: tuple[str, ...], key: str, cause: str) -> None:
+def test_unsuitable_ca_is_refused(extensions: tuple[str, ...], key: str, cause: str) -> None:
     """The operator learns it now, and not from a cluster that does not start."""
     make_authority("own", *extensions)
     Path("other.key").write_bytes(certificates.new_key())

@@ -77,7 +77,7 @@ def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
 
 @pytest.mark.parametrize("lack", ["the current key", "the file", "all recipients"])
 @pytest.mark.long
-def test_nobody_is_told_to_keep_a_key_file_that_lacks_the_key(tmp_path: Path, lack: str) -> None:
+def test_init_warns_if_the_key_file_lacks_the_current_key(tmp_path: Path, lack: str) -> None:
     """That copy could replace the only good one, so `init` warns instead."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     if lack == "the current key":
@@ -138,7 +138,7 @@ def test_a_key_can_be_appended_to_a_file_without_a_last_newline(tmp_path: Path) 
     assert cli_operations.public_keys(tmp_path / "key") == [first, second]
 
 
-def test_the_manuals_drill_has_no_backups(tmp_path: Path, monkeypatch: Any) -> None:
+def test_documented_drill_cluster_makes_no_backups(tmp_path: Path, monkeypatch: Any) -> None:
     """It takes no folder of an existing cluster."""
 
     async def back_up() -> Rig:
@@ -197,7 +197,7 @@ def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order:
 
 @pytest.mark.parametrize("stale", ["key file", "folder", "key in a new folder"])
 @pytest.mark.long
-def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path, stale: str) -> None:
+def test_restore_warns_of_a_retired_key(tmp_path: Path, stale: str) -> None:
     """A copy from before a rotation does not bring its key back in silence, and the advised rotation replaces it."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", tmp_path / "target")
     old_key, [old], (new_key, new) = (
@@ -235,7 +235,7 @@ def test_a_restore_warns_of_a_key_that_the_backups_have_given_up(tmp_path: Path,
     [("c:old", False), ("c:old d:old", False), ("c:old d:old d:new", True), ("d:old d:new c:old", False)],
 )
 @pytest.mark.long
-def test_a_key_is_given_up_also_under_another_name(
+def test_key_stays_retired_after_the_cluster_is_renamed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, history: str, is_retired: bool
 ) -> None:
     """A restore into a new folder renames the cluster. A key that is still in use can be deployed."""
@@ -282,7 +282,7 @@ def test_a_restore_beside_a_foreign_key_file_asks_to_keep_both(tmp_path: Path) -
     assert "Only" not in said.stdout
 
 
-def test_a_link_into_a_closed_vault_is_not_replaced(tmp_path: Path) -> None:
+def test_dangling_key_file_symlink_is_not_replaced(tmp_path: Path) -> None:
     """A new key would take its place, and its copy later that of the vault's key."""
     (tmp_path / "backup.key").symlink_to("vault/key")
     assert "links to a missing file" in said_here("init", tmp_path, "--hosts", "kv1", "--backup", "/mnt/b").stderr

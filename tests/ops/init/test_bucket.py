@@ -40,7 +40,7 @@ def serving(folder: Path) -> Iterator[Callable[..., bytes]]:
             node.terminate()
 
 
-def test_the_key_and_the_credentials_are_enough(s3_port: int, tmp_path: Path) -> None:  # noqa: F811
+def test_restore_from_a_bucket_needs_only_key_and_credentials(s3_port: int, tmp_path: Path) -> None:  # noqa: F811
     """The restored cluster has the data, and goes on backing up beside the old one's objects."""
     with closing(HTTPConnection("127.0.0.1", s3_port)) as server:
         server.request("PUT", "/bucket")

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.sidecar
 
 @pytest.mark.parametrize("kind", ["brainpool", pytest.param("ed448", marks=pytest.mark.long)])
 @pytest.mark.long
-def test_an_authority_that_go_cannot_use(tmp_path: Path, kind: str) -> None:
+def test_ca_unsupported_by_go_is_refused(tmp_path: Path, kind: str) -> None:
     """`init` refuses it for the sidecar and warns otherwise. `config check` refuses it once it is needed."""
     key = ed448.Ed448PrivateKey.generate() if kind == "ed448" else ec.generate_private_key(ec.BrainpoolP256R1())
     key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -126,7 +126,7 @@ def test_renewal_replaces_only_certificates(cluster: Path, tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_a_refusal_changes_nothing(cluster: Path) -> None:
+def test_refused_init_changes_nothing(cluster: Path) -> None:
     """Each names its cause, with status 2."""
     before, new = contents(cluster.parent), cluster.parent / "new"
     for words, cause in [

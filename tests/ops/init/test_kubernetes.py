@@ -79,7 +79,7 @@ def test_a_restore_keeps_the_workload(cluster: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.needs("kubernetes", "etcd")
-def test_a_real_apiserver_accepts_them(cluster: Path, tmp_path: Path) -> None:
+def test_real_apiserver_accepts_the_manifests(cluster: Path, tmp_path: Path) -> None:
     """It knows every field, also after a change, and admits the pods under the strictest security standard."""
     with real_etcd(tmp_path / "etcd") as url, Apiserver(tmp_path / "apiserver", url) as server:
         labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}

@@ -31,7 +31,7 @@ def variable(folder: Path, name: str) -> str:
 
 
 @pytest.mark.long
-def test_the_old_folder_keeps_what_clients_have(tmp_path: Path) -> None:
+def test_restore_into_the_old_folder_keeps_client_credentials(tmp_path: Path) -> None:
     """Also after a move. The nodes get new ids and one file; later nodes get no backup."""
     init(tmp_path / "c", "--hosts", HOSTS, "--http-port", "9080", "--backup", "/mnt/backups")
     (tmp_path / "moved").mkdir()
@@ -99,7 +99,7 @@ def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_refusal_changes_nothing(tmp_path: Path) -> None:
+def test_refused_restore_changes_nothing(tmp_path: Path) -> None:
     """Neither in an old folder nor by leaving a new one."""
     old, new, damaged, empty = (tmp_path / name for name in ("old", "new", "damaged", "empty"))
     init(old, "--hosts", HOSTS, "--backup", "/mnt/backups")
@@ -175,7 +175,7 @@ def test_the_unit_may_write_to_a_folder_with_any_name(tmp_path: Path) -> None:
     assert configuration(tmp_path / "c/node2").extensions["service"][0].settings["target"] == '/mnt/50% "a\\b"'
 
 
-def test_up_keeps_its_cluster_until_the_backup_is_there(tmp_path: Path) -> None:
+def test_up_keeps_its_data_until_the_backup_is_fetched(tmp_path: Path) -> None:
     """And it refuses to run with settings that would upload."""
     init(tmp_path / "c", "--hosts", HOSTS, "--backup", tmp_path)
     (kept := tmp_path / "data/node1/raftkv.toml").parent.mkdir(parents=True)

@@ -54,7 +54,7 @@ def test_later_nodes_get_options_files_and_plugins(tmp_path: Path) -> None:
     assert not any(word in (node / "raftkv.toml").read_text() for word in ("sign_in", "ours"))
 
 
-def test_pods_get_them_too(tmp_path: Path) -> None:
+def test_pods_get_shared_options_and_files(tmp_path: Path) -> None:
     """Wheels go into the image instead."""
     init(folder := tmp_path / "kv", "--kubernetes", "--nodes", "1")
     share(folder)
@@ -69,7 +69,7 @@ def test_pods_get_them_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_node_differs_on_purpose(tmp_path: Path) -> None:
+def test_per_node_config_edits_are_kept(tmp_path: Path) -> None:
     """Its edits are shown and kept. A mistake in the shared file changes nothing."""
     init(folder := tmp_path / "c", "--hosts", "kv1,kv2")
     append(folder / "node2", '[logging]\nlevel = "debug"  # for now\n')
@@ -110,7 +110,7 @@ def test_an_older_folder_is_adopted(tmp_path: Path, version: str) -> None:
     assert (contents(folder / "node2")["issuer.pem"], (folder / "node2/begun").exists()) == (b"keys", False)
 
 
-def test_git_gets_no_secret(tmp_path: Path) -> None:
+def test_gitignore_excludes_secrets(tmp_path: Path) -> None:
     """Nor a file that it does not know, which may hold one."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "s3://bucket")
     share(folder)
@@ -133,7 +133,7 @@ def test_git_gets_no_secret(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "a.b.c = 1", "a = { b = { c = 1 } }", "[a]\nx = 1\n[z]\ny = 2\n[a.b]\nc = 1", 'plugins = ["./p.py"]']
 )
-def test_any_spelling_can_be_edited(text: str) -> None:
+def test_any_toml_syntax_can_be_edited(text: str) -> None:
     """Dotted keys, inline tables, tables out of order, and the short form of plugins."""
     changes = {
         ("a", "use"): ["b"],

@@ -165,7 +165,7 @@ def test_a_store_starts_small_and_grows(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("scheme", ["file", "memory"])
 @pytest.mark.long
-def test_a_program_need_not_close(scheme: str, tmp_path: Path) -> None:
+def test_program_exits_cleanly_without_close(scheme: str, tmp_path: Path) -> None:
     """The store outlasts the main thread, serves exit handlers, and ends without a word or a temporary file."""
     code = """if True:
         import atexit, sys, tempfile, threading, raftkv_client
@@ -183,7 +183,7 @@ def test_a_program_need_not_close(scheme: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_commands_take_a_folder(tmp_path: Path) -> None:
+def test_commands_accept_a_file_url(tmp_path: Path) -> None:
     """Those of both listeners do. Off Linux, `lock` says what it cannot promise."""
     url = f"--url=file:{tmp_path / 'store'}"
     assert python(*RAFTKV, "put", "漢*", "b", url) == (0, "revision 1\n", "")

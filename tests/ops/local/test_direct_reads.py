@@ -26,7 +26,7 @@ def by_route(db: Client, key: bytes) -> Entry | None:
 
 
 @pytest.mark.parametrize("scheme", ["file", pytest.param("memory", marks=pytest.mark.long)])
-def test_both_ways_agree(scheme: str, tmp_path: Path) -> None:
+def test_direct_reads_match_http_reads(scheme: str, tmp_path: Path) -> None:
     """They do for odd keys, types, leases, large and deleted values; and invalid keys get the route's errors."""
     with Client(f"{scheme}:{tmp_path}", timeout=DEADLINE_S) as db, db.lease(600) as lease:
         written: dict[bytes, dict[str, Any]] = {
@@ -56,7 +56,7 @@ def test_both_ways_agree(scheme: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_bad_checksum_fails_both_ways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bad_checksum_fails_direct_and_http_reads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A damaged value is never returned."""
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.put("key", "")
@@ -73,7 +73,7 @@ def test_a_bad_checksum_fails_both_ways(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.long
-def test_gets_beside_writes_and_closes(tmp_path: Path) -> None:
+def test_gets_are_consistent_during_writes_and_closes(tmp_path: Path) -> None:
     """None returns an old or a rolled-back value, or meets a closed store."""
     acknowledged = 0
 

@@ -53,7 +53,7 @@ def test_a_store_may_have_its_data_elsewhere(tmp_path):
     assert run_here("get", "a", environ=environ).stdout == b"1"
 
 
-def test_background_work_leaves_a_removed_folder_away(tmp_path):
+def test_background_work_does_not_recreate_a_removed_folder(tmp_path):
     """A closed client's view keeps its values, and neither a watch nor a lock's release makes a store."""
     folder = tmp_path / "store"
     db = Client(f"file:{folder}", timeout=DEADLINE_S)
@@ -68,7 +68,7 @@ def test_background_work_leaves_a_removed_folder_away(tmp_path):
 
 
 @pytest.mark.long
-def test_an_async_view_leaves_a_removed_folder_away(tmp_path):
+def test_async_view_does_not_recreate_a_removed_folder(tmp_path):
     """The view follows the store again once the folder is back."""
     folder = tmp_path / "store"
 

@@ -54,7 +54,7 @@ def run_tests(folder: Path, *python: object, **environ: str) -> str:
 
 
 @pytest.mark.needs("wine", "conda")
-def test_windows(tmp_path: Path) -> None:
+def test_package_works_on_windows(tmp_path: Path) -> None:
     """The package installs from a fresh clone, and works."""
     python, clone = tmp_path / "python", tmp_path / "clone"
     run(
@@ -73,7 +73,7 @@ def test_windows(tmp_path: Path) -> None:
         run("wineserver", "--wait", folder=tmp_path, **wine)
 
 
-def test_macos(tmp_path: Path) -> None:
+def test_package_works_without_calls_that_macos_lacks(tmp_path: Path) -> None:
     """The dependencies have wheels, and nothing uses a call that macOS lacks."""
     install("aarch64-apple-darwin", tmp_path / "unused", "--dry-run", "--requirements", "pyproject.toml")
     assert "platform darwin" in run_tests(tmp_path, sys.executable, PYTHONPATH=str(HERE / "as_macos"))

@@ -99,13 +99,13 @@ def read_number(db: Client, key: str) -> int:
     ],
     ids=["gunicorn", "preload", "uvicorn"],
 )
-def test_four_workers(command: str, tmp_path: Path) -> None:
+def test_four_workers_share_a_file_store(command: str, tmp_path: Path) -> None:
     """Every request is answered, and the lock lets one count at a time."""
     with web_server(tmp_path, command) as port, ThreadPoolExecutor(8) as pool:
         assert sorted(pool.map(ask, [port] * 60)) == [*range(1, 61)]
 
 
-def test_a_reloader_that_reads_at_import(tmp_path: Path) -> None:
+def test_reloader_and_its_children_share_a_file_store(tmp_path: Path) -> None:
     """Its watching parent has the store open, and each new child uses it too."""
     (tmp_path / "serve.py").write_text(
         "import sys, uvicorn, web\n"
@@ -119,7 +119,7 @@ def test_a_reloader_that_reads_at_import(tmp_path: Path) -> None:
         assert ask(port) == 11
 
 
-def test_celery_worker_beside_beat(tmp_path: Path) -> None:
+def test_celery_worker_and_beat_share_a_file_store(tmp_path: Path) -> None:
     """Beat's scheduler and the worker's forks all use the store."""
     (tmp_path / "jobs.py").write_text(CELERY_APP)
     (tmp_path / "queue").mkdir()
@@ -134,7 +134,7 @@ def test_celery_worker_beside_beat(tmp_path: Path) -> None:
         assert read_number(db, "imports") == 2
 
 
-def test_two_cron_jobs(tmp_path: Path) -> None:
+def test_two_cron_jobs_share_a_new_file_store(tmp_path: Path) -> None:
     """They start together on a new folder, and run one after the other."""
     job = ["sh", "-c", f"mkdir {tmp_path}/inside && echo ran && rmdir {tmp_path}/inside"]
     with ExitStack() as stack:
@@ -144,7 +144,7 @@ def test_two_cron_jobs(tmp_path: Path) -> None:
             assert (each.returncode, output) == (0, "ran\n"), errors
 
 
-def test_a_command_beside_the_program(tmp_path: Path) -> None:
+def test_command_shares_a_file_store_with_a_running_program(tmp_path: Path) -> None:
     """It reads what the program wrote, and the program goes on."""
     with started("-c", SESSION, f"file:{tmp_path}") as program:
         assert program.stdout.readline() == "1\n"

@@ -78,7 +78,7 @@ def test_writes_watches_and_waiters_outlast_the_hand_over(tmp_path: Path) -> Non
         assert [int(each.value) for each in islice(watch, len(sums))] == sums
 
 
-def test_a_stopped_first_process_stalls_nobody_once_it_has_shared(tmp_path: Path) -> None:
+def test_paused_first_process_blocks_no_caller_after_the_handover(tmp_path: Path) -> None:
     """Before that, callers get an error with its id. They succeed once it continues."""
 
     async def add() -> int:
@@ -103,7 +103,7 @@ def test_a_stopped_first_process_stalls_nobody_once_it_has_shared(tmp_path: Path
         assert first.communicate("\n", timeout=DEADLINE_S) == ("4\n", "")
 
 
-def test_a_host_goes_on_beside_its_fork(tmp_path: Path) -> None:
+def test_hosting_process_keeps_working_after_a_fork(tmp_path: Path) -> None:
     """The child's copies of the parent's connections do not hide their end, and the child may outlive the parent."""
     code = """if True:
         import os, sys, raftkv_client
@@ -145,7 +145,7 @@ def test_a_fork_during_the_opening_keeps_no_lock(tmp_path: Path, step: str) -> N
     assert python("-W", "ignore:This process", "-c", code, f"file:{tmp_path}", step) == (0, "2\n", "")
 
 
-def test_a_fork_of_a_host_makes_a_new_store(tmp_path: Path) -> None:
+def test_forked_child_of_the_host_recreates_a_removed_store(tmp_path: Path) -> None:
     """It cannot be the host itself, so its server needs the folder that was removed."""
     code = """if True:
         import os, shutil, sys, raftkv_client
@@ -205,7 +205,7 @@ def test_a_server_that_is_killed_while_it_starts_is_replaced(tmp_path: Path, mon
     assert (tmp_path / "sitecustomize.py.killed").exists()
 
 
-def test_the_server_is_on_its_own(tmp_path: Path) -> None:
+def test_server_is_detached_and_exits_after_its_last_client(tmp_path: Path) -> None:
     """It is nobody's child, has none of its starter's files, and ends once its programs are gone, however long the
     folder's path is."""
     folder = tmp_path / ("long" * 40)
@@ -223,7 +223,7 @@ def test_the_server_is_on_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("removed", ["", "raftkv-sharing", "raftkv-sharing/server/socket"])
-def test_the_server_ends_without_its_files(removed: str, tmp_path: Path) -> None:
+def test_server_exits_when_its_files_are_removed(removed: str, tmp_path: Path) -> None:
     """Its programs go on with another server; after the folder's removal with a new store, and one error."""
     folder = tmp_path / "store"
     with other_program(folder), client(folder) as db:
@@ -249,7 +249,7 @@ def test_a_lone_process_cleans_up_after_a_killed_server(tmp_path: Path) -> None:
         wait_for(lambda: not any(tmp_path.rglob("socket")), "the socket's removal")
 
 
-def test_holders_that_cannot_share_are_named(tmp_path: Path) -> None:
+def test_error_names_a_directory_holder_that_cannot_share(tmp_path: Path) -> None:
     """`raftkv up` and release 0.1.5 hold only the directory's lock. The error does not wait for the timeout."""
     with closing(DirectoryLock.acquire(Layout(tmp_path))):
         with pytest.raises(Unavailable, match=f"process {os.getpid()};.*raftkv up --data-dir") as refused:
@@ -261,7 +261,7 @@ def test_holders_that_cannot_share_are_named(tmp_path: Path) -> None:
     ("name", "value", "reason"),
     [("frozen", True, "cannot share it"), ("executable", "/none/python", "cannot start its")],
 )
-def test_a_program_that_cannot_start_a_server(
+def test_server_start_failure_is_reported(
     name: str, value: object, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It gets the reason, and can still use a server that another program has started."""
@@ -275,7 +275,7 @@ def test_a_program_that_cannot_start_a_server(
             assert db.add("count") == 3
 
 
-def test_an_environment_without_a_plugin_disturbs_nobody(tmp_path: Path) -> None:
+def test_missing_plugin_fails_only_the_second_process(tmp_path: Path) -> None:
     """The second process is told what it lacks, and the first keeps the store."""
     with other_program(tmp_path) as first:
         file = tmp_path / "node1/raftkv.toml"
@@ -401,7 +401,7 @@ def test_root_opens_a_store_in_its_owners_place_only_without_links(
 @pytest.mark.parametrize(
     ("uid", "gid", "is_closed"), [(0, 0, True), (1234, 1234, True), (0, NOBODY, False), (NOBODY, 0, False)]
 )
-def test_a_folder_above_the_package_can_keep_the_owner_out(
+def test_private_parent_of_the_package_is_detected_as_inaccessible(
     monkeypatch: pytest.MonkeyPatch, uid: int, gid: int, is_closed: bool
 ) -> None:
     """As after `pip install --user`, by root or by the user of `sudo`. The owner's group is let in."""
@@ -414,7 +414,7 @@ def test_a_folder_above_the_package_can_keep_the_owner_out(
 
 
 @pytest.mark.needs("root")
-def test_a_package_in_a_zip_file_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zipped_package_counts_as_accessible(monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive and the paths inside it are no folders."""
     with tempfile.TemporaryDirectory() as store, tempfile.NamedTemporaryFile(suffix=".zip") as archive:
         os.chown(store, NOBODY, NOBODY)
@@ -445,7 +445,7 @@ def test_root_does_not_lock_a_user_out_of_a_folder_that_all_may_write(tmp_path: 
 
 
 @pytest.mark.needs("root")
-def test_the_stores_own_folder_can_keep_the_owner_out() -> None:
+def test_private_store_folder_is_detected_as_inaccessible() -> None:
     """As after a user's store was copied into a private folder of root's."""
     with tempfile.TemporaryDirectory() as store:
         (folder := StoreFolder(store)).node.mkdir()
@@ -465,7 +465,7 @@ def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: p
             listening.accept()
 
 
-def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loopback_connection_authenticates_both_sides(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The server refuses a caller without the first, and a program refuses a listener without the second."""
     monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
     folder = StoreFolder(str(tmp_path))
@@ -486,7 +486,7 @@ def test_loopback_needs_the_secrets(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("can_start", [True, False])
-def test_a_server_that_outlives_its_code_makes_way(
+def test_server_with_outdated_code_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_start: bool
 ) -> None:
     """A newcomer replaces it, unless that cannot start a server. A program of the old release keeps its lock."""
@@ -507,7 +507,9 @@ def test_a_server_that_outlives_its_code_makes_way(
 
 
 @pytest.mark.parametrize("ending", ["close", "kill"])
-def test_a_successor_stays_for_idle_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str) -> None:
+def test_replacement_server_stays_up_for_idle_clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
     """The new server outlasts the command that started it. The old process ends with the last client, or with the
     new server."""
     folder, old_code = tmp_path / "store", tmp_path / "sitecustomize.py"

@@ -159,7 +159,7 @@ def test_memory_store_is_limited_to_one_process(how: str, tmp_path: Path) -> Non
 @pytest.mark.long
 @pytest.mark.parametrize("scheme", ["file", "memory"])
 @pytest.mark.parametrize("day", ["2001-02-03", "2031-05-06"])
-def test_a_frozen_clock_does_no_harm(scheme: str, day: str, tmp_path: Path) -> None:
+def test_store_works_with_a_frozen_clock(scheme: str, day: str, tmp_path: Path) -> None:
     """A store opens, works, expires keys by real time and closes, on both sides of freezegun's switch."""
     code = """if True:
         import sys, time, freezegun
@@ -220,7 +220,7 @@ def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     "patching", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )
-def test_green_threads(patching: str, raftkv: Any) -> None:
+def test_green_threads_can_use_a_node_but_not_embed_one(patching: str, raftkv: Any) -> None:
     """The client works with a node, and says that it cannot run one."""
     code = f"""if True:
         {patching}

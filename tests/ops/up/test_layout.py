@@ -91,7 +91,7 @@ def begun(nodes: list[Node]) -> None:
         (Layout(node.config.node.data_dir).log / "000000000001.segment").touch()
 
 
-def test_one_node_where_nothing_replicates(tmp_path: Path, alone: Registry) -> None:
+def test_default_is_one_node_without_a_replicating_engine(tmp_path: Path, alone: Registry) -> None:
     """Without an engine that replicates the default is one node on solo, with the usual ports."""
     nodes = laid_out(tmp_path, alone)
     assert [node.name for node in nodes] == ["node1"]
@@ -100,7 +100,7 @@ def test_one_node_where_nothing_replicates(tmp_path: Path, alone: Registry) -> N
     assert ports_of(nodes, alone) == {"http": [8080], "management": [6000]}
 
 
-def test_three_nodes_where_something_replicates(tmp_path: Path, replicated: Registry) -> None:
+def test_default_is_three_nodes_with_a_replicating_engine(tmp_path: Path, replicated: Registry) -> None:
     """With one, the default is three nodes that know each other, on the ports of the documentation."""
     nodes = laid_out(tmp_path, replicated)
     assert [node.name for node in nodes] == ["node1", "node2", "node3"]
@@ -117,7 +117,7 @@ def test_three_nodes_where_something_replicates(tmp_path: Path, replicated: Regi
     assert len({node.config.node.data_dir for node in nodes}) == 3
 
 
-def test_the_management_port_is_chosen_apart(tmp_path: Path, replicated: Registry) -> None:
+def test_management_port_is_set_independently(tmp_path: Path, replicated: Registry) -> None:
     """It can be set at the first run or later, and no other port moves with it."""
     nodes = laid_out(tmp_path, replicated, http_port=9080, management_port=9180)
     there = ports_of(nodes, replicated)
@@ -184,7 +184,7 @@ def test_the_nodes_share_a_secret_that_their_owner_alone_can_read(tmp_path: Path
     assert not (laid_out(tmp_path / "alone", replicated, nodes=1)[0].directory / "cluster.secret").exists()
 
 
-def test_a_first_run_that_ended_halfway_is_begun_anew(tmp_path: Path, replicated: Registry) -> None:
+def test_interrupted_first_run_starts_over(tmp_path: Path, replicated: Registry) -> None:
     """After a crash between the secret and the configuration of the first node nothing has to be tidied up."""
     crashed = laid_out(tmp_path, replicated)
     (crashed[0].directory / "raftkv.toml").unlink()
@@ -212,7 +212,7 @@ def test_nodes_that_joined_find_the_first_at_its_new_port(tmp_path: Path, replic
     assert [node.config.node.join_addr for node in moved] == ["", "127.0.0.1:7100", "127.0.0.1:7100"]
 
 
-def test_files_of_a_node_are_taken_from_its_folder(
+def test_relative_paths_resolve_against_the_nodes_folder(
     tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Wherever `up` is run, it reads what `serve` reads."""
@@ -245,7 +245,7 @@ def test_an_unknown_engine_is_refused(tmp_path: Path, alone: Registry) -> None:
         laid_out(tmp_path, alone, consensus="sole")
 
 
-def test_the_file_is_what_serve_reads(tmp_path: Path, alone: Registry) -> None:
+def test_generated_file_gives_serve_the_same_configuration(tmp_path: Path, alone: Registry) -> None:
     """`raftkv serve` with the file resolves to the very configuration that `up` runs; the file explains itself."""
     [node] = laid_out(tmp_path, alone, storage="memory", http_port=9080)
     alike = load_config(node.config_file, environ={}, options={}, registry=alone).config
@@ -256,7 +256,7 @@ def test_the_file_is_what_serve_reads(tmp_path: Path, alone: Registry) -> None:
     assert "# Where peers connect" in text
 
 
-def test_a_port_moves_every_port_of_every_node(tmp_path: Path, replicated: Registry) -> None:
+def test_http_port_option_shifts_all_ports(tmp_path: Path, replicated: Registry) -> None:
     """Two clusters fit on one machine: all defaults move by the same distance."""
     nodes = laid_out(tmp_path, replicated, http_port=9080)
     assert ports_of(nodes, replicated) == {
@@ -274,7 +274,7 @@ def test_a_port_that_moves_others_out_of_range_is_refused(tmp_path: Path, alone:
         laid_out(tmp_path, alone, http_port=port)
 
 
-def test_a_later_run_goes_on_with_what_is_there(tmp_path: Path, replicated: Registry) -> None:
+def test_second_run_reuses_the_existing_layout(tmp_path: Path, replicated: Registry) -> None:
     """Without options a second run has the nodes, engines, ports and id of the first, and leaves files alone."""
     first = laid_out(tmp_path, replicated, nodes=2, storage="memory", http_port=9080)
     begun(first)
@@ -299,7 +299,7 @@ def test_moving_the_ports_keeps_the_rest(tmp_path: Path, replicated: Registry) -
     assert laid_out(tmp_path, replicated) == moved
 
 
-def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Registry) -> None:
+def test_existing_single_node_cluster_is_not_expanded(tmp_path: Path, alone: Registry, replicated: Registry) -> None:
     """A one-node cluster stays unchanged where the default is now three, and the user learns how to get three."""
     begun(laid_out(tmp_path, alone))
     file = tmp_path / "node1" / "raftkv.toml"
@@ -320,7 +320,9 @@ def test_one_node_stays_one_node(tmp_path: Path, alone: Registry, replicated: Re
     )
 
 
-def test_a_slow_python_is_told_once(tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unoptimized_python_is_reported_once(
+    tmp_path: Path, replicated: Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The note appears once, with the remedy, and not at all for an optimised build."""
     members = [LocalMember(node, replicated, restart=False) for node in laid_out(tmp_path, replicated)]
     told = {}
@@ -335,7 +337,7 @@ def test_a_slow_python_is_told_once(tmp_path: Path, replicated: Registry, monkey
 
 
 @pytest.mark.parametrize("asked", [{"nodes": 2}, {"storage": "lmdb"}, {"consensus": "solo", "nodes": 3}])
-def test_a_running_cluster_does_not_become_another(
+def test_options_that_contradict_existing_data_are_refused(
     tmp_path: Path, replicated: Registry, asked: dict[str, Any]
 ) -> None:
     """Options that contradict a cluster with data are refused; --fresh is named as the way to begin anew."""
@@ -344,14 +346,14 @@ def test_a_running_cluster_does_not_become_another(
         laid_out(tmp_path, replicated, **asked)
 
 
-def test_another_engine_is_named_the_way_to_the_data(tmp_path: Path, replicated: Registry) -> None:
+def test_engine_mismatch_error_names_the_migration_step(tmp_path: Path, replicated: Registry) -> None:
     """A user who has migrated but not yet edited the files learns the remaining step."""
     begun(laid_out(tmp_path, replicated))
     with pytest.raises(ConfigError, match=r'raftkv migrate, then set use = "solo" in each raftkv\.toml'):
         laid_out(tmp_path, replicated, consensus="solo")
 
 
-def test_a_cluster_that_never_started_may_become_another(tmp_path: Path, replicated: Registry) -> None:
+def test_options_can_change_until_the_cluster_has_started(tmp_path: Path, replicated: Registry) -> None:
     """A first attempt that failed (a port was in use, say) does not fix the cluster's options."""
     laid_out(tmp_path, replicated)
     nodes = laid_out(tmp_path, replicated, nodes=1)
@@ -368,7 +370,7 @@ def test_a_cluster_with_a_node_missing_is_refused(tmp_path: Path, replicated: Re
         laid_out(tmp_path, replicated)
 
 
-def test_the_environment_does_not_make_two_nodes_one(tmp_path: Path, replicated: Registry) -> None:
+def test_environment_cannot_override_per_node_options(tmp_path: Path, replicated: Registry) -> None:
     """Variables apply to all nodes, except for the options that must differ between them."""
     environ = {
         "NODE_ID": "other",
@@ -405,7 +407,7 @@ def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path, replicated: Re
 
 
 @pytest.mark.parametrize("where", ["node1/thesis.txt", "node1/data/thesis.txt", "node4/thesis.txt"])
-def test_fresh_refuses_what_it_did_not_make(tmp_path: Path, replicated: Registry, where: str) -> None:
+def test_fresh_refuses_foreign_files(tmp_path: Path, replicated: Registry, where: str) -> None:
     """If a single file is not from raftkv, nothing is removed."""
     begun(laid_out(tmp_path, replicated))
     (tmp_path / where).parent.mkdir(exist_ok=True)
@@ -489,7 +491,7 @@ def test_a_missing_file_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytes
     assert set(there) <= set(tmp_path.rglob("*"))
 
 
-def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
+def test_example_commands_include_non_default_urls() -> None:
     """Commands need the URLs of nodes on other ports. With the usual ports, the output leaves them out."""
 
     def pasted(http: int, management: int) -> str:
@@ -505,7 +507,7 @@ def test_what_to_paste_leads_to_nodes_elsewhere() -> None:
     assert "  export RAFTKV_URL=http://127.0.0.1:8180,http://127.0.0.1:8181" in up_module.example_commands(rows)
 
 
-def test_ports_that_stayed_are_told(tmp_path: Path, alone: Registry) -> None:
+def test_saved_non_default_ports_are_reported(tmp_path: Path, alone: Registry) -> None:
     """A user who names no port but gets unusual ones learns which, the file that sets them, and how to go back."""
     assert ports.moved(laid_out(tmp_path, alone)[0], alone) == ""
     laid_out(tmp_path, alone, http_port=8180)
@@ -530,7 +532,7 @@ def test_nodes_that_would_share_a_port_are_refused(tmp_path: Path, replicated: R
         ("unix:/run/http.sock", "unix:/run/http.sock"),
     ],
 )
-def test_a_listener_is_told_as_it_is_reached(tmp_path: Path, alone: Registry, bind: str, told: str) -> None:
+def test_listeners_are_shown_with_reachable_addresses(tmp_path: Path, alone: Registry, bind: str, told: str) -> None:
     """This includes a listener on all interfaces, and one without a port."""
     [node] = laid_out(tmp_path, alone)
     assert ports.url(node.config, Bound("http", "http", bind)) == told

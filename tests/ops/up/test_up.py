@@ -187,7 +187,7 @@ def test_a_dead_node_comes_back_while_nobody_reads_the_output(
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_a_second_up_is_refused_and_a_kill_leaves_nobody(up: Callable[..., Up]) -> None:
+def test_second_up_is_refused_and_a_kill_leaves_no_process(up: Callable[..., Up]) -> None:
     """A folder has one run at a time. After kill -9 of the run, its node is gone and the next run continues."""
     running = up("--storage", "memory")
     running.said(r"^node1: ready")
@@ -227,7 +227,7 @@ def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.long
-def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
+def test_node_that_refuses_to_start_is_not_restarted(tmp_path: Path) -> None:
     """The node would refuse again, so it stays down, and the end of its log is shown once."""
     registry = registry_of()
     [node] = lay_out(tmp_path, ClusterOptions(storage="memory"), registry, {})
@@ -249,7 +249,7 @@ def test_a_node_that_refuses_is_not_started_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_node_that_stands_still_holds_nobody_up(tmp_path: Path) -> None:
+def test_paused_node_does_not_block_status_polling(tmp_path: Path) -> None:
     """A paused node is distinguished from a starting one, blocks no poll, and is ready once it resumes."""
     registry = registry_of()
     [node] = lay_out(tmp_path, ClusterOptions(storage="memory"), registry, {})
@@ -314,7 +314,7 @@ def fake_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("core_alone", "fake_engine")
-def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
+def test_other_nodes_keep_running_when_one_is_killed(up: Callable[..., Up]) -> None:
     """A replicated engine gets three nodes by default. Without restarts a killed one stays down, and the others
     keep running and stop cleanly."""
     running = up("--storage", "memory", "--http-port", str(free_http_port(3)), "--no-restart")
@@ -330,7 +330,7 @@ def test_the_others_go_on_when_one_is_killed(up: Callable[..., Up]) -> None:
 
 
 @pytest.mark.long
-def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
+def test_urls_respond_once_up_reports_ready(up: Callable[..., Up]) -> None:
     """The URLs in the `ready` line answer at once, and the example to paste uses them."""
     port = free_http_port(1)
     running = up("--nodes", "1", "--storage", "memory", "--http-port", str(port))
@@ -353,7 +353,7 @@ def test_http_is_there_when_up_says_so(up: Callable[..., Up]) -> None:
 )
 @pytest.mark.timeout(240)
 @pytest.mark.long
-def test_a_cluster_goes_on_at_other_ports(up: Callable[..., Up], engine: str) -> None:
+def test_cluster_keeps_its_data_after_a_port_change(up: Callable[..., Up], engine: str) -> None:
     """After a restart with another --http-port, three nodes serve the earlier writes at their new ports."""
     first, then = free_http_port(3), free_http_port(3)
     before = up("--consensus", engine, "--storage", "memory", "--http-port", str(first))
@@ -380,7 +380,7 @@ def answer(port: int, method: str = "GET") -> tuple[int, bytes]:
 
 @pytest.mark.timeout(240)
 @pytest.mark.long
-def test_a_cluster_begins_with_a_backup(up: Callable[..., Up], tmp_path: Path) -> None:
+def test_cluster_starts_from_a_backup(up: Callable[..., Up], tmp_path: Path) -> None:
     """Every new node has the data of a solo node's backup. A file that is not a backup removes nothing."""
     port = free_http_port(3)
     alone = up("--nodes", "1", "--consensus", "solo", "--storage", "memory", "--http-port", str(port))
@@ -477,7 +477,7 @@ def in_step(rows: dict[str, dict[str, str]]) -> bool:
 )
 @pytest.mark.timeout(240)
 @pytest.mark.long
-def test_a_killed_node_is_seen_to_come_back(tmp_path: Path, engine: str, options: tuple[str, ...]) -> None:
+def test_table_shows_a_killed_leader_restarting(tmp_path: Path, engine: str, options: tuple[str, ...]) -> None:
     """The table shows three nodes, the leader, writes per second and equal digests. After the leader is killed,
     another one leads, and the dead one comes back and catches up."""
     first = free_http_port(3)

@@ -35,7 +35,7 @@ def test_plain_lines_come_once_for_each_change(capsys: pytest.CaptureFixture[str
     ]
 
 
-def test_plain_lines_tell_who_leads_a_cluster_and_who_differs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plain_output_reports_elections_and_digest_mismatches(capsys: pytest.CaptureFixture[str]) -> None:
     """With several nodes, an election or a differing digest prints a line; new figures alone do not."""
     view = Plain()
     for digest, term, role in (
@@ -145,7 +145,7 @@ def test_a_cluster_fits_the_terminal(width: int, titles: str) -> None:
     }
 
 
-def test_columns_stay_when_a_node_goes() -> None:
+def test_columns_are_stable_when_a_node_dies() -> None:
     """A dead node's missing values are dashes, in the same columns."""
     gone = {"state": "restarting", "role": "", "term": None, "applied": None, "revision": None}
     gone |= {"writes_s": None, "lag": None, "digest": "", "pid": None}
@@ -186,7 +186,7 @@ def said(index: int, digest: str = "d", *, history: str = "h", revision: int = 0
     return {"history_id": history, "applied_index": index, "digest": digest, "revision": revision}
 
 
-def test_writes_a_second_are_what_the_revision_gained() -> None:
+def test_write_rate_is_computed_from_revisions() -> None:
     """The rate is measured between two polls. It ignores replayed entries and the jump to a restored history."""
     samples = Samples()
     samples.take(said(1, revision=100), 10.0)
@@ -225,6 +225,6 @@ def test_digests_are_compared_at_one_index() -> None:
     assert compared({5: "a", 6: "x"}, {5: "a", 6: "y"}, {6: "y"}) == ["DIFFERS", "same", "same"]
 
 
-def test_all_nodes_are_asked_at_one_moment() -> None:
+def test_all_nodes_are_polled_together() -> None:
     """Nodes are polled together, whenever each started; otherwise their answers could not be compared."""
     assert {next_round(now) for now in (7.0, 7.2, 7.999)} == {8.0}

@@ -54,7 +54,7 @@ async def test_tasks_acquire_on_the_same_pooled_thread(store, first):
     await first.run_for_task(lock.release)
 
 
-async def test_adapter_checks_for_the_method(store):
+async def test_hasattr_does_not_count_as_an_acquire(store):
     """`hasattr` is no attempt to acquire."""
     lock = store.lock()
     assert hasattr(lock, "acquire")
@@ -140,7 +140,7 @@ async def test_expired_task_is_fenced_on_its_successors_thread(store, first, sec
     successor.release()
 
 
-async def test_wait_for_and_shield(store):
+async def test_lock_works_under_wait_for_and_shield(store):
     """Both may run the lock's methods in other tasks."""
     lock = store.async_lock()
 

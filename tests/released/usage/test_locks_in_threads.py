@@ -43,7 +43,7 @@ def test_worker_writes_and_releases_for_the_caller(store, first):
         first.run(lock.release)
 
 
-def test_timer_releases(store):
+def test_timer_thread_can_release_the_lock(store):
     """Each release runs on a new thread."""
     lock = store.lock()
     for _ in range(2):

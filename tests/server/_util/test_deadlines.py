@@ -11,7 +11,7 @@ from raftkv_server._util.deadlines import SWEEP_S, Deadlines
 from raftkv_testing.simulation.virtual import run_virtual
 
 
-def test_each_future_fails_at_its_own_time() -> None:
+def test_each_future_times_out_at_its_own_deadline() -> None:
     """Deadlines may be added in any order. Futures that are done in time are left alone."""
 
     async def work() -> None:
@@ -72,7 +72,7 @@ def test_a_long_wait_seldom_wakes_the_process_and_delays_no_other() -> None:
     run_virtual(work())
 
 
-def test_a_lone_call_each_second_needs_no_check_of_its_own() -> None:
+def test_occasional_calls_share_an_existing_timer() -> None:
     """An idle worker's reports share the timer of its long poll."""
 
     async def work() -> None:

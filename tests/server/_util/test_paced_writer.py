@@ -11,7 +11,7 @@ from raftkv_server._util import paced_writer
 from raftkv_server._util.paced_writer import PacedWriter
 
 
-def test_little_is_left_for_the_last_sync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_periodic_syncs_keep_the_final_sync_small(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each sync covers all that was written before it, and the file is whole."""
     synced: list[int] = []
     monkeypatch.setattr(paced_writer, "UNSYNCED_BYTES_MAX", 100)

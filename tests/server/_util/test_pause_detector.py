@@ -6,7 +6,7 @@ from raftkv_server._util.pause_detector import CHECK_INTERVAL_S, DISTRUST_S, PAU
 from raftkv_server.node.writes.batches import OVERDUE_S_MAX
 
 
-def test_only_what_follows_a_standstill_is_mistrusted() -> None:
+def test_only_requests_right_after_a_pause_are_suspect() -> None:
     """The distrust is brief, and a process that is merely busy or idle is trusted."""
     now = 1_000.0
     standstill = PauseDetector(lambda: now)

@@ -33,7 +33,7 @@ def find(times_s, requested_s, now_s=10_000):
         pytest.param([10, 20, 19], 25, (2, False), id="ordinary skew"),
     ],
 )
-def test_record_is_chosen_by_its_neighbours(times_s, requested_s, expected):
+def test_time_lookup_uses_neighbouring_records_to_detect_ambiguity(times_s, requested_s, expected):
     """The result is a position, and whether it is ambiguous."""
     assert find(times_s, requested_s) == expected
 

@@ -214,7 +214,7 @@ async def test_lease_needs_permission_for_its_keys(teams):
     assert (await teams.red.propose(c.lease_keepalive([claim.lease]))).payload == [9_000]
 
 
-async def test_a_reader_has_no_leases(teams):
+async def test_read_only_user_cannot_create_leases(teams):
     """A read-only name cannot create leases, which would let it fill the store."""
     reader = await teams.add("reader", read=["*"])
     with pytest.raises(Forbidden, match="cannot have leases"):

@@ -93,7 +93,7 @@ async def test_tokens_of_another_transport_never_reach_a_sign_in_plugin(teams, t
     assert mine.asked == [b"foreign"]
 
 
-async def test_no_sign_in_has_to_parse_megabytes(teams):
+async def test_oversized_credential_never_reaches_a_sign_in_plugin(teams):
     """Any user can send so long a password to etcd's login."""
     longest = b"a" * (16 << 10)
     mine = Table({longest: later("red")})

@@ -74,7 +74,7 @@ async def test_workers_share_one_rate_and_refuse_before_the_log(teams):
     await other.close()
 
 
-async def test_a_large_request_passes_and_leaves_a_debt(teams):
+async def test_large_request_passes_and_delays_later_ones(teams):
     """The refusal says how long that takes. A changed limit holds at once, and an admin has none."""
     await limit(teams, write_bytes=1_000)
     await put(teams.red, bytes(11_000))
@@ -165,7 +165,7 @@ async def test_transport_delays_the_refusal_of_a_large_put(teams, monkeypatch):
     assert refused.value.hold_s == 3_600
 
 
-async def test_rate_limited_user_gets_one_list_for_each_credit(teams, monkeypatch):
+async def test_rate_limited_user_cannot_burst_concurrent_lists(teams, monkeypatch):
     """Several at once would all pass before the first has shown its cost, and delay the other names."""
     await teams.red.propose(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
     clock, read = await limit(teams, reads=100), teams.store.range
@@ -261,7 +261,7 @@ async def test_rate_limited_user_can_renew_and_release_locks(teams):
     assert (await teams.red.propose(c.lease_revoke(3))).status == Status.OK
 
 
-async def test_a_request_is_not_refused_for_the_debt_of_its_own_reads(teams):
+async def test_request_is_not_rate_limited_by_its_own_reads(teams):
     """Each retry would read as much again, so a revert or a claim could never pass."""
     await limit(teams, reads=1)
     red = teams.door.enter(teams.tokens["red"])
@@ -270,7 +270,7 @@ async def test_a_request_is_not_refused_for_the_debt_of_its_own_reads(teams):
     assert await passed(red.propose(c.txn([WIDE_COMPARE], [c.op_put(b"red/1", b"")]))) == 1
 
 
-async def test_a_refused_watch_adds_no_debt(teams):
+async def test_refused_watch_is_not_charged(teams):
     """Otherwise watchers that retry would use up the rate among them, and none would ever begin."""
     await limit(teams, reads=1)
     assert await passed(*(teams.red.open_watch() for _ in range(50))) == 1
@@ -296,7 +296,7 @@ async def test_a_list_of_many_quotas_costs_more_than_one_read(teams):
     assert (await teams.red.quotas(), await passed(teams.red.quotas())) == ([], 0)
 
 
-async def test_only_a_release_that_succeeds_is_free(teams):
+async def test_only_successful_releases_are_exempt_from_rate_limits(teams):
     """Otherwise each key with a lease would add free commands of any size."""
     await teams.red.propose(c.put(b"red/lock", b"mine", lease=1, ttl_ms=6_000))
     await limit(teams, writes=1)
@@ -310,7 +310,7 @@ async def test_only_a_release_that_succeeds_is_free(teams):
     assert await release(Operator.EQUAL, b"mine") == 1
 
 
-async def test_a_release_is_free_at_a_node_that_has_yet_to_apply_the_claim(teams, monkeypatch):
+async def test_release_is_exempt_from_rate_limits_at_a_lagging_node(teams, monkeypatch):
     """etcd's clients send each request to another node."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)

@@ -62,7 +62,7 @@ def test_invalid_permissions_are_refused(rule):
 
 @pytest.mark.parametrize("idempotency_key", [None, b"red/x", b"me;turn=3", b"\xc4" * 128])
 @pytest.mark.parametrize("key", [b"k", b"\xc4\x01", b"k" * 255, b"k" * 256])
-def test_the_quick_check_reads_the_real_key(key, idempotency_key):
+def test_fast_permission_check_parses_the_correct_key(key, idempotency_key):
     """The quick check finds the key or defers to the full check, and never mistakes another field for the key."""
     command = commands.put(key, b"red/value", idempotency_key=idempotency_key)
     assert key_of_put(command) == (key if len(key) < 256 else b"")

@@ -37,7 +37,7 @@ class Aware(Unaware):
 
 
 @pytest.mark.parametrize(("kind", "own"), [(Unaware, b"forbidden\n"), (Aware, b"1\n")])
-async def test_only_admins_enter_unless_the_transport_limits_callers(teams, kind, own):
+async def test_transport_without_per_user_permissions_admits_only_admins(teams, kind, own):
     """With either kind of transport, a name cannot read another name's key."""
     teams.store.set_up(**{"red/a": b"1", "blue/a": b"2"})
     await teams.add("boss", admin=True)

@@ -127,7 +127,7 @@ async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatc
 
 @pytest.mark.parametrize("older", [[], ["node2"]], ids=["of today", "from an upgrade"])
 @pytest.mark.parametrize("removed", ["token", "name"])
-async def test_a_removed_token_does_not_return(teams, monkeypatch, removed, older):
+async def test_login_does_not_reissue_a_revoked_token(teams, monkeypatch, removed, older):
     """The next login gets another token, even within the same second."""
     monkeypatch.setattr(token_exchange, "time", lambda: END_S - 60)
     monkeypatch.setattr(token_exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
@@ -146,7 +146,7 @@ async def test_a_removed_token_does_not_return(teams, monkeypatch, removed, olde
 
 
 @pytest.mark.parametrize("exchange_s", [0, 1, 9_000])
-async def test_a_job_keeps_its_token_when_the_setting_changes(teams, monkeypatch, exchange_s):
+async def test_exchanged_token_keeps_its_expiry_after_a_config_change(teams, monkeypatch, exchange_s):
     """Its expired credential still gives the token, with the end that it had."""
     async with access_with(teams, mine=(issuer := jobs())) as access:
         made = await access.door(names=True).exchange(b"job")

@@ -22,7 +22,7 @@ from tests.server.fsm.harness import Node
 TOKEN = b"t" * 32
 
 
-async def test_an_idle_store_yields_nothing(node, store):
+async def test_idle_store_produces_no_increment(node, store):
     """The node's own entries and keep-alives are no changes, right after a full backup and for a new leader too."""
     do(node, c.format_5(), c.lease_grant(7, 5_000), c.put(b"a", b"1", lease=7), c.put(b"b", b"", lease=8, ttl_ms=900))
     follower, _full = await begin(store)
@@ -35,7 +35,7 @@ async def test_an_idle_store_yields_nothing(node, store):
     assert follower.position.complete_s > before.complete_s
 
 
-async def test_an_idle_store_uploads_that_a_member_has_gone(node, store, tmp_path):
+async def test_member_removal_produces_an_increment(node, store, tmp_path):
     """Otherwise a restore would count a replaced node among the backup's members."""
     follower, full = await begin(store)
     do(node, c.put(b"a", b"1"), *(c.report(name, [5], low_space=False) for name in ("old", "new")))
@@ -69,7 +69,7 @@ async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path
     assert result == promised(node.stream()) != promised(full)
 
 
-async def test_roles_and_passwords_come_along(node, store, tmp_path):
+async def test_increments_include_roles_and_passwords(node, store, tmp_path):
     """The restored store has those of the full backup, with the changes of the increment."""
     do(node, c.format_9(), c.role_add("old", [c.Permission(b"a")]), c.user_create("ann", "$2a$04$" + "x" * 53, 1))
     follower, full = await begin(store)
@@ -79,7 +79,7 @@ async def test_roles_and_passwords_come_along(node, store, tmp_path):
         assert [*new.machine.users.roles] == ["new", "old"]
 
 
-async def test_the_use_of_a_quota_comes_along(node, store, tmp_path):
+async def test_increments_include_quota_usage(node, store, tmp_path):
     """The restored store refuses a key beyond the quota, also one that only increments filled."""
     do(node, c.format_6(), c.quota_set(b"a/", keys_max=2), c.quota_set(b"b/", keys_max=0), c.put(b"a/1", b""))
     follower, full = await begin(store)
@@ -89,7 +89,7 @@ async def test_the_use_of_a_quota_comes_along(node, store, tmp_path):
     assert [outcome.status for outcome in outcomes] == [c.Status.QUOTA_EXCEEDED, c.Status.OK]
 
 
-async def test_what_was_undone_around_a_full_backup_stays_undone(node, store, tmp_path):
+async def test_change_reverted_after_a_full_backup_is_not_restored(node, store, tmp_path):
     """The store is as at the last cut again, but the full backup between has the lease."""
     follower, _first = await begin(store)
     do(node, c.lease_grant(7, 1_000))
@@ -134,7 +134,7 @@ async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, mon
     assert peak < 4 << 20  # half of the data
 
 
-async def test_a_full_page_passes_over_no_key(node, store, tmp_path, monkeypatch):
+async def test_page_boundary_skips_no_key(node, store, tmp_path, monkeypatch):
     """The next page begins at the first change of the key that did not fit, not at its last."""
     monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1)
     monkeypatch.setattr(incremental_backup_pages, "ROWS_AT_ONCE", 1)
@@ -143,7 +143,7 @@ async def test_a_full_page_passes_over_no_key(node, store, tmp_path, monkeypatch
     assert promised(merged(tmp_path, full, await take_increment(follower))) == promised(node.stream())
 
 
-async def test_following_outruns_a_short_history(node, store, tmp_path, monkeypatch):
+async def test_increment_can_span_more_than_the_retained_history(node, store, tmp_path, monkeypatch):
     """An increment may cover more revisions than the store keeps, and waits for a node that is away."""
     monkeypatch.setattr(incremental, "POLL_INTERVAL_S", 0)
     do(node, c.settings({"history_revisions": 2}))
@@ -165,7 +165,7 @@ async def test_following_outruns_a_short_history(node, store, tmp_path, monkeypa
     assert promised(merged(tmp_path, full, increment)) == promised(node.stream())
 
 
-async def test_a_gap_is_an_error(node, store):
+async def test_history_gap_raises_an_error(node, store):
     """After a compaction or in another epoch, nothing is passed over in silence."""
     do(node, c.put(b"a", b""))
     follower, full = await begin(store)
@@ -178,7 +178,7 @@ async def test_a_gap_is_an_error(node, store):
     assert gap.value.reason == "epoch"
 
 
-async def test_half_a_copy_from_etcd_is_not_backed_up(node, store):
+async def test_unfinished_etcd_migration_is_not_backed_up(node, store):
     """A restore could not tell that keys are missing; a stale backup says so. The gap names its cause."""
     follower, _full = await begin(store)
     do(node, c.format_8(), c.move_copy("etcd", 5, [c.MovedKey(b"a", b"", 0, 2, 2, 1)], is_last=False))
@@ -216,7 +216,7 @@ async def test_after_a_restore_leases_end_and_tokens_are_new(node, store, tmp_pa
         assert left == [3, 3, 3, 0]
 
 
-async def test_a_merge_names_what_is_wrong_and_writes_nothing(node, store, tmp_path):
+async def test_merge_refuses_invalid_parts_and_writes_nothing(node, store, tmp_path):
     """Missing, swapped, damaged and foreign parts are refused."""
     do(node, c.put(b"kept", b"in the full backup"))
     follower, full = await begin(store)

@@ -137,7 +137,7 @@ def _check_plan(folder, plan, page):
 
 @given(long_lists(_steps, 20), _pages)
 @examples(8)
-def test_a_merge_is_the_store_at_its_cut(tmp_path_factory, plan, page):
+def test_merged_backup_equals_the_store_at_its_revision(tmp_path_factory, plan, page):
     """Whatever is written between the pages of an increment, during a full backup or around a change of leader, the
     merged file has the keys, names, leases, settings and quotas of one moment. Without an increment, nothing
     changed."""
@@ -148,6 +148,6 @@ def test_a_merge_is_the_store_at_its_cut(tmp_path_factory, plan, page):
 @pytest.mark.timeout(1_800)
 @given(long_lists(_steps, 40), _pages)
 @examples(100)
-def test_a_merge_is_the_store_at_its_cut_in_long_runs(tmp_path_factory, plan, page):
+def test_merged_backup_equals_the_store_in_long_runs(tmp_path_factory, plan, page):
     """The same, with more and longer plans."""
     _check_plan(tmp_path_factory.mktemp("merge"), plan, page)

@@ -183,7 +183,7 @@ def test_help_groups_commands_by_job(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize("words", ["", "up", "put", "put key value", "token", "token add", "plugins new", "help"])
-def test_help_as_a_command_shows_what_the_option_shows(words: str) -> None:
+def test_help_command_matches_the_help_option(words: str) -> None:
     """`raftkv help COMMAND` prints the help, and does not run the command."""
     done = run_here("help", *words.split(), environ={})
     assert (done.returncode, done.stdout) == (0, run_here(*words.split(), "--help", environ={}).stdout)
@@ -222,13 +222,13 @@ def test_no_plugins_library_is_imported(args: tuple[str, ...], outside: Outside)
     assert len(others & set(imported)) == (0 if args == ("--help",) else 1)
 
 
-def test_who_only_keeps_nodes_needs_no_command_line() -> None:
+def test_fixtures_do_not_import_the_command_line() -> None:
     """Each worker of a test run starts the fixtures, and importing typer would take a third of that time."""
     code = "import sys, raftkv_testing.supervisor; sys.exit('typer' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_plugins_shows_what_works_and_what_does_not(outside: Outside) -> None:
+def test_plugins_command_lists_working_and_broken_plugins(outside: Outside) -> None:
     """Each plugin has a row, reasons follow the table, and the exit code is 0 because the command itself worked."""
     outside.distribution("raftkv-broken", "broken = outside_broken")
     outside.module("outside_broken", "import no_such_library")
@@ -263,7 +263,7 @@ def test_plugins_as_json(outside: Outside) -> None:
     assert rows["command", "greet"]["summary"] == "Greet somebody."
 
 
-def test_plugins_may_be_looked_at_as_a_configuration_sees_them(outside: Outside, tmp_path: Path) -> None:
+def test_plugins_command_respects_disabled_plugins(outside: Outside, tmp_path: Path) -> None:
     """`--config` and the environment disable plugins as they do for a node."""
     file = tmp_path / "raftkv.toml"
     file.write_text("[plugins]\ndisabled = ['outside']\n[storage]\nuse = 'nothing'\n")
@@ -285,7 +285,7 @@ def test_a_plugins_command_runs(outside: Outside) -> None:
     assert "--install-completion" not in help_text
 
 
-def test_a_command_of_another_click_runs_too(outside: Outside) -> None:
+def test_command_built_with_a_separate_click_runs(outside: Outside) -> None:
     """typer may bundle click while a plugin uses the installed one, and the two cannot share contexts."""
     assert outside.run("foreign").stdout == "raftkv foreign [] None\n"
     assert outside.run("foreign", "exit").returncode == 9
@@ -300,7 +300,7 @@ def test_a_command_of_a_disabled_plugin_says_so(outside: Outside) -> None:
     assert result.stderr.startswith("raftkv: command 'greet' of raftkv-outside cannot be used: by [plugins] disabled")
 
 
-def test_an_unknown_command_offers_the_nearest(outside: Outside) -> None:
+def test_unknown_command_suggests_the_closest_match(outside: Outside) -> None:
     """The error also names any plugin that failed to load, because the command may belong to it."""
     outside.distribution("raftkv-broken", "broken = outside_broken")
     result = outside.run("plugns")
@@ -358,7 +358,7 @@ def test_every_error_has_its_exit_code(name: str) -> None:
     assert issubclass(kind, errors.NotApplied) == (code == ExitCode.NOT_APPLIED)
 
 
-def test_a_node_that_stops_itself_says_so() -> None:
+def test_fatal_node_errors_have_distinct_exit_codes() -> None:
     """A fault that would repeat at each start has a different exit code than a failed disk."""
     assert exit_code_of(NodeFailed("entry 7 is damaged", errors.MachineFault("…"))) == ExitCode.NODE_STOPPED
     assert exit_code_of(NodeFailed("the disk has stalled")) == ExitCode.ERROR
@@ -372,7 +372,7 @@ def test_wrong_usage_is_one_line(outside: Outside) -> None:
     assert re.match(r"raftkv plugins: No such option: --jsn.*--json.*[.?] Try 'raftkv plugins --help'", result.stderr)
 
 
-def test_a_value_that_looks_like_an_option(outside: Outside) -> None:
+def test_value_that_looks_like_an_option_gets_a_hint(outside: Outside) -> None:
     """The error explains how to pass such a value."""
     result = outside.run("backup", "-5")
     assert "No such option: -5. If it is a value, put it last, after --. Try" in result.stderr
@@ -399,7 +399,7 @@ def test_shells_complete_commands_and_options(shell: str, outside: Outside) -> N
     assert "_RAFTKV_COMPLETE" in script.stdout
 
 
-def test_the_version_is_told(outside: Outside) -> None:
+def test_version_is_printed(outside: Outside) -> None:
     """Both a command and an option print the version."""
     assert outside.run("--version").stdout == f"raftkv {__version__}\n"
     assert outside.run("version").stdout.startswith(f"raftkv {__version__} (plugin API v1, {this_python()}")
@@ -447,7 +447,7 @@ def test_a_new_configuration_is_valid_and_has_its_own_cluster(
         ),
     ],
 )
-def test_check_finds_what_a_start_would(outside: Outside, engine: str | None, said: str) -> None:
+def test_config_check_finds_unloadable_engines(outside: Outside, engine: str | None, said: str) -> None:
     """An engine that cannot be loaded, or lacks a method, is an error of `config check`, in one line."""
     if engine is not None:
         outside.module("outside_engine", engine)
@@ -480,7 +480,7 @@ def test_a_new_node_of_a_cluster_has_a_secret(
     assert (tmp_path / "cluster.secret").read_text() == secret
 
 
-def test_what_check_refuses_is_not_written(
+def test_config_new_writes_no_invalid_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`config new` refuses an invalid node id by the same rule as a node, and leaves no file."""
@@ -491,7 +491,7 @@ def test_what_check_refuses_is_not_written(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_secret_is_made_once(
+def test_config_secret_never_overwrites(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`config secret` writes 64 random digits that only their owner can read, and never overwrites them."""
@@ -529,7 +529,7 @@ def test_the_configuration_is_shown_with_its_origins(
     assert json.loads(capsys.readouterr().out)["origins"]["log.sync"] == f"{file}:6"
 
 
-def test_what_commands_read_configures_no_node(tmp_path: Path) -> None:
+def test_node_ignores_client_environment_variables(tmp_path: Path) -> None:
     """A node ignores the commands' environment variables, instead of refusing them as unknown options."""
     (tmp_path / "raftkv.toml").write_text("[storage]\nuse = 'memory'\n[transport]\nuse = []\n")
     names = ("URL", "MANAGEMENT_URL", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "LOCK_TOKEN", "KEY", "TYPE", "REVISION")

@@ -90,7 +90,7 @@ class Interactive:
 
 
 @pytest.mark.parametrize("shell", SHELLS)
-def test_one_command_installs_it(shell: str, tmp_path: Path) -> None:
+def test_install_completion_detects_the_shell(shell: str, tmp_path: Path) -> None:
     """`raftkv --install-completion` finds out which shell it was typed into, and writes that shell's file."""
     assert "_RAFTKV_COMPLETE" in install(tmp_path, shell).read_text()
 
@@ -136,7 +136,7 @@ def test_fish_completes_words_options_and_engines(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("fish")
-def test_what_plugins_bring_is_completed(tmp_path: Path) -> None:
+def test_plugin_commands_and_engines_are_completed(tmp_path: Path) -> None:
     """Completion covers the plugins' commands, their options, and engine names."""
     install(tmp_path, "fish")
     assert completed(tmp_path, "raftkv ge") == ["get"]

@@ -53,7 +53,7 @@ def run_installed(folder: Path, *arguments: str) -> None:
 
 
 @pytest.mark.parametrize("kind", EXAMPLES)
-def test_a_project_has_every_file_under_its_own_name(kind: str) -> None:
+def test_generated_project_uses_the_new_name_everywhere(kind: str) -> None:
     """Only the library `sqlite3` still has the example's name, and the configuration selects the new one."""
     folder = new_project(kind, "my-own")
     texts = {path.relative_to(folder).as_posix(): path.read_text() for path in folder.rglob("*.*")}

@@ -17,7 +17,7 @@ OPENING_TURNS = 8
 
 
 @pytest.mark.parametrize("turns", range(OPENING_TURNS))
-def test_a_protocol_that_got_its_connection_also_learns_of_its_end(turns: int) -> None:
+def test_connection_made_is_always_followed_by_connection_lost(turns: int) -> None:
     """Otherwise it stays among the server's connections, and the server waits for it until its time is up."""
     transports: set[asyncio.BaseTransport] = set()
 
@@ -49,7 +49,7 @@ def test_a_protocol_that_got_its_connection_also_learns_of_its_end(turns: int) -
 
 
 @pytest.mark.parametrize(("held", "kept"), [(4, 4), (10, 5)])
-def test_connections_that_still_open_count_as_strangers(held: int, kept: int) -> None:
+def test_connections_in_handshake_count_as_unauthenticated(held: int, kept: int) -> None:
     """Otherwise unfinished TLS handshakes, which need no token, would close the connections of every name."""
 
     class Connection:

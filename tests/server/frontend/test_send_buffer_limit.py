@@ -21,7 +21,7 @@ def connect(limit: UnreadBudget, dropped: list[Backlog]) -> Backlog:
     return backlog
 
 
-def test_each_client_gets_its_own_bytes_whatever_is_shared() -> None:
+def test_shared_buffers_deliver_each_clients_own_bytes() -> None:
     """Answers with the same ending are added and taken at random; in the end no memory is held."""
     chance, limit, dropped = Random(1), UnreadBudget(4 << 20), []
     ending = chance.randbytes(200_000)
@@ -55,7 +55,7 @@ def test_stalled_clients_are_dropped_before_one_that_reads(monkeypatch: pytest.M
     assert (dropped, limit.held_bytes) == ([stalled], 899_000)
 
 
-def test_uncounted_buffers_of_a_fleet_stay_small() -> None:
+def test_only_a_limited_number_of_connections_get_large_buffers() -> None:
     """Only 1,000 connections get a large buffer, and a closed connection passes its own on."""
     budget, sizes = UnreadBudget(1 << 20), []
     transport = Mock(set_write_buffer_limits=sizes.append)

@@ -39,7 +39,7 @@ def test_connections_fit_below_the_limit_of_open_files(
     assert ("connections_max lowered" in caplog.text) == (fitting < connections)
 
 
-def test_sockets_share_a_port_with_each_other_alone() -> None:
+def test_port_is_shared_only_within_one_transport() -> None:
     """One transport's sockets share a port. Another transport on that port is refused, with the reason."""
     sockets = listen("transport.lines.bind", "127.0.0.1:0", 3)
     try:

@@ -34,7 +34,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield served
 
 
-def test_what_was_sent_whole_before_a_reset_is_carried_out(served: Served) -> None:
+def test_complete_request_is_executed_despite_a_reset(served: Served) -> None:
     """asyncio's own reader drops its buffered data when a connection breaks."""
     for number in range(200):
         with served.connect() as connection:
@@ -43,7 +43,7 @@ def test_what_was_sent_whole_before_a_reset_is_carried_out(served: Served) -> No
     wait_for(lambda: len(served.store.commands) == 200, "all of them")
 
 
-def test_who_left_before_a_watch_began_is_not_waited_for(served: Served) -> None:
+def test_watch_detects_a_client_that_has_already_disconnected(served: Served) -> None:
     """With a quiet range, no write would ever reveal that the client has left, and its slot would stay taken."""
     requests = {"op": "put", "key": b"k", "value": b"v"}, {"op": "watch", "after": 1 << 40}
     for _ in range(10):
@@ -54,7 +54,7 @@ def test_who_left_before_a_watch_began_is_not_waited_for(served: Served) -> None
     wait_for(lambda: figures["reference"]["connections"] == 0, "the end of all connections")
 
 
-def test_a_killed_worker_is_replaced_and_its_counts_go_on(served: Served) -> None:
+def test_killed_worker_is_replaced_and_its_metrics_are_kept(served: Served) -> None:
     """The node gets the totals of both workers, and the number of open connections."""
     client = served.client()
     for _ in range(50):
@@ -78,7 +78,7 @@ def test_a_killed_worker_is_replaced_and_its_counts_go_on(served: Served) -> Non
     wait_for(lambda: figure("requests_total") > before, "figures that go on")
 
 
-def test_with_a_certificate_only_tls_is_spoken(tmp_path: Path) -> None:
+def test_certificate_makes_the_listener_tls_only(tmp_path: Path) -> None:
     """The transport needs no code of its own for this."""
     certificate = str(Path(__file__).parents[3] / "plugins/transport_http_falcon/tests/certificate.pem")
     with ReferenceContract().serving(tmp_path, tls_cert_file=certificate, tls_key_file=certificate) as served:
@@ -131,7 +131,7 @@ def test_wrong_settings_are_refused(table: dict[str, object], remedy: str) -> No
         convert_table(ReferenceSettings, table, "transport.reference")
 
 
-def test_who_listens_beyond_the_machine_is_told_what_to_set(tmp_path: Path) -> None:
+def test_unprotected_public_listener_error_names_the_options(tmp_path: Path) -> None:
     """The error names options that this transport has."""
     file = tmp_path / "raftkv.toml"
     file.write_text("transport.use = ['reference']\ntransport.reference.bind = '0.0.0.0:7000'")
@@ -147,7 +147,7 @@ def test_unusable_certificates_are_refused(tmp_path: Path) -> None:
         ReferenceSettings(tls_cert_file=str(tmp_path / "none"), tls_key_file=str(tmp_path / "none")).check_files()
 
 
-def test_every_error_is_told_in_one_line_as_one_of_few_kinds() -> None:
+def test_errors_map_to_a_kind_and_a_single_line() -> None:
     """A subclass maps to its kind, and keeps its code and text."""
 
     class Full(NoSpace):
@@ -159,7 +159,7 @@ def test_every_error_is_told_in_one_line_as_one_of_few_kinds() -> None:
     assert type(to_request_error(ZeroDivisionError("x"))) is OutcomeUnknown
 
 
-def test_a_refusal_is_raised() -> None:
+def test_refused_outcome_raises_with_its_code() -> None:
     """The status becomes the error's code. A possible late copy of an applied command has an unknown outcome."""
     done = Outcome(Status.OK, 7)
     assert raise_for_status(done) is done

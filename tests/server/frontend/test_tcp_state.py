@@ -8,7 +8,7 @@ import time
 from raftkv_server.frontend.tcp_state import silent_s
 
 
-def test_the_wait_for_accept_counts_from_the_connection() -> None:
+def test_accept_delay_is_measured_from_connection_time() -> None:
     """Later data does not make the requests before it look fresh."""
     began = time.monotonic()
     with (

@@ -18,7 +18,7 @@ def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_a_change_counts_at_once(file: Path) -> None:
+def test_token_file_change_takes_effect_at_once(file: Path) -> None:
     """The new token is accepted and the old one is not, also if the whole file was replaced."""
     tokens = TokenFile(file)
     assert tokens.allows(b"old")
@@ -31,7 +31,7 @@ def test_a_change_counts_at_once(file: Path) -> None:
     assert tokens.allows(b"newest")
 
 
-def test_a_missing_file_lets_nobody_in(file: Path) -> None:
+def test_deleted_token_file_rejects_all_tokens(file: Path) -> None:
     """All tokens are refused until the file is back."""
     tokens = TokenFile(file)
     file.unlink()
@@ -48,7 +48,7 @@ def test_a_file_without_token_is_refused_at_start(file: Path, content: str) -> N
         TokenFile(file)
 
 
-def test_no_file_is_refused_at_start(file: Path) -> None:
+def test_missing_token_file_is_refused_at_start(file: Path) -> None:
     """The error names the remedy."""
     with pytest.raises(ConfigError, match="No such file or directory; expected one token per line"):
         TokenFile(file.with_name("missing"))

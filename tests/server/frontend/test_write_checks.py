@@ -149,7 +149,7 @@ async def test_deletes_claims_and_other_keys_are_not_checked() -> None:
 
 
 @on_a_loop
-async def test_a_claim_brings_no_data_in_and_cannot_outlast_its_lease() -> None:
+async def test_lock_claim_cannot_smuggle_an_unchecked_value() -> None:
     """A value that only resembles a holder's is checked."""
     worker, key = Worker(), b"flags/%x" % LEASE
     values = [b"{}", b'{"address":"a"}', b'{"request":"r","percent":150}', b'{"request":"r","request":"s"}']
@@ -173,7 +173,7 @@ async def test_a_claim_over_an_ordinary_key_is_checked(lease: dict[str, Any]) ->
 
 
 @on_a_loop
-async def test_only_an_empty_store_may_be_begun_unchecked() -> None:
+async def test_first_revision_is_unchecked_only_in_an_empty_store() -> None:
     """etcd's transport makes the first revision with a key that it deletes again."""
 
     class Nothing(WriteCheck):
@@ -191,7 +191,7 @@ async def test_only_an_empty_store_may_be_begun_unchecked() -> None:
 
 @pytest.mark.parametrize("value", [b"raise", b"hang", b"false"])
 @on_a_loop
-async def test_a_check_that_fails_refuses(value: bytes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_crashing_check_rejects_the_write(value: bytes, caplog: pytest.LogCaptureFixture) -> None:
     """The log has the cause, and the next put is checked as usual."""
     worker = Worker()
     worker.check.prefixes, worker.check.rules_prefix = (b"flags/",), b""
@@ -266,7 +266,7 @@ class TestRetries:
         return worker, (await worker.user(name, write=["*"]))(command) if name else command
 
     @on_a_loop
-    async def test_an_applied_write_gets_its_answer_again(self, name: str, key: bytes) -> None:
+    async def test_retry_of_an_applied_write_gets_its_original_response(self, name: str, key: bytes) -> None:
         """The command itself is not proposed: its key could expire before it arrives."""
         worker, command = await self.begin(name, key)
         first = worker.store.apply(command)
@@ -284,7 +284,7 @@ class TestRetries:
         assert worker.store.value(b"flags/a") is None
 
     @on_a_loop
-    async def test_a_forgotten_answer_is_unknown(self, name: str, key: bytes) -> None:
+    async def test_retry_with_an_expired_idempotency_key_is_unknown(self, name: str, key: bytes) -> None:
         """The key expires just after it has shown that an attempt was applied."""
         worker, command = await self.begin(name, key)
         worker.store.apply(command)
@@ -310,7 +310,7 @@ class TestRules:
         await other.refusal(put(b"new/a", b"bad"))
 
     @on_a_loop
-    async def test_a_trusted_copy_spares_the_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def test_cached_rules_avoid_a_read(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """So the delete of a rule waits for all copies, like its put."""
         monkeypatch.setattr(write_check_rules, "TRUST_S", 3_600.0)
         worker = Worker()
@@ -335,7 +335,7 @@ class TestRules:
             await worker.refusal(put(key, b"no"))
 
     @on_a_loop
-    async def test_only_an_admin_changes_one(self) -> None:
+    async def test_only_an_admin_changes_a_rule(self) -> None:
         """A right on all keys is not enough, by any command. Ranges beside the rules can be deleted."""
         worker = Worker()
         as_ann, as_root = await worker.user("ann", write=["*"]), await worker.user("root", admin=True)
@@ -410,7 +410,7 @@ WORDS = WriteCheckPlugin("words", f"{__name__}:Words")
         ({"consensus.use": "open"}, "consensus.open accepts unchecked writes at 127.0.0.1:50052"),
     ],
 )
-def test_a_way_in_without_checks_is_refused(options: dict[str, str], message: str) -> None:
+def test_write_path_that_bypasses_checks_is_refused(options: dict[str, str], message: str) -> None:
     """Without a check, the same configuration is fine."""
     listener = Listener("propose", "127.0.0.1:50052", protected=True)
     engine = ConsensusPlugin("open", "a:B", lambda _settings: frozenset(), listeners=lambda _settings: [listener])

@@ -126,7 +126,7 @@ class Run:
 
 @given(small_settings, steps, schedules, schedules)
 @examples(80)
-def test_grouping_commits_restarts_and_engines_change_nothing(
+def test_state_is_independent_of_batching_restarts_and_storage_engine(
     storages: Storages, first: dict[str, int], plan: list, schedule: list, other: list
 ) -> None:
     """Nodes with different schedules have equal outcomes, digests, compacted revisions and rows above those."""
@@ -171,7 +171,7 @@ def test_trimming_catches_up_and_leaves_nothing_behind(
 
 @given(small_settings, st.lists(puts_and_others, max_size=40), st.integers(1, 12))
 @examples(80)
-def test_puts_that_share_an_entry_leave_what_single_ones_do(
+def test_batched_puts_match_individual_puts(
     storages: Storages, first: dict[str, int], sent: list[bytes], at_once: int
 ) -> None:
     """Writers get the same outcomes and readers see the same revisions, however many puts are applied together."""
@@ -189,7 +189,7 @@ def test_puts_that_share_an_entry_leave_what_single_ones_do(
 
 @given(st.lists(transactions, min_size=1, max_size=20), st.integers(0, 5))
 @examples(40)
-def test_puts_of_a_transaction_come_to_the_same_at_once(storages: Storages, sent: list[bytes], commit: int) -> None:
+def test_transaction_puts_match_individual_puts(storages: Storages, sent: list[bytes], commit: int) -> None:
     """A transaction's puts have the same effect together as one by one, for any number of keys and old values."""
     with small_bounds(), Node(storages) as together, Node(storages) as alone:
         for node in (together, alone):

@@ -16,7 +16,7 @@ MANY = [commands.compare(b"a", Target.VALUE, Operator.NOT_EQUAL, b"") for _ in r
 
 
 @pytest.mark.parametrize(("released", "status"), [(True, Status.OK), (False, Status.TOO_LARGE)])
-def test_compares_had_no_bound(begun: Node, released: bool, status: Status) -> None:
+def test_format_1_replay_ignores_the_compare_limit(begun: Node, released: bool, status: Status) -> None:
     """A transaction that exceeds today's limit on compares succeeded then, and still does in a replay."""
     with small_bounds():
         begun.do(commands.put(b"a", b"v" * 100))
@@ -24,7 +24,7 @@ def test_compares_had_no_bound(begun: Node, released: bool, status: Status) -> N
 
 
 @pytest.mark.parametrize(("released", "status"), [(True, Status.OK), (False, Status.DEDUPE_FULL)])
-def test_idempotency_keys_were_not_bounded_in_bytes(node: Node, released: bool, status: Status) -> None:
+def test_format_1_replay_ignores_the_idempotency_size_limit(node: Node, released: bool, status: Status) -> None:
     """A write whose idempotency key exceeds today's limit was acknowledged then."""
     node.begin({"dedupe_bytes": 0})
     assert do(node, commands.put(b"a", b"1", idempotency_key=b"k"), released=released) == status

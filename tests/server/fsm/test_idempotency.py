@@ -38,7 +38,7 @@ def test_retry_gets_the_original_response(begun: Node) -> None:
         begun.restart()
 
 
-def test_a_key_with_another_request_is_a_mismatch(begun: Node) -> None:
+def test_idempotency_key_reused_for_another_request_is_refused(begun: Node) -> None:
     """A request that differs in any byte is refused."""
     one(begun, commands.put(b"a", b"1", idempotency_key=b"i"))
     outcome = one(begun, commands.put(b"a", b"2", idempotency_key=b"i"))

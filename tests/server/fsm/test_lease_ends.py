@@ -37,9 +37,7 @@ def test_a_large_lease_ends_in_one_revision_from_format_5_on(
 
 
 @pytest.mark.parametrize(("count", "value", "rounds"), [(8, b"", [8]), (19, b"", [8, 8, 3]), (7, b"x" * 260, [4, 3])])
-def test_beyond_the_wide_limits_expiry_removes_the_rest(
-    begun: Node, count: int, value: bytes, rounds: list[int]
-) -> None:
+def test_oversized_lease_expires_in_several_rounds(begun: Node, count: int, value: bytes, rounds: list[int]) -> None:
     """The lease is unusable after the first round, and the model agrees."""
     model = Model(keys_max=6, bytes_max=700, wide=(8, 1_200, 14))
     model.execute(genesis(), 1)
@@ -65,7 +63,7 @@ def test_only_a_lease_beyond_the_older_limits_needs_format_5(begun: Node, count:
 
 
 @pytest.mark.parametrize("others", range(3))
-def test_a_lease_can_be_looked_at_while_a_refused_transaction_is_undone(begun: Node, others: int) -> None:
+def test_lease_is_readable_while_a_refused_transaction_is_undone(begun: Node, others: int) -> None:
     """A pause may come between the rows of one key; `others` shifts it."""
     machine = begun.machine
     begun.do(c.lease_grant(7, 9_000), *attach(20))
@@ -79,14 +77,14 @@ def test_a_lease_can_be_looked_at_while_a_refused_transaction_is_undone(begun: N
 
 
 @pytest.mark.parametrize("key", [None, b"once", b"me;turn=1"])
-def test_a_retry_is_recognised_across_the_switch(begun: Node, key: bytes | None) -> None:
+def test_retry_is_recognized_across_a_format_upgrade(begun: Node, key: bytes | None) -> None:
     """It gets the first outcome if it has an idempotency key."""
     revoke = c.lease_revoke(7, idempotency_key=key)
     *_, first, _, again = begun.do(c.lease_grant(7, 9_000), *attach(3), revoke, c.format_5(), revoke)
     assert again == first._replace(replayed=True) if key else again.status == Status.LEASE_NOT_FOUND
 
 
-def test_a_name_cannot_revoke_a_key_outside_its_rules(begun: Node) -> None:
+def test_user_cannot_revoke_a_lease_with_a_forbidden_key(begun: Node) -> None:
     """It may still renew the lease, an admin may revoke it, and so may the name once the key is gone."""
     red, machine = principal_head(RED), begun.machine
     begun.do(c.name_add("red", write=["red/*"]))
@@ -105,7 +103,7 @@ def test_a_name_cannot_revoke_a_key_outside_its_rules(begun: Node) -> None:
     assert (ended[0].payload, ended[2].payload, machine.state.keys) == (2, 1, 0)
 
 
-def test_the_format_travels_with_the_data(begun: Node) -> None:
+def test_format_version_survives_restart_and_snapshot(begun: Node) -> None:
     """A member that restarts or installs a stream follows the same rules as the others."""
     begun.do(c.format_5())
     begun.commit()

@@ -60,7 +60,7 @@ _AROUND_A_SKIP = [("entry", [each], 0) for each in (_PUT, _DELETE, (Op.SKIP_REVI
 @example({name: max(values) for name, values in SMALL_SETTINGS.items()}, _AROUND_A_DELETION, 0)
 @example({name: max(values) for name, values in SMALL_SETTINGS.items()}, _AROUND_A_SKIP, 0)
 @examples(150)
-def test_the_machine_agrees_with_a_model_that_forgets_nothing(
+def test_state_machine_matches_the_model(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
 ) -> None:
     """Outcomes, reads of the newest and every kept revision, changes, counters and digests match the model."""

@@ -79,14 +79,14 @@ def test_copy_and_replay_preserve_revisions(node):
         (c.skip_revisions(99), Status.MOVING),
     ],
 )
-def test_nothing_else_changes_a_following_store(node, command, status):
+def test_store_under_migration_refuses_other_writes(node, command, status):
     """Neither a client, nor another move, nor a revision that does not fit."""
     before = node.machine.digest, node.machine.digest_local
     assert statuses(node, command) == [status]
     assert (node.machine.digest, node.machine.digest_local) == before
 
 
-def test_a_later_copy_wins_and_must_be_complete(node):
+def test_newer_migration_copy_replaces_the_older_and_must_finish(node):
     """Until its last part, the move can neither replay nor end."""
     replay = c.move_replay("etcd", 51, [MovedKey(b"app/a")])
     assert statuses(node, replay, copy(70, MovedKey(b"app/lock"), PLAIN, is_last=False)) == [Status.OK] * 2
@@ -105,7 +105,7 @@ def test_second_run_reports_that_the_move_has_finished(node):
     assert "has finished the migration" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
 
 
-def test_a_move_needs_a_store_without_keys(storages):
+def test_migration_requires_an_empty_store(storages):
     """It takes one whose keys are gone, unless that has used later revisions."""
     node = Node(storages)
     node.begin()
@@ -153,7 +153,7 @@ def test_moved_users_do_not_replace_local_users(node):
     assert sorted(each.name for each in node.machine.users.principals.values()) == ["bob", "own"]
 
 
-def test_a_restart_keeps_the_move_and_a_restore_ends_it(node):
+def test_migration_survives_a_restart_but_not_a_restore(node):
     """A restored store has other revisions, so it could not go on."""
     node.commit()
     node.restart()

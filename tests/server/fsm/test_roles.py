@@ -33,7 +33,7 @@ def moving(begun):
     return begun
 
 
-def test_a_move_replaces_only_what_it_brought(moving):
+def test_migration_keeps_locally_created_users_and_roles(moving):
     """Users and roles that were made here stay, with or without a password."""
     own = c.user_create("bob", HASH, 1), c.name_add("cy"), c.password_set("cy", HASH, 1), c.role_create("mine")
     assert not any(statuses(moving, *own, c.role_grant("old", "bob"), c.role_grant("mine", "bob")))
@@ -56,7 +56,7 @@ def test_only_a_new_user_without_a_password_gets_a_subject(begun):
 
 
 @pytest.mark.parametrize("command", [c.user_delete("a"), c.role_revoke("root", "a"), c.password_set("a", "", 1)])
-def test_the_last_admin_that_can_log_in_stays(begun, command):
+def test_last_admin_with_credentials_cannot_be_removed(begun, command):
     """Neither a user named root nor an admin without credentials takes its place."""
     begun.do(c.user_create("a", HASH, 1), c.role_grant("root", "a"))
     begun.do(c.user_create("root", HASH, 1), c.name_add("idle", admin=True))
@@ -100,7 +100,7 @@ def draw_change(chance):
 
 
 @pytest.mark.long
-def test_each_lost_right_outdates_the_writes_under_way(moving):
+def test_revoked_permission_invalidates_writes_in_flight(moving):
     """After random changes, apply and the workers agree on a user's rights, and no version of them ever shrinks."""
     chance, rights_of = Random(1), {}
     for _ in range(600):

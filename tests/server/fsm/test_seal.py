@@ -47,7 +47,7 @@ def fill(node: Node) -> None:
     node.do(commands.put(b"b", b"1"), commands.delete(b"b"), commands.put(b"a", b"2"))
 
 
-def test_how_a_seal_is_written() -> None:
+def test_seal_encoding_is_stable() -> None:
     """The command and the rows are part of the format, so their bytes must not change."""
     assert commands.seal(NEXT_HISTORY) == bytes.fromhex("9309c0c410") + NEXT_HISTORY
     assert encode_seal(NEXT_HISTORY) == b"\x01\x00" + NEXT_HISTORY
@@ -55,7 +55,7 @@ def test_how_a_seal_is_written() -> None:
         commands.seal(b"short")
 
 
-def test_a_seal_says_where_and_for_what(begun: Node) -> None:
+def test_seal_records_its_position_and_the_next_history(begun: Node) -> None:
     """The store records the seal's position and the next history's id. The data's digests do not change."""
     fill(begun)
     before = begun.machine.digest, begun.machine.digest_local
@@ -68,7 +68,7 @@ def test_a_seal_says_where_and_for_what(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("command", EVERYTHING, ids=lambda command: commands.Op(command[1]).name.lower())
-def test_after_a_seal_only_the_position_moves(begun: Node, command: bytes) -> None:
+def test_commands_after_a_seal_are_refused(begun: Node, command: bytes) -> None:
     """Every later command, even in the seal's own entry, is refused and leaves no trace."""
     fill(begun)
     first, second = begun.do(commands.seal(NEXT_HISTORY), command, term=2)
@@ -87,7 +87,7 @@ def test_after_a_seal_only_the_position_moves(begun: Node, command: bytes) -> No
     assert begun.machine.engine_state == b"members"
 
 
-def test_a_retry_after_the_seal_hears_what_was_done_before_it(begun: Node) -> None:
+def test_retry_after_a_seal_gets_its_original_response(begun: Node) -> None:
     """A retry gets its answer, as `sealed` would wrongly mean "not applied". Other requests with its key
     are refused."""
     fill(begun)
@@ -98,14 +98,14 @@ def test_a_retry_after_the_seal_hears_what_was_done_before_it(begun: Node) -> No
     assert outcome.status == Status.IDEMPOTENCY_MISMATCH
 
 
-def test_a_history_is_not_sealed_for_itself(begun: Node) -> None:
+def test_seal_requires_a_new_history_id(begun: Node) -> None:
     """The next history needs a new id, or nodes that were left behind could not be recognised."""
     (outcome,) = begun.do(commands.seal(HISTORY))
     assert outcome.status == Status.INVALID
     assert begun.do(commands.put(b"a", b"1"))[0].status == Status.OK
 
 
-def test_a_seal_outlives_restarts_and_travels_in_streams(begun: Node, storages: Storages) -> None:
+def test_seal_survives_restart_and_snapshot(begun: Node, storages: Storages) -> None:
     """The seal is committed with the position, and a node that joins a sealed cluster is sealed too."""
     fill(begun)
     begun.do(commands.seal(NEXT_HISTORY))
@@ -150,7 +150,7 @@ def go_on(node: Node) -> None:
 @given(long_lists(actions, 40), long_lists(actions, 20), long_lists(actions, 10), long_lists(actions, 20))
 @examples(60)
 @pytest.mark.long
-def test_every_member_goes_on_with_the_same_data(
+def test_members_have_identical_data_after_a_seal(
     storages: Storages, before: list[Action], here: list[Action], there: list[Action], after: list[Action]
 ) -> None:
     """Two members that got different entries after the seal have the same store and history rows. Indexes,

@@ -40,7 +40,7 @@ def test_a_retry_is_answered_and_a_late_copy_refused(begun: Node, restarted: boo
     assert one(begun, add(7)).payload == 4
 
 
-def test_puts_of_many_clients_in_one_entry(begun: Node) -> None:
+def test_batched_puts_respect_sequence_numbers(begun: Node) -> None:
     """The fast path for puts handles retries, late copies and two turns of one client in the same entry."""
     names = [b"%d" % number for number in range(5)]
     begun.do(*[put(1, b"1", name) for name in names])
@@ -52,7 +52,7 @@ def test_puts_of_many_clients_in_one_entry(begun: Node) -> None:
     assert outcomes[-1].status == Status.TURN_PASSED
 
 
-def test_one_row_is_remembered_for_all(begun: Node) -> None:
+def test_each_client_needs_one_deduplication_row(begun: Node) -> None:
     """A client can therefore write without limit, and does not crowd out others."""
     begun.do(commands.settings({"dedupe_keys": 2}), add(1))
     for turn in range(2, 500):
@@ -62,13 +62,13 @@ def test_one_row_is_remembered_for_all(begun: Node) -> None:
     assert one(begun, add(1, name=b"e")).status == Status.DEDUPE_FULL
 
 
-def test_a_turn_of_which_nothing_is_known_is_refused(begun: Node) -> None:
+def test_sequence_number_of_an_unknown_client_is_refused(begun: Node) -> None:
     """The write may have been applied and forgotten. The client starts over, and knows how to handle that."""
     assert one(begun, add(2)).status == Status.TURN_PASSED
     assert one(begun, add(1)).status == Status.OK
 
 
-def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
+def test_client_record_expiry_counts_from_its_last_write(begun: Node) -> None:
     """A client is remembered for at least the full time, and at most twice that plus two intervals."""
     begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}), add(1))
     for turn in range(2, 12):
@@ -81,7 +81,7 @@ def test_the_time_counts_from_the_last_turn(begun: Node) -> None:
     assert begun.machine.state.dedupe_keys == 0
 
 
-def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
+def test_retry_with_a_sequence_number_matches_an_attempt_without_one(begun: Node) -> None:
     """While older members exist, a command travels without its turn; its retry may have one."""
     assert one(begun, add(1)[INNER_OFFSET:]).payload == 1
     assert one(begun, add(1)).replayed
@@ -89,7 +89,7 @@ def test_a_command_that_came_alone_is_known_in_its_turn(begun: Node) -> None:
     assert one(begun, put(2, b"x", b"d")).replayed
 
 
-def test_what_was_sealed_answers_only_retries(begun: Node) -> None:
+def test_sealed_store_serves_only_retries(begun: Node) -> None:
     """A sealed store answers retries of turns as it does for other idempotency keys."""
     begun.do(add(1), add(2))
     begun.do(commands.seal(b"next" * 4))
@@ -97,7 +97,7 @@ def test_what_was_sealed_answers_only_retries(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("key", [b"c;turn=", b";turn=1", b"c;turn=0", b"c;turn=1 ", b"c;turn=-1", b"c;turn=a"])
-def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) -> None:
+def test_key_without_a_sequence_number_is_an_ordinary_idempotency_key(begun: Node, key: bytes) -> None:
     """Such a key may be a coincidence, so each is remembered separately, whatever turns came before."""
     begun.do(add(1))
     command = commands.put(b"a", b"", idempotency_key=key)
@@ -105,13 +105,13 @@ def test_a_key_that_names_no_turn_is_an_ordinary_one(begun: Node, key: bytes) ->
     assert begun.machine.state.dedupe_keys == 2
 
 
-def test_no_older_release_opens_what_came_as_a_turn(begun: Node) -> None:
+def test_sequenced_entry_raises_the_store_format(begun: Node) -> None:
     """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
     assert begun.machine.state.format_version == 3
 
 
-def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:
+def test_out_of_range_sequence_number_is_an_ordinary_key(begun: Node) -> None:
     """Any client may send such a key, even with another client's name, and no node may fail on it."""
     begun.do(add(1))
     for number in (1 << 63, 1 << 64, 10**30):
@@ -119,7 +119,7 @@ def test_a_number_beyond_all_turns_is_an_ordinary_key(begun: Node) -> None:
     assert one(begun, add(2)).payload == 5
 
 
-def test_many_puts_in_turn_are_carried_out_together(begun: Node) -> None:
+def test_sequenced_puts_use_the_batch_fast_path(begun: Node) -> None:
     """The fast path takes all of them; one by one they would cost three times as much."""
     names = [b"%d" % number for number in range(20)]
     begun.do(*[put(1, b"1", name) for name in names])
@@ -129,7 +129,7 @@ def test_many_puts_in_turn_are_carried_out_together(begun: Node) -> None:
     assert one_by_one.call_count == 0
 
 
-def test_a_name_longer_than_any_row_is_malformed(begun: Node) -> None:
+def test_overlong_client_name_is_malformed(begun: Node) -> None:
     """No storage engine could look up such a name."""
     for size in (122, 600):
         key = msgpack.packb(b"c" * size + b";turn=1")

@@ -121,7 +121,7 @@ def test_one_byte_more_needs_raised_limits(begun: Node, sizes: int, makers: Any,
 
 
 @pytest.mark.long
-def test_until_then_a_released_member_comes_to_the_same_data(tmp_path: Path) -> None:
+def test_released_member_agrees_until_limits_are_raised(tmp_path: Path) -> None:
     """Whatever reaches the log, both refuse the same commands. The entry that raises the limits is not for it."""
     unpack(code_of("0.1.2"), tmp_path)
     steps = [make(LONG[:length]) for length in (479, 480, 481, 482, 4_096) for make in WITH_KEY]
@@ -153,7 +153,7 @@ def test_every_row_with_a_key_survives_a_restart_and_a_snapshot(begun: Node, sto
         assert other.machine.state.keys == 0
 
 
-def test_the_end_of_a_lease_counts_long_keys(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_expiry_limit_counts_key_bytes(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise one command could put more than a gigabyte of keys into the write buffer."""
     monkeypatch.setattr(operations.leases, "WIDE_BYTES_MAX", 10_000)
     begun.do(c.raise_limits(LONG_KEYS), c.lease_grant(7, 60_000))

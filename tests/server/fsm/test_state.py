@@ -49,7 +49,7 @@ def on(storage: Risky, *, storage_durable: bool = True) -> Node:
 
 
 @pytest.mark.parametrize(("at_risk", "behind"), [(0, 0), (1, 1), (2, 2), (None, None)])
-def test_durable_follows_as_the_engine_says(at_risk: int | None, behind: int | None) -> None:
+def test_durable_index_lags_by_the_engines_commits_at_risk(at_risk: int | None, behind: int | None) -> None:
     """After each commit without a sync, durable is as many commits behind as a power loss may lose."""
     node = on(Risky(at_risk))
     node.begin()
@@ -72,7 +72,7 @@ def test_durable_follows_as_the_engine_says(at_risk: int | None, behind: int | N
     node.close()
 
 
-def test_durable_never_goes_back() -> None:
+def test_durable_index_never_decreases() -> None:
     """A separate sync may be ahead of the position that the next commits make durable."""
     node = on(Risky(2))
     node.begin()
@@ -88,7 +88,7 @@ def test_durable_never_goes_back() -> None:
     node.close()
 
 
-def test_a_storage_that_is_not_durable_is_durable_where_its_stream_file_is() -> None:
+def test_non_durable_storage_is_durable_up_to_its_snapshot_file() -> None:
     """Neither commits nor syncs move durable, only the file that the core keeps beside it."""
     node = on(Risky(0), storage_durable=False)
     node.begin()
@@ -120,7 +120,7 @@ def test_a_start_syncs_what_a_killed_process_committed() -> None:
     storage.close()
 
 
-def test_outcomes_come_before_anything_is_visible(begun: Node) -> None:
+def test_outcomes_are_returned_before_the_commit(begun: Node) -> None:
     """`applied` moves at once, and `visible` at the end of the commit. A reader sees the data once it is written."""
     begun.commit()
     begun.do(commands.put(b"a", b"1"))
@@ -154,7 +154,7 @@ def test_there_is_one_commit_at_a_time(begun: Node) -> None:
     assert begun.machine.pending_bytes == 0
 
 
-def test_the_writer_works_while_entries_are_applied(storages: Storages) -> None:
+def test_commits_run_concurrently_with_apply(storages: Storages) -> None:
     """Commits in another thread, at any moment of apply, lose nothing and change nothing."""
     with Node(storages) as node, Node(Storages("memory", storages.root)) as still:
         for each in (node, still):
@@ -314,7 +314,7 @@ def test_the_engines_state_is_lost_with_its_entry(begun: Node) -> None:
     assert (begun.machine.engine_state, begun.machine.applied) == (b"", (1, 1))
 
 
-def test_the_engines_state_travels_in_streams(begun: Node, storages: Storages) -> None:
+def test_engine_state_is_included_in_snapshots(begun: Node, storages: Storages) -> None:
     """An installed store has the engine's state of its position."""
     begun.machine.set_engine_state(b"members", position(begun.next_index))
     noop(begun)
@@ -327,7 +327,7 @@ def test_the_engines_state_travels_in_streams(begun: Node, storages: Storages) -
 # -------------------------------------------------------------------- digests
 
 
-def test_digests_of_the_last_64_multiples_are_kept(begun: Node) -> None:
+def test_last_64_checkpoint_digests_are_kept(begun: Node) -> None:
     """Each digest describes the state right after its index, even inside a run of entries. A restart clears them."""
     step = DIGEST_EVERY_INDEXES
     begun.machine.advance(step - 2, 1)
@@ -365,7 +365,7 @@ def test_digests_do_not_depend_on_commits(storages: Storages) -> None:
         assert often.machine.digests() == never.machine.digests()
 
 
-def test_the_digest_is_of_the_data_and_the_local_one_of_the_rest(begun: Node) -> None:
+def test_data_and_local_digests_cover_separate_state(begun: Node) -> None:
     """Keys, settings, revision and compacted revision move the first; clock, members and retries the second."""
 
     def moved(command: bytes) -> tuple[bool, bool]:
@@ -383,7 +383,7 @@ def test_the_digest_is_of_the_data_and_the_local_one_of_the_rest(begun: Node) ->
     assert moved(commands.check("n", 1_024, (1, 2))) == (False, False)
 
 
-def test_what_members_say_of_their_digests_is_handed_on_once(begun: Node) -> None:
+def test_member_digest_reports_are_delivered_once(begun: Node) -> None:
     """The node compares the reports. The store and its revision do not change."""
     begun.do(commands.put(b"a", b"1"))
     revision = begun.machine.revision
@@ -393,7 +393,7 @@ def test_what_members_say_of_their_digests_is_handed_on_once(begun: Node) -> Non
     assert begun.machine.revision == revision
 
 
-def test_deleting_everything_leaves_the_digest_of_nothing(begun: Node) -> None:
+def test_deleting_all_keys_restores_the_empty_digest(begun: Node) -> None:
     """The sum over no rows is 0, however the rows came and went."""
     for number in range(50):
         begun.do(commands.put(b"%d" % number, b"x" * number), commands.put(b"%d" % (number // 2), b"y"))
@@ -429,7 +429,7 @@ def test_settings_shrink_history_at_once(begun: Node) -> None:
 
 @pytest.mark.parametrize("less", [-1, 0, 1])
 @pytest.mark.parametrize("kept", [0, 1, 2, 3, 5, 8, 13, 21, 30, 33, 36, 38, 39, 40])
-def test_the_byte_limit_is_exact_however_far_it_jumps(storages: Storages, kept: int, less: int) -> None:
+def test_history_byte_limit_is_exact(storages: Storages, kept: int, less: int) -> None:
     """A limit of exactly the bytes of the newest revisions keeps them all; one byte less forgets one more."""
     with Node(storages) as node:
         node.begin()
@@ -464,7 +464,7 @@ def test_trimming_is_bounded_and_catches_up(storages: Storages) -> None:
         assert all(before - after <= 10 for before, after in pairwise(left))
 
 
-def test_what_history_forgot_already_takes_no_room(storages: Storages) -> None:
+def test_compacted_values_are_never_written_to_storage(storages: Storages) -> None:
     """Values that were replaced and compacted between two commits are never written, because a full store may have no
     room for them. Kept history is written whole, and the rest is trimmed as usual.
     """
@@ -533,7 +533,7 @@ def test_history_survives_a_restart_with_rows_left_to_trim(storages: Storages) -
 # -------------------------------------------------------------------- members, formats
 
 
-def test_members_say_what_they_can_read_and_whether_they_are_low(begun: Node) -> None:
+def test_member_format_and_space_reports_are_stored(begun: Node) -> None:
     """Each member's newest report counts, a member that is gone is forgotten, and the reports survive a restart."""
     begun.do(commands.report("n1", [1], low_space=False), commands.report("n2", [1, 2], low_space=True))
     begun.do(commands.report("n1", [1], low_space=True), commands.report("n3", [1], low_space=False, gone=True))
@@ -583,7 +583,7 @@ def test_rows_of_an_unknown_format_are_refused(storages: Storages, table: str, k
             use()
 
 
-def test_the_number_of_entries_says_nothing_about_commands(begun: Node) -> None:
+def test_each_command_in_an_entry_gets_a_revision(begun: Node) -> None:
     """256 commands in one entry are 256 revisions; an engine's entry is none."""
     begun.do(*[commands.put(b"a", b"")] * 256)
     noop(begun)

@@ -90,7 +90,7 @@ def test_a_transaction_that_touches_too_many_keys_leaves_no_trace(begun: Node, k
     assert begun.do(spoiled(key=key))[0].status == Status.OK
 
 
-def test_the_number_of_keys_is_exact(begun: Node) -> None:
+def test_touched_key_limit_is_exact(begun: Node) -> None:
     """A range of 1,024 keys can be removed at once and one of 1,025 cannot, alone or in a transaction."""
     fill(begun, 1_025, 0)
     refused(begun, commands.delete(b"f", b"g"), Status.TOO_LARGE)
@@ -107,7 +107,7 @@ def test_the_number_of_keys_is_exact(begun: Node) -> None:
     assert outcome.status == Status.OK
 
 
-def test_the_replaced_bytes_are_exact(begun: Node) -> None:
+def test_replaced_bytes_limit_is_exact(begun: Node) -> None:
     """Records of 16 MiB in all may be replaced or removed by one command, and not one byte more."""
     head = 38  # format, flags, create, mod, version, lease, sub
     for number in range(16):
@@ -124,7 +124,7 @@ def test_the_replaced_bytes_are_exact(begun: Node) -> None:
     assert (outcome.status, outcome.payload[0]) == (Status.OK, 16)
 
 
-def test_the_compared_bytes_are_exact(begun: Node) -> None:
+def test_compared_bytes_limit_is_exact(begun: Node) -> None:
     """One command may compare 16 MiB and replace 16 MiB. Without the limit, a transaction could read 1,024
     records of a mebibyte, and an entry 256 times as much, while every node waited."""
     head = 38  # format, flags, create, mod, version, lease, sub
@@ -148,7 +148,7 @@ def test_the_compared_bytes_are_exact(begun: Node) -> None:
     assert outcome.status == Status.OK
 
 
-def test_a_lease_that_is_not_there_leaves_no_trace(begun: Node) -> None:
+def test_put_with_a_missing_lease_changes_nothing(begun: Node) -> None:
     """A put with a missing lease is refused, also at the end of a transaction."""
     fill(begun, 2, 3)
     begun.do(commands.lease_grant(2, 1_000))
@@ -167,7 +167,7 @@ def test_refused_compactions_leave_no_trace(begun: Node) -> None:
     assert begun.do(commands.compact(3))[0].status == Status.OK
 
 
-def test_a_refused_key_can_be_used_again(begun: Node) -> None:
+def test_idempotency_key_is_reusable_after_a_refusal(begun: Node) -> None:
     """A refusal is not remembered, so the same key can be used for another request."""
     (outcome,) = begun.do(commands.put(b"a", b"1", lease=9, idempotency_key=b"i"))
     assert outcome.status == Status.LEASE_NOT_FOUND
@@ -175,7 +175,7 @@ def test_a_refused_key_can_be_used_again(begun: Node) -> None:
     assert (outcome.status, outcome.replayed) == (Status.OK, False)
 
 
-def test_a_transaction_without_effect_is_no_revision(begun: Node) -> None:
+def test_no_op_transaction_creates_no_revision(begun: Node) -> None:
     """Failed compares, gets, and deletes of missing keys leave the revision unchanged."""
     begun.do(commands.put(b"a", b"1"))
     condition = commands.compare(b"a", Target.VALUE, Operator.EQUAL, b"1")

@@ -34,7 +34,7 @@ _COMMANDS = st.one_of(
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"", RED, RED, BLUE, GONE]), _COMMANDS), min_size=1, max_size=25))
-def test_shortcuts_and_restarts_change_nothing(storages, sent):
+def test_fast_paths_and_restarts_give_identical_rows(storages, sent):
     """Runs of puts give the rows of single commands, and a member that restarts counts idempotency keys alike."""
     settings = {"dedupe_keys": 4, "dedupe_ttl_ms": 1_000}
     sent = [head + command for head, command in sent]
@@ -53,7 +53,7 @@ def test_shortcuts_and_restarts_change_nothing(storages, sent):
         assert quick.machine.leases.counts == slow.machine.leases.counts
 
 
-def test_a_store_keeps_its_format_until_a_name_is_made(begun):
+def test_format_is_raised_only_when_a_user_is_created(begun):
     """A refused change or command does not raise it. A token that expires needs the next one."""
     refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
     assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
@@ -78,7 +78,7 @@ def test_limits_need_format_6_and_outlast_other_changes(begun):
     assert (begun.machine.users.limits, outcomes[1].status) == ({}, Status.NO_SUCH_NAME)
 
 
-def test_a_name_gets_no_lease_beyond_its_limit(begun, storages):
+def test_user_lease_limit_is_enforced(begun, storages):
     """Every kind of lease counts, also on a member that got a snapshot. One may replace another."""
 
     def with_ttl(key, lease):
@@ -99,7 +99,7 @@ def test_a_name_gets_no_lease_beyond_its_limit(begun, storages):
             assert node.machine.leases.counts == {"red": 2, "blue": 1}
 
 
-def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
+def test_users_are_included_in_snapshots_and_digests(begun, storages):
     """A stream carries names, the owners of leases, and the longest idempotency key of the longest name."""
     before = begun.machine.digest_local
     long = principal_head(encode_principal("n" * 64, 3))
@@ -121,7 +121,7 @@ def test_names_travel_in_streams_and_count_in_the_digest(begun, storages):
         other.install(begun.unchecked_stream())
 
 
-def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
+def test_full_user_table_accepts_removals(begun, monkeypatch):
     """At the size limit, additions are refused and removals succeed. The rules of one name are limited too."""
     begun.do(*TEAMS)
     assert begun.do(c.name_add("red", read=[f"{n}" for n in range(256)]))[0].status == Status.TOO_LARGE
@@ -131,7 +131,7 @@ def test_a_full_list_of_names_can_still_shrink(begun, monkeypatch):
 
 
 @pytest.mark.parametrize("command", [c.put(b"a", b"1"), c.add(b"a", 1, idempotency_key=b"x")], ids=["put", "add"])
-def test_a_label_changes_nothing_from_format_6_on(begun, storages, command):
+def test_author_label_does_not_affect_data_from_format_6(begun, storages, command):
     """The data is that of a command without a name, even if a user has the label's name. Format 5 refuses it."""
     label = principal_head(encode_principal("red", 0))
     with Node(storages) as plain:

@@ -20,7 +20,7 @@ def acknowledged() -> Iterator[IndexPublisher]:
     node.close()
 
 
-def test_what_a_node_says_is_seen_at_once(acknowledged: IndexPublisher) -> None:
+def test_published_index_is_visible_at_once(acknowledged: IndexPublisher) -> None:
     """Each number replaces the last. The initial 0 makes workers ask the node."""
     node, worker = socket.socketpair()
     with node, worker:
@@ -34,7 +34,7 @@ def test_what_a_node_says_is_seen_at_once(acknowledged: IndexPublisher) -> None:
         assert seen.index() == 0
 
 
-def test_a_node_that_is_gone_is_asked(acknowledged: IndexPublisher) -> None:
+def test_index_of_an_exited_node_is_not_trusted(acknowledged: IndexPublisher) -> None:
     """The shared memory outlives the node, and another node may have acknowledged more by now."""
     node, worker = socket.socketpair()
     with worker:
@@ -48,9 +48,7 @@ def test_a_node_that_is_gone_is_asked(acknowledged: IndexPublisher) -> None:
         assert seen.index() == 0
 
 
-def test_the_floor_outlives_its_node_for_a_while(
-    acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_read_floor_briefly_outlives_its_node(acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next node may never reach it, and further restarts do not prolong the wait."""
     now = 0.0
     monkeypatch.setattr("raftkv_server.ipc.acknowledged_index.time", SimpleNamespace(monotonic=lambda: now))
@@ -71,7 +69,7 @@ def test_the_floor_outlives_its_node_for_a_while(
         seen.end()
 
 
-def test_a_key_is_unchanged_only_where_all_changes_are_marked(acknowledged: IndexPublisher) -> None:
+def test_key_is_unchanged_only_within_tracked_revisions(acknowledged: IndexPublisher) -> None:
     """Nothing is known of revisions before the marks, after them, or in a gap between them."""
     node, worker = socket.socketpair()
     with node, worker:
@@ -102,7 +100,7 @@ def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.Monk
     acknowledged.close()
 
 
-def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher, tmp_path: Path) -> None:
+def test_foreign_shared_memory_is_refused(acknowledged: IndexPublisher, tmp_path: Path) -> None:
     """In another container the same path leads elsewhere, or nowhere."""
     node, worker = socket.socketpair()
     other = IndexPublisher()
@@ -115,7 +113,7 @@ def test_what_is_not_the_nodes_memory_is_refused(acknowledged: IndexPublisher, t
     other.close()
 
 
-def test_without_a_descriptor_to_spare_the_node_is_asked(acknowledged: IndexPublisher) -> None:
+def test_worker_without_free_descriptors_queries_the_node(acknowledged: IndexPublisher) -> None:
     """A worker with many clients may have no descriptor left; it then works without the shared memory."""
     acknowledged.publish(7)
     seen = IndexReader()

@@ -84,7 +84,7 @@ async def sent(*messages: NodeMessage) -> list[bytes]:
     return node.wire.written
 
 
-def test_what_is_said_in_one_tick_is_one_frame(virtual: Virtual) -> None:
+def test_messages_of_one_loop_iteration_share_a_frame(virtual: Virtual) -> None:
     """All messages of one tick take one write; those of the next tick form the next frame."""
 
     async def work() -> None:
@@ -104,7 +104,7 @@ def test_what_is_said_in_one_tick_is_one_frame(virtual: Virtual) -> None:
 
 
 @pytest.mark.parametrize("piece", [1, 3, 7, 1_000])
-def test_frames_come_together_however_they_are_cut(virtual: Virtual, piece: int) -> None:
+def test_frames_are_reassembled_from_any_chunks(virtual: Virtual, piece: int) -> None:
     """A stream socket keeps no boundaries."""
 
     async def work() -> None:
@@ -117,7 +117,7 @@ def test_frames_come_together_however_they_are_cut(virtual: Virtual, piece: int)
     virtual(work())
 
 
-def test_an_answer_that_is_kept_does_not_disturb_the_frames_behind_it(virtual: Virtual) -> None:
+def test_retained_response_is_unaffected_by_later_frames(virtual: Virtual) -> None:
     """The caller decodes a result later, so its bytes must not change meanwhile."""
 
     async def work() -> None:
@@ -185,7 +185,7 @@ def framed(payload: bytes) -> bytes:
         b"\x91" * 5_000,
     ],
 )
-def test_what_is_no_frame_ends_the_connection(virtual: Virtual, payload: bytes) -> None:
+def test_malformed_frame_closes_the_connection(virtual: Virtual, payload: bytes) -> None:
     """This covers wrong shapes, extension types, trailing bytes, false lengths and endless nesting."""
 
     class Server(FrameProtocol[list[WorkerMessage], NodeMessage]):
@@ -209,7 +209,7 @@ def test_commands_keep_their_bytes() -> None:
     assert msgspec.msgpack.decode(data, type=list[WorkerMessage]) == [message]
 
 
-def test_errors_survive_the_journey() -> None:
+def test_errors_round_trip_through_frames() -> None:
     """Class, code, remedy and retryability survive, and each request gets its own exception."""
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type) and issubclass(kind, RequestError)]
     assert NoSpace in kinds
@@ -226,7 +226,7 @@ def test_errors_survive_the_journey() -> None:
         assert back is not to_error(from_error(1, 1, error))
 
 
-def test_an_engines_own_error_says_the_same_about_the_outcome() -> None:
+def test_custom_engine_error_keeps_its_outcome() -> None:
     """An error class that only the engine knows reaches clients as its base class."""
 
     class LeaderIsSilent(OutcomeUnknown):

@@ -25,7 +25,7 @@ class SlowSocket:
         self.writable = False
 
 
-def test_a_renewal_passes_the_large_puts_that_wait(monkeypatch):
+def test_renewal_overtakes_queued_large_puts(monkeypatch):
     """A hundred of them would hold it back for seconds. They all follow, in their order."""
 
     async def work():

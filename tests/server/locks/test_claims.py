@@ -44,7 +44,7 @@ async def claim(claims: Claims, name: str = "a", *, wait_s: float = 1_000.0, hol
     return await claims.claim(name, HolderInfo(holder="me", holders=holders), ttl_ms=9_000, wait_s=wait_s)
 
 
-def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
+def test_lock_is_exclusive_and_granted_in_fifo_order() -> None:
     """Waiters get the lock in order of arrival, each with a higher token than the one before."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -68,7 +68,7 @@ def test_a_lock_has_one_holder_and_goes_to_who_waited_longest() -> None:
     on_a_store(work)
 
 
-def test_who_does_not_wait_hears_who_holds_it_and_writes_nothing() -> None:
+def test_nonblocking_attempt_reports_the_holder_without_a_write() -> None:
     """A client that polls for a held lock causes only reads."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -82,7 +82,7 @@ def test_who_does_not_wait_hears_who_holds_it_and_writes_nothing() -> None:
     on_a_store(work)
 
 
-def test_a_claim_that_is_given_up_leaves_nothing() -> None:
+def test_abandoned_claim_is_removed() -> None:
     """A claim is removed after a timeout, a cancellation, or a write with an unknown outcome."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -150,7 +150,7 @@ def test_retry_whose_claim_has_just_expired_is_retryable() -> None:
     on_a_store(work)
 
 
-def test_a_claim_stays_with_who_asked_again_when_the_first_request_ends() -> None:
+def test_retry_keeps_the_claim_when_the_first_request_is_cancelled() -> None:
     """If the first request is cancelled or has an unknown outcome, the retry keeps the lock, on any node."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -224,7 +224,7 @@ def test_claims_outlive_a_failure_of_storage(error: Exception) -> None:
     on_a_store(work)
 
 
-def test_who_waits_at_a_node_that_is_cut_off_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiter_at_a_partitioned_node_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cut-off node still shows the old holder, so the waiter gets an error and can ask another node."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -244,7 +244,7 @@ def test_who_waits_at_a_node_that_is_cut_off_is_told(monkeypatch: pytest.MonkeyP
     on_a_store(work)
 
 
-def test_a_claim_that_somebody_removed_is_no_claim_any_more() -> None:
+def test_waiter_fails_if_its_claim_is_deleted() -> None:
     """The request fails, instead of waiting forever or holding the lock next to another holder."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -260,7 +260,7 @@ def test_a_claim_that_somebody_removed_is_no_claim_any_more() -> None:
     on_a_store(work)
 
 
-def test_names_do_not_touch_each_other() -> None:
+def test_lock_names_are_independent() -> None:
     """Names are independent, even if one is the other plus a slash and more text."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -283,7 +283,7 @@ def test_any_value_can_name_a_holder(value: bytes) -> None:
     assert claim_of(b"a/", b"a/a", record).who.holder == value.decode(errors="replace")
 
 
-def test_a_key_that_is_no_claim_is_named() -> None:
+def test_foreign_key_among_claims_is_reported() -> None:
     """A user's key, or a claim that a plain put detached from its lease, makes the holder unknowable."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -297,7 +297,7 @@ def test_a_key_that_is_no_claim_is_named() -> None:
     on_a_store(work)
 
 
-def test_a_semaphore_has_as_many_holders_as_everybody_says() -> None:
+def test_semaphore_enforces_one_agreed_size() -> None:
     """Any holder's release frees a place. A claim with a different number of places is refused."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -337,7 +337,7 @@ def test_observers_hear_of_each_new_holder() -> None:
     on_a_store(work)
 
 
-def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_release_wakes_only_the_next_waiter(monkeypatch: pytest.MonkeyPatch) -> None:
     """A release wakes only the next waiter, and all observers together read the claims once or twice."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -368,7 +368,7 @@ def test_a_long_line_costs_little(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("watch_begins_s", [None, -1, 2], ids=["no watch", "it runs", "it begins later"])
-def test_a_place_that_becomes_free_during_a_claims_answer_is_taken(
+def test_slot_freed_during_the_claims_response_is_acquired(
     monkeypatch: pytest.MonkeyPatch, watch_begins_s: int | None
 ) -> None:
     """The claim's outcome is older than the release, and the release arrives before the claim starts to wait. A
@@ -399,7 +399,7 @@ def test_a_place_that_becomes_free_during_a_claims_answer_is_taken(
     on_a_store(work)
 
 
-def test_a_line_longer_than_a_write_lists_keeps_its_order() -> None:
+def test_long_waiter_queue_keeps_its_order() -> None:
     """A claim that sorts before all others by its key still waits for them."""
 
     async def work(_store: MachineStore, claims: Claims) -> None:
@@ -419,7 +419,7 @@ def test_a_line_longer_than_a_write_lists_keeps_its_order() -> None:
     on_a_store(work)
 
 
-def test_a_lock_of_etcds_own_kind_counts() -> None:
+def test_etcd_style_claim_holds_the_lock() -> None:
     """etcd's clients use the same layout for claims, with an ordinary lease and a different value."""
 
     async def work(store: MachineStore, claims: Claims) -> None:

@@ -49,7 +49,7 @@ def logged(file: Path) -> list[tuple[str, str]]:
     return [(each["event"], each["key"]) for each in lines if each["event"] != "format_raise"]
 
 
-def test_a_limit_keeps_only_the_newest_lines(entries: list[Any], tmp_path: Path, logger: Any) -> None:
+def test_rotation_keeps_the_newest_lines(entries: list[Any], tmp_path: Path, logger: Any) -> None:
     """They are in two files, without a gap."""
     machine, file = StateMachine(MemoryStorage(tmp_path, None)), tmp_path / "audit"
     settings = SecuritySettings(audit_file=str(file), audit_prefixes=["red/"], audit_bytes_max=1_000)
@@ -60,7 +60,7 @@ def test_a_limit_keeps_only_the_newest_lines(entries: list[Any], tmp_path: Path,
     assert kept == EXPECTED[-len(kept) :]
 
 
-def test_apply_pauses_between_the_parts(entries: list[Any], tmp_path: Path, logger: Any) -> None:
+def test_large_entry_is_audited_in_chunks(entries: list[Any], tmp_path: Path, logger: Any) -> None:
     """Every change is logged in order, before the entry counts as applied."""
     file = tmp_path / "audit"
     machine = audited(file, logger)
@@ -73,7 +73,7 @@ def test_apply_pauses_between_the_parts(entries: list[Any], tmp_path: Path, logg
 
 
 @pytest.mark.parametrize("lines", [100, 300, len(EXPECTED)])
-def test_a_replay_completes_an_entry(entries: list[Any], tmp_path: Path, logger: Any, lines: int) -> None:
+def test_replay_completes_a_partly_audited_entry(entries: list[Any], tmp_path: Path, logger: Any, lines: int) -> None:
     """After a crash between two parts, no line is missing or repeated."""
     file = tmp_path / "audit"
     machine = audited(file, logger)
@@ -106,7 +106,7 @@ def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Pa
 
 
 @pytest.mark.parametrize("has_data", [True, False])
-def test_a_raise_that_comes_with_a_copy_is_logged_and_audited(tape: Any, tmp_path: Path, has_data: bool) -> None:
+def test_format_upgrade_through_a_snapshot_is_audited(tape: Any, tmp_path: Path, has_data: bool) -> None:
     """A member that was away never applies its command. One without data had no way back to lose."""
     older = commands.report("node1", [1, 3], low_space=False)
     entries = [tape.genesis(), *map(tape.entry, [older, commands.format_5(), commands.format_6()])]
@@ -126,9 +126,7 @@ def test_a_raise_that_comes_with_a_copy_is_logged_and_audited(tape: Any, tmp_pat
 
 
 @pytest.mark.parametrize("prefixes", [[], ["red/"]])
-def test_puts_that_give_no_line_are_not_looked_at(
-    tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]
-) -> None:
+def test_unaudited_puts_are_not_inspected(tape: Any, tmp_path: Path, logger: Any, prefixes: list[str]) -> None:
     """That would add half to their time in apply."""
     machine = StateMachine(MemoryStorage(tmp_path, None))
     seen: list[int] = []

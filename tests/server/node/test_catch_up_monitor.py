@@ -84,7 +84,7 @@ def test_a_member_that_is_slower_than_the_writes_is_named(run: Run, match: Any, 
     assert run(Leader(match, copied).findings(90)) == found
 
 
-def test_the_leader_shows_the_copies_of_others(run: Run) -> None:
+def test_leader_reports_followers_snapshot_progress(run: Run) -> None:
     """It asks only members whose log stands still, and only while it leads."""
     leader = Leader(lambda _now: 0, lambda now: now)
     run(leader.findings(3))
@@ -98,7 +98,7 @@ def test_the_leader_shows_the_copies_of_others(run: Run) -> None:
 
 
 @pytest.mark.parametrize("role", ["learner", "follower"])
-def test_the_leader_says_why_a_new_member_gets_no_copy(run: Run, role: str) -> None:
+def test_leader_reports_why_a_new_member_gets_no_snapshot(run: Run, role: str) -> None:
     """The doctor does not ask new members; the others report it themselves."""
     leader = Leader(lambda _now: 0)
     leader.other_role = role

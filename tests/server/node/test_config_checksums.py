@@ -38,7 +38,7 @@ def judged(*statuses: dict[str, Any]) -> str:
 
 
 @pytest.mark.parametrize("kind", ["service", "sign_in", "write_check"])
-def test_a_missing_plugin_and_other_options_are_named(kind: str) -> None:
+def test_differing_plugins_and_options_are_reported(kind: str) -> None:
     """Paths, addresses and secrets may differ, and a newer release may have more options."""
     usual = status(config(kind))
     assert "hush" not in str(usual)

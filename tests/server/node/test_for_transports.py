@@ -16,7 +16,7 @@ from tests.support.waiting import until
 URLS = ["http://127.0.0.1:2379"]
 
 
-def test_answers_bring_the_standing(run: Run, connected: Any) -> None:
+def test_responses_carry_term_history_and_compacted_revision(run: Run, connected: Any) -> None:
     """A worker knows term, history and compacted revision without asking, and an error names the revision."""
 
     async def work() -> None:
@@ -76,7 +76,9 @@ def test_client_urls_wait_for_older_members_and_end_with_their_transport(
     run(work())
 
 
-def test_older_members_get_no_prefixes(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_for_older_members_omits_key_prefixes(
+    run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They would show them to every user who may monitor."""
 
     async def work() -> None:

@@ -31,7 +31,7 @@ async def source(directory: Path, tape: Any, puts: int) -> list[bytes]:
     return chunks
 
 
-def test_it_is_what_engines_are_promised(run: Run, tmp_path: Path) -> None:
+def test_adapter_implements_the_state_machine_interface(run: Run, tmp_path: Path) -> None:
     """The machine structurally matches the interface."""
 
     async def work() -> None:
@@ -45,7 +45,7 @@ def test_it_is_what_engines_are_promised(run: Run, tmp_path: Path) -> None:
     run(work())
 
 
-def test_the_history_is_told_before_anything_of_it_is_committed(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_history_is_recorded_before_its_first_commit(run: Run, tmp_path: Path, tape: Any) -> None:
     """The directory and the log record the history before storage does, so no crash leaves them without it."""
 
     async def work() -> None:
@@ -99,7 +99,7 @@ def test_entries_are_applied_once(run: Run, tmp_path: Path, tape: Any) -> None:
 
 
 @pytest.mark.parametrize("fault", ["gap", "damage", "history"])
-def test_what_must_not_be_applied_stops_the_node(run: Run, tmp_path: Path, tape: Any, fault: str) -> None:
+def test_invalid_entry_stops_the_node(run: Run, tmp_path: Path, tape: Any, fault: str) -> None:
     """The fault is reported once, and nothing is applied afterwards."""
 
     async def work() -> None:
@@ -123,7 +123,7 @@ def test_what_must_not_be_applied_stops_the_node(run: Run, tmp_path: Path, tape:
     run(work())
 
 
-def test_the_node_looks_up_when_something_may_concern_it(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_node_checks_run_only_after_relevant_entries(run: Run, tmp_path: Path, tape: Any) -> None:
     """The node runs its checks after other commands, new digests or enough log, but delays no put with them."""
 
     async def work() -> None:
@@ -162,7 +162,7 @@ def test_advance_moves_the_position_and_what_storage_shows(run: Run, tmp_path: P
     run(work())
 
 
-def test_a_role_is_told_when_it_changes(run: Run, tmp_path: Path) -> None:
+def test_role_is_reported_only_on_change(run: Run, tmp_path: Path) -> None:
     """The node hears of a role only when it changes."""
 
     async def work() -> None:
@@ -191,7 +191,7 @@ def test_a_snapshot_is_durable_and_no_older_than_its_call(run: Run, tmp_path: Pa
     run(work())
 
 
-def test_a_stream_is_installed(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_install_replaces_position_and_data(run: Run, tmp_path: Path, tape: Any) -> None:
     """Position, data, history and generation come from the stream, and apply continues after it."""
 
     async def work() -> None:
@@ -209,7 +209,7 @@ def test_a_stream_is_installed(run: Run, tmp_path: Path, tape: Any) -> None:
     run(work())
 
 
-def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_proposals_covered_by_a_snapshot_are_unknown(run: Run, tmp_path: Path, tape: Any) -> None:
     """The stream may or may not contain their entry."""
 
     async def work() -> None:
@@ -227,7 +227,7 @@ def test_waiters_below_a_stream_end_as_unknown(run: Run, tmp_path: Path, tape: A
     run(work())
 
 
-def test_readers_who_wait_are_released_by_a_stream(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_install_releases_waiting_readers(run: Run, tmp_path: Path, tape: Any) -> None:
     """The store shows more than they waited for."""
 
     async def work() -> None:
@@ -241,7 +241,7 @@ def test_readers_who_wait_are_released_by_a_stream(run: Run, tmp_path: Path, tap
     run(work())
 
 
-def test_a_stream_of_the_past_changes_nothing(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_stale_snapshot_is_ignored(run: Run, tmp_path: Path, tape: Any) -> None:
     """A late or repeated snapshot must not roll the node back."""
 
     async def work() -> None:
@@ -256,7 +256,7 @@ def test_a_stream_of_the_past_changes_nothing(run: Run, tmp_path: Path, tape: An
     run(work())
 
 
-def test_entries_may_come_while_a_stream_takes_the_stores_place(
+def test_entries_arriving_during_a_snapshot_install_are_kept(
     run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An engine that keeps applying meets no gap and loses nothing, including its own state."""
@@ -302,7 +302,7 @@ def test_entries_may_come_while_a_stream_takes_the_stores_place(
 
 
 @pytest.mark.parametrize("damage", ["cut", "flip"])
-def test_a_bad_stream_leaves_the_store_as_it_was(run: Run, tmp_path: Path, tape: Any, damage: str) -> None:
+def test_corrupt_snapshot_leaves_the_store_unchanged(run: Run, tmp_path: Path, tape: Any, damage: str) -> None:
     """The whole stream is verified before the switch, and the node continues."""
 
     async def work() -> None:
@@ -322,7 +322,7 @@ def test_a_bad_stream_leaves_the_store_as_it_was(run: Run, tmp_path: Path, tape:
     run(work())
 
 
-def test_a_stream_of_another_history_is_refused(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_of_another_history_is_refused(run: Run, tmp_path: Path, tape: Any) -> None:
     """Nodes of two histories never mix."""
 
     async def work() -> None:
@@ -339,7 +339,7 @@ def test_a_stream_of_another_history_is_refused(run: Run, tmp_path: Path, tape: 
     run(work())
 
 
-def test_a_stop_while_a_stream_takes_the_stores_place(
+def test_stop_during_a_snapshot_install_mixes_no_data(
     run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes applied to the old store are not committed to the new one, and storage closes only afterwards."""
@@ -386,7 +386,7 @@ def test_a_stop_while_a_stream_takes_the_stores_place(
     run(work())
 
 
-def test_a_switch_that_fails_stops_the_node(run: Run, tmp_path: Path, tape: Any, monkeypatch: Any) -> None:
+def test_failed_store_switch_stops_the_node(run: Run, tmp_path: Path, tape: Any, monkeypatch: Any) -> None:
     """The next start must then find out which store is valid."""
 
     async def work() -> None:
@@ -412,7 +412,7 @@ def test_a_switch_that_fails_stops_the_node(run: Run, tmp_path: Path, tape: Any,
     run(work())
 
 
-def test_the_engines_state_is_carried_by_a_stream(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_carries_the_engine_state(run: Run, tmp_path: Path, tape: Any) -> None:
     """A joiner learns the members with the data."""
 
     async def work() -> None:

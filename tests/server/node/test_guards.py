@@ -102,7 +102,7 @@ def events_of_keys(kind):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in TYPES.values() if kind is not MoveCopy])  # it leaves no history
-def test_apply_does_what_the_description_says(run, kind):
+def test_apply_changes_only_the_declared_keys(run, kind):
     """It changes only the keys that are named as written, to the stated values, and grows only if it says so."""
 
     async def scenario():
@@ -192,7 +192,7 @@ def test_users_need_the_described_rights(kind):
 
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
-def test_every_command_counts_for_a_rate(kind):
+def test_every_command_counts_towards_rate_limits(kind):
     """`top` lists it under its first key."""
     operation = example_of(kind)
     cost, keys = cost_of(Command(encode(operation))), [each.key for each in operation.key_operations()]
@@ -206,7 +206,7 @@ def test_every_record_counts_for_the_size_of_an_entry(kind):
     assert operation.weight() >= max(1, len(operation.key_operations()))
 
 
-def test_the_short_cut_to_the_key_serves_only_puts():
+def test_key_fast_path_handles_only_puts():
     """All other commands are parsed for rights and write checks."""
     assert [kind.__name__ for kind in TYPES.values() if key_of_put(encode(example_of(kind)))] == ["Put"]
 
@@ -281,14 +281,14 @@ def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch
     run(scenario())
 
 
-def test_an_operation_that_nothing_applies_fails_at_import(monkeypatch):
+def test_operation_without_an_apply_function_fails_at_import(monkeypatch):
     """The error names the class."""
     monkeypatch.setitem(TYPES, 127, Add)
     with pytest.raises(TypeError, match="no handler for Add; mark a function"):
         runpy.run_path(operations.__file__)
 
 
-def test_admission_refuses_what_only_nodes_send(run, prepared):
+def test_admission_refuses_internal_commands(run, prepared):
     """Not even an admin may send it."""
 
     async def scenario():

@@ -74,7 +74,7 @@ MOVES = {
 
 
 @pytest.mark.parametrize(("facts", "reports_at", "second"), MOVES.values(), ids=MOVES)
-def test_missing_reports(facts, reports_at, second, tmp_path):
+def test_missing_reports_cause_no_needless_step_down(facts, reports_at, second, tmp_path):
     """A missing report causes no step-down while the followers make progress, or could elect no other leader."""
     assert first_move_s(tmp_path, facts, reports_at) == second
 
@@ -113,7 +113,7 @@ def test_brief_contact_with_the_leader_counts():
         pytest.param({}, 1, 1, [], id="hung"),
     ],
 )
-def test_explanation_of_a_missing_status(reports, report_s, failure_s, checks):
+def test_missing_status_is_explained_by_relayed_reports(reports, report_s, failure_s, checks):
     """Member `a` gets no status from `b`. `reports` has the reports of `b`, by the member that relays them."""
 
     async def describe(member, _timeout_s):

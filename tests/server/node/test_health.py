@@ -107,7 +107,7 @@ def test_a_secure_node_needs_no_action(examine: Examine, tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("share", "severity"), [(0.7, "warning"), (1.5, "critical")])
-def test_little_space(examine: Examine, tmp_path: Path, share: float, severity: str) -> None:
+def test_low_disk_space_is_reported(examine: Examine, tmp_path: Path, share: float, severity: str) -> None:
     """A disk is reported before it stops growth, and as critical once it does."""
     found = examine(f"limits.space_low_bytes = {int(share * shutil.disk_usage(tmp_path).free)}")
     assert list(found) == [("disk_space", severity)]
@@ -116,14 +116,16 @@ def test_little_space(examine: Examine, tmp_path: Path, share: float, severity: 
 @pytest.mark.parametrize(
     ("days", "severity", "text"), [(13, "warning", "expires on"), (-1, "critical", "expired on")]
 )
-def test_the_end_of_a_certificate(examine: Examine, tmp_path: Path, days: int, severity: str, text: str) -> None:
+def test_expiring_certificate_is_reported(
+    examine: Examine, tmp_path: Path, days: int, severity: str, text: str
+) -> None:
     """The finding names the setting, two weeks ahead."""
     found = examine(certificate(tmp_path, days))
     assert list(found) == [("certificates", severity)]
     assert f"transport.http.tls_cert_file {text}" in found["certificates", severity]
 
 
-def test_a_listener_with_tls_alone_is_open(examine: Examine, tmp_path: Path) -> None:
+def test_tls_listener_without_authentication_is_reported_as_open(examine: Examine, tmp_path: Path) -> None:
     """Such a configuration is accepted without a warning, but everybody is an admin there."""
     found = examine('transport.http.bind = "0.0.0.0:8080"\n' + certificate(tmp_path, 90))
     assert found == {
@@ -131,14 +133,14 @@ def test_a_listener_with_tls_alone_is_open(examine: Examine, tmp_path: Path) -> 
     }
 
 
-def test_an_insecure_listener(examine: Examine) -> None:
+def test_insecure_listener_is_reported_once(examine: Examine) -> None:
     """It is open and unencrypted, and the node's own warning of it is not repeated."""
     found = examine('transport.http.bind = "0.0.0.0:8080"\ntransport.http.insecure = true')
     assert list(found) == [("open_listener", "critical"), ("clear_text", "warning")]
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
+def test_unprotected_peer_listener_is_reported(tmp_path: Path, has_tls: bool) -> None:
     """Without a secret and TLS it is open and unencrypted; certificates cure both."""
     lines = 'consensus.use = "pysyncobj"\nnode.raft_bind = "10.0.0.1:8088"\nnode.raft_insecure = true\n'
     for key, path in Authority().issue(tmp_path / "tls").items() if has_tls else ():
@@ -148,7 +150,7 @@ def test_the_listener_for_members(tmp_path: Path, has_tls: bool) -> None:
     assert list(found) == ([] if has_tls else [("open_listener", "critical"), ("clear_text", "warning")])
 
 
-def test_members_that_accept_clear_text(tmp_path: Path) -> None:
+def test_accepting_clear_text_peers_is_reported(tmp_path: Path) -> None:
     """Some of their connections may be in clear text until the setting goes, even if all of them have TLS."""
     lines = 'consensus.use = "pysyncobj"\nconsensus.pysyncobj.tls_accept_clear_text = true\n'
     lines += "".join(f'consensus.pysyncobj.{key} = "{path}"\n' for key, path in Authority().issue(tmp_path).items())
@@ -158,7 +160,7 @@ def test_members_that_accept_clear_text(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("has_file", [False, True])
-def test_the_end_of_the_last_admins_token(examine: Examine, tmp_path: Path, has_file: bool) -> None:
+def test_expiry_of_the_last_admin_token_is_reported(examine: Examine, tmp_path: Path, has_file: bool) -> None:
     """It is announced two weeks ahead, unless another admin's token lasts longer, or a token file lets one in."""
     (tmp_path / "tokens").write_text("a-token-in-a-file-that-is-long-enough\n")
     lines = 'transport.http.access = "names"\n' + has_file * f'transport.http.token_file = "{tmp_path}/tokens"'
@@ -219,7 +221,7 @@ def test_warnings_raise_no_alert() -> None:
     assert (b'check="alarms"' in body, b'check="warnings"' in body) == (True, False)
 
 
-def test_an_event_is_a_finding_for_a_while() -> None:
+def test_event_finding_expires() -> None:
     """The newest event of a check counts."""
     now = 0.0
     findings = NodeFindings(lambda: now)
@@ -230,7 +232,7 @@ def test_an_event_is_a_finding_for_a_while() -> None:
     assert findings() == []
 
 
-def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_fsyncs_are_reported(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
     """The average of the log's real syncs is compared with the limit, here one that no disk meets."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 1e-9)
 
@@ -242,7 +244,7 @@ def test_slow_syncs(examine: Examine, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "on average in the last five minutes" in examine("", write)["sync_times", "warning"]
 
 
-def test_recent_syncs_forget_a_fast_past_and_an_earlier_sidecar() -> None:
+def test_fsync_average_uses_only_recent_samples() -> None:
     """A million quick syncs long ago do not hide slow ones now, and totals that restart give no negative numbers."""
     figures = {"log_syncs": 1_000_000, "log_sync_seconds": 1_000.0}
     recent = RecentSyncs()
@@ -272,13 +274,13 @@ def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
         ({"schema": "b"}, "the write check 'schema' has different settings or versions: node1 versus node2"),
     ],
 )
-def test_members_that_check_differently(checks: dict[str, str], summary: str | None) -> None:
+def test_differing_write_checks_are_reported(checks: dict[str, str], summary: str | None) -> None:
     """Each member checks only the puts of its own clients."""
     statuses = {"node1": {"write_checks": {"schema": "a"}}, "node2": {"version": "0.1.4", "write_checks": checks}}
     assert judged(statuses).get(("write_checks", "warning")) == summary
 
 
-def test_a_lost_majority_promises_nothing_after_a_rollback(examine: Examine) -> None:
+def test_lost_majority_remedy_accounts_for_a_rolled_back_member(examine: Examine) -> None:
     """Starting a refused member does not help, and it has lost writes. Only observers can take over."""
 
     async def stage(parts: Any) -> None:

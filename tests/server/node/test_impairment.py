@@ -73,7 +73,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("sample_at", "changes"), CASES.values(), ids=CASES)
-def test_verdict(sample_at, changes):
+def test_verdict_names_each_fault_and_ignores_normal_load(sample_at, changes):
     """Each fault is named within seconds, and ordinary load or an election impairs no member."""
     assert verdicts(sample_at) == changes
 

@@ -95,7 +95,7 @@ def test_an_older_member_cannot_give_an_observer_a_vote(
     run(work())
 
 
-def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_join_is_retried_until_it_succeeds(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """Refusals, garbage and truncated answers are each logged once. After joining, the node stores the
     cluster's id.
     """
@@ -120,7 +120,7 @@ def test_it_is_asked_for_until_it_is_in(run: Run, config_of: Any, logger: Any, t
 
 
 @pytest.mark.long
-def test_a_node_that_was_fed_and_does_not_count_asks_again(
+def test_node_with_data_but_no_membership_joins_again(
     run: Run,
     config_of: Any,
     logger: Any,
@@ -168,7 +168,7 @@ def test_a_node_that_was_fed_and_does_not_count_asks_again(
     run(work())
 
 
-def test_a_node_that_somebody_else_let_in_asks_no_more(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_node_added_by_an_operator_stops_joining(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """It does not ask after a restart either, when it may have been removed."""
 
     async def work() -> None:
@@ -184,7 +184,7 @@ def test_a_node_that_somebody_else_let_in_asks_no_more(run: Run, config_of: Any,
     run(work())
 
 
-def test_a_member_that_dies_over_its_answer_is_not_waited_for(
+def test_join_does_not_wait_for_a_member_that_died_mid_response(
     run: Run, config_of: Any, logger: Any, tmp_path: Path
 ) -> None:
     """Otherwise an earlier refusal would keep a node unready for minutes after it was admitted."""
@@ -312,7 +312,7 @@ def test_a_listener_without_its_node_may_be_a_member(
     run(work())
 
 
-def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
+def test_bootstrapping_node_announces_itself_before_probing_peers(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So of two such nodes that start together, at least one sees the other."""
@@ -336,7 +336,7 @@ def test_a_node_that_is_to_begin_shows_itself_before_it_asks(
     run(work())
 
 
-def test_a_member_shows_itself_while_its_engine_knows_no_members(
+def test_joined_node_reports_membership_while_its_engine_starts(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that has joined never looks empty, as it would while the sidecar starts. A new node does."""
@@ -358,7 +358,7 @@ def test_a_member_shows_itself_while_its_engine_knows_no_members(
     run(work())
 
 
-def test_a_begin_during_the_start_is_kept(
+def test_begin_command_during_startup_is_not_lost(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`raftkv begin` may come just after the starting node has looked for it."""
@@ -396,7 +396,9 @@ def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logg
     run(work())
 
 
-def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_join_waits_for_a_member_that_is_still_starting(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path
+) -> None:
     """The node waits for a member that is still starting."""
 
     async def work() -> None:
@@ -413,7 +415,7 @@ def test_nothing_listens_yet(run: Run, config_of: Any, logger: Any, tmp_path: Pa
     run(work())
 
 
-def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_join_sends_its_token_over_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """Each attempt sends the token over TLS, here to a member that requires a client certificate."""
 
     async def work() -> None:
@@ -435,7 +437,7 @@ def test_a_token_and_tls(run: Run, config_of: Any, logger: Any, tmp_path: Path) 
     run(work())
 
 
-def test_a_member_is_found_behind_nodes_without_one(run: Run, config_of: Any, tmp_path: Path) -> None:
+def test_join_skips_empty_nodes_to_find_a_member(run: Run, config_of: Any, tmp_path: Path) -> None:
     """These listeners require a client certificate. One that refuses the token may be a member: an error."""
 
     async def work() -> None:
@@ -461,7 +463,7 @@ def test_a_member_is_found_behind_nodes_without_one(run: Run, config_of: Any, tm
     ("speaks_tls", "answer", "option"),
     [(True, JOINED, "set node.join_ca_file"), (False, b"HTTP/1.1 404 Not Found\r\n\r\n", "management_bind")],
 )
-def test_the_option_that_is_wrong_is_named(
+def test_join_error_names_the_wrong_option(
     run: Run,
     config_of: Any,
     logger: Any,
@@ -487,7 +489,7 @@ def test_the_option_that_is_wrong_is_named(
     run(work())
 
 
-def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_unusable_join_files_are_refused_at_start(config_of: Any, logger: Any, tmp_path: Path) -> None:
     """The error comes at start and names the option."""
     empty = tmp_path / "empty"
     empty.write_text("# nothing\n")
@@ -499,7 +501,7 @@ def test_files_that_cannot_be_used(config_of: Any, logger: Any, tmp_path: Path) 
                 Joiner(config, data, logger)
 
 
-def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_missing_token_error_names_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """The message is a sentence, not the member's JSON."""
     body = b'{"status": 401, "detail": "this listener requires a token"}'
 
@@ -517,7 +519,7 @@ def test_a_missing_token_is_told_with_its_option(run: Run, config_of: Any, logge
     run(work())
 
 
-def test_a_member_that_hangs_is_passed_over(
+def test_join_skips_a_hung_member(
     run: Run, config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node asks the next of its addresses, without waiting as long as a join may take."""

@@ -76,7 +76,7 @@ def tries_of(changes, transfer_file):
         pytest.param(lambda now: {"c": {"leader_held_s": 600 * (now < 7)}}, [605], id="an operator has chosen"),
     ],
 )
-def test_when_a_member_asks_to_lead(changes, tries, tmp_path):
+def test_preferred_member_requests_leadership_when_eligible(changes, tries, tmp_path):
     """The times are simulated."""
     assert tries_of(changes, tmp_path / "transferred") == tries
 
@@ -143,7 +143,7 @@ MOVES = {
 
 
 @pytest.mark.parametrize(("facts", "others", "move"), MOVES.values(), ids=MOVES)
-def test_move_of_an_impaired_leader(facts, others, move):
+def test_impaired_leader_transfers_only_if_a_majority_benefits(facts, others, move):
     """A leader moves only if a majority would be better off."""
     reports = dict(zip("bcde", others, strict=False))
     assert choose_move(judge(facts).reason, facts, reports, tolerates_slowness=False) == move
@@ -159,7 +159,7 @@ def test_move_of_an_impaired_leader(facts, others, move):
         pytest.param(STALLED, False, False, [], id="turned off"),
     ],
 )
-def test_moves_back_off(facts, is_enabled, is_sending, calls, tmp_path):
+def test_automatic_transfers_back_off(facts, is_enabled, is_sending, calls, tmp_path):
     """A member that stays the leader tries four times in a minute: at once, and after 5, 10 and 20 s."""
     made, findings = [], []
 

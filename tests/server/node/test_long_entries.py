@@ -26,7 +26,7 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv_server.fsm.keys.range_txn.STEP_ROWS", 20)
 
 
-def test_engines_see_it_applied_and_wait_for_room(run: Run, tmp_path: Path, tape: Tape) -> None:
+def test_long_entry_yields_and_keeps_later_entries_in_order(run: Run, tmp_path: Path, tape: Tape) -> None:
     """Meanwhile other tasks run. Later entries, and a move of the position, follow in their order."""
 
     async def work() -> None:
@@ -63,7 +63,7 @@ def test_a_snapshot_includes_the_backlog(run: Run, tmp_path: Path, tape: Tape) -
 
 
 @pytest.mark.parametrize("streamed", [3, 5])
-def test_a_stream_may_arrive_in_a_pause(
+def test_snapshot_can_arrive_while_a_long_entry_is_paused(
     run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch, streamed: int
 ) -> None:
     """Whether it ends within the backlog or beyond it, the data is that of the other node."""
@@ -117,7 +117,7 @@ def test_a_fault_after_a_pause_stops_the_node(
     run(work())
 
 
-def test_clients_see_one_change(run: Run, connected: Any) -> None:
+def test_long_entry_is_atomic_for_clients(run: Run, connected: Any) -> None:
     """The outcome, a watch and a read agree, and a write behind it is answered too."""
 
     async def work() -> None:
@@ -172,7 +172,7 @@ def test_changes_are_listed_for_watches_in_steps(run, connected, monkeypatch):
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_it_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> None:
+def test_long_entry_survives_a_restart(run: Run, start_node: Any, crash: bool) -> None:
     """After a kill it is replayed from the log."""
 
     async def work() -> None:
@@ -203,7 +203,7 @@ def test_an_entry_of_many_ordinary_transactions_pauses_too(run: Run, tmp_path: P
     run(work())
 
 
-def test_names_stay_confirmed_during_a_pause(run: Run, start_node: Any) -> None:
+def test_users_stay_authorized_while_a_long_entry_is_applied(run: Run, start_node: Any) -> None:
     """Otherwise a row of large transactions would lock out every name."""
 
     async def work() -> None:

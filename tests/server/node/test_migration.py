@@ -108,7 +108,7 @@ def do_migrate(config: Config, to: str, asked: list[SealedNode] | None = None) -
     ],
 )
 @pytest.mark.long
-def test_the_data_goes_on(config: Config, engine: str, to: str, storage: str) -> None:
+def test_migration_preserves_data_between_any_engines(config: Config, engine: str, to: str, storage: str) -> None:
     """Between any two engines, digest, revisions, changes and members stay the same. A second run has nothing to
     do, and a second seal allows the next migration."""
     assert config.storage.name == storage
@@ -187,7 +187,7 @@ def engine_of(config: Config) -> str:
     return identity.consensus
 
 
-def test_what_is_not_migrated(config: Config) -> None:
+def test_empty_unsealed_or_running_store_is_refused(config: Config) -> None:
     """An empty directory, an unsealed store and a running node are refused, each with the remedy."""
     with pytest.raises(DataDirectoryError, match="nothing to migrate"):
         do_migrate(config, "solo")
@@ -202,7 +202,7 @@ def test_what_is_not_migrated(config: Config) -> None:
     asyncio.run(while_it_runs())
 
 
-def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
+def test_unsealed_store_is_left_unchanged(config: Config) -> None:
     """This holds even if the log is ahead of the store: an entry that may be uncommitted ends no history."""
     before = asyncio.run(fill(config, seal=False))
     with pytest.raises(DataDirectoryError, match=r"is not sealed\. Seal the cluster .*under 'solo' until"):
@@ -210,7 +210,7 @@ def test_a_store_that_is_not_sealed_stays_what_it_is(config: Config) -> None:
     assert asyncio.run(fill(config, seal=False))["history_id"] == before["history_id"]
 
 
-def test_whoever_refuses_changes_nothing(config: Config) -> None:
+def test_declined_confirmation_changes_nothing(config: Config) -> None:
     """If the user does not confirm, the data stays the same and sealed."""
     before = asyncio.run(fill(config))
 
@@ -239,7 +239,7 @@ def test_faulty_data_is_not_migrated(config: Config) -> None:
 
 
 @pytest.mark.parametrize("storage", ["lmdb"])
-def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage: str) -> None:
+def test_store_with_a_wrong_digest_is_not_migrated(config: Config, storage: str) -> None:
     """The stored digest does not match a recount of the data."""
     asyncio.run(fill(config))
     registry = Registry.discover()
@@ -255,7 +255,7 @@ def test_a_store_that_contradicts_itself_is_not_migrated(config: Config, storage
         do_migrate(config, "solo")
 
 
-def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> None:
+def test_unsuitable_membership_is_refused_before_any_change(config: Config) -> None:
     """Several members cannot move to a single-node engine, and a node that is not a member cannot move at all."""
     members = [Member("node1", "127.0.0.1:1"), Member("node2", "127.0.0.1:2")]
     found = SealedNode("node1", "raftkv", "pysyncobj", Position(9, 2), 5, 5, "0" * 16, members, "a" * 32, "b" * 32)
@@ -267,7 +267,7 @@ def test_who_cannot_go_on_is_told_before_anything_changes(config: Config) -> Non
 
 
 @pytest.mark.sidecar
-def test_a_missing_program_is_told_before_anything_changes(config: Config) -> None:
+def test_missing_engine_binary_is_reported_before_any_change(config: Config) -> None:
     """The store stays sealed under its old engine, and can still move to any other."""
     asyncio.run(fill(config))
 

@@ -10,7 +10,7 @@ from raftkv_server import node
 ASIDE = {"__init__", "__main__", "__pycache__", "DESIGN"}
 
 
-def test_every_module_is_on_the_way() -> None:
+def test_package_docstring_lists_every_module() -> None:
     """The docstring of `raftkv_server.node` lists each of its modules once, and none that no longer exists."""
     assert node.__doc__ is not None
     listed = re.findall(

@@ -154,7 +154,7 @@ def test_an_engine_that_breaks_at_the_start_is_refused_by_name(
     assert "\n" not in message
 
 
-def test_a_disk_that_refuses_is_no_fault_of_the_plugin(
+def test_os_error_is_not_blamed_on_the_plugin(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
     """An error of the operating system passes unchanged, and a later start may succeed."""
@@ -167,7 +167,7 @@ def test_a_disk_that_refuses_is_no_fault_of_the_plugin(
     run(work())
 
 
-def test_a_commit_that_breaks_names_engine_type_and_place(
+def test_commit_failure_names_engine_exception_and_location(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
     """The node's last line says which engine raised what and where, and its log has the traceback."""
@@ -196,9 +196,7 @@ def test_a_commit_that_breaks_names_engine_type_and_place(
 
 
 @pytest.mark.parametrize(("entry", "code"), [(b"damaged", 6), (None, 1)])
-def test_a_fault_that_comes_again_has_a_status_of_its_own(
-    run: Any, start_node: Any, entry: bytes | None, code: int
-) -> None:
+def test_repeatable_fault_has_its_own_exit_status(run: Any, start_node: Any, entry: bytes | None, code: int) -> None:
     """An entry that cannot be applied fails at each start, so the node is not restarted. A disk may recover."""
 
     async def work() -> int:
@@ -215,7 +213,7 @@ def test_a_fault_that_comes_again_has_a_status_of_its_own(
     assert run(work()) == code
 
 
-def test_a_stream_that_a_storage_cannot_take_is_its_failure(
+def test_plugin_error_during_snapshot_install_becomes_storage_error(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
     """A consensus engine that brings a stream sees StorageError with the name, never the plugin's own KeyError."""

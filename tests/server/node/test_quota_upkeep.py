@@ -17,7 +17,7 @@ from tests.server.node.conftest import Run
 from tests.support.waiting import until
 
 
-def test_a_quota_from_its_upgrade_to_its_warning(
+def test_quota_needs_format_6_and_warns_at_80_percent(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Format 5 refuses it with the remedy. Then the node counts it by itself, and warns from exactly 80 %."""

@@ -57,7 +57,7 @@ def on_a_node(tmp_path: Path, logger: Any, run: Any, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-def test_a_changed_file_counts_at_once(on_a_node: Any, tmp_path: Path) -> None:
+def test_changed_file_is_rechecked_at_once(on_a_node: Any, tmp_path: Path) -> None:
     """The result of a moment ago is not repeated, neither after the damage nor after its repair."""
 
     async def test(look: Look) -> None:
@@ -107,7 +107,9 @@ def test_a_newer_installation_is_no_fault(on_a_node: Any, tmp_path: Path, monkey
     on_a_node(test)
 
 
-def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unchanged_files_start_no_check_process(
+    on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each check still looks at the data directory and the audit log."""
     monkeypatch.delattr(restart_check, "_run_preflight")
 
@@ -136,7 +138,9 @@ def test_unchanged_files_cost_no_process(on_a_node: Any, tmp_path: Path, monkeyp
         ('cluster.members = { node1 = "127.0.0.1:8088" }\n', ["bootstrap"]),
     ],
 )
-def test_notes_on_a_file_of_a_grown_cluster(tmp_path: Path, logger: Any, text: str, checks: list[str]) -> None:
+def test_outdated_config_of_a_grown_cluster_gets_notes(
+    tmp_path: Path, logger: Any, text: str, checks: list[str]
+) -> None:
     """Only `raftkv init` expects backups. A node that lists only itself asks nobody before a bootstrap."""
     (file := tmp_path / "raftkv.toml").write_text(text + COMMON)
     config = load_config(file, registry=(registry := Registry.discover())).config

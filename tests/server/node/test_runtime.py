@@ -51,7 +51,7 @@ async def value(node: NodeRuntime, key: bytes, **options: Any) -> bytes | None:
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_what_was_acknowledged_is_there_after_a_restart(run: Run, start_node: Any, crash: bool) -> None:
+def test_acknowledged_writes_survive_a_restart(run: Run, start_node: Any, crash: bool) -> None:
     """Data returns from the stream file after a clean stop, and from the log after a kill. Revision and digest
     continue.
     """
@@ -108,7 +108,7 @@ def test_genesis_happens_once(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_status_has_every_field(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """The status has every field that `/v1/status` shows, with plausible values."""
 
     async def work() -> None:
@@ -139,9 +139,7 @@ def test_the_status_says_everything(run: Run, start_node: Any, monkeypatch: Any)
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_transport_that_does_not_stop_holds_up_nothing(
-    run: Run, start_node: Any, monkeypatch: Any, crash: bool
-) -> None:
+def test_hung_transport_does_not_block_shutdown(run: Run, start_node: Any, monkeypatch: Any, crash: bool) -> None:
     """One raises, one ends by its own cancellation, one hangs; the node stops in order, or ends."""
 
     async def wrong(_deadline_s: float) -> None:
@@ -165,7 +163,7 @@ def test_a_transport_that_does_not_stop_holds_up_nothing(
     run(work())
 
 
-def test_reads_have_the_level_they_say(run: Run, start_node: Any) -> None:
+def test_reads_honour_their_consistency_level(run: Run, start_node: Any) -> None:
     """A linearizable read sees an acknowledged write that storage has not committed yet; a stale read may not."""
 
     async def work() -> None:
@@ -238,7 +236,7 @@ def test_watch_delivers_every_change_in_order(run: Run, start_node: Any) -> None
     run(work())
 
 
-def test_a_watch_of_a_quiet_range_says_how_far_it_got(run: Run, start_node: Any) -> None:
+def test_idle_watch_reports_progress(run: Run, start_node: Any) -> None:
     """Its resume point advances with the store; otherwise compaction would overtake it."""
 
     async def work() -> None:
@@ -271,7 +269,7 @@ def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: A
     run(work())
 
 
-def test_overload_is_refused_at_once_and_passes(run: Run, start_node: Any) -> None:
+def test_overload_is_refused_and_accepted_commands_are_applied(run: Run, start_node: Any) -> None:
     """Commands beyond the queue's limit are refused, and the accepted ones are applied."""
 
     async def work() -> None:
@@ -317,7 +315,7 @@ def test_without_space_growth_is_refused_until_there_is_some(run: Run, start_nod
     run(work())
 
 
-def test_a_member_that_takes_its_store_slowly_takes_no_room_that_writes_need(
+def test_slow_snapshot_receiver_does_not_use_space_needed_for_writes(
     run: Run, start_node: Any, monkeypatch: Any
 ) -> None:
     """The stream ends instead. Spooled to a file, it would make all members refuse growth for as long as it lasts."""
@@ -375,7 +373,7 @@ def test_a_task_that_loses_a_cancellation_is_cancelled_again(run: Run, start_nod
     run(work())
 
 
-def test_an_empty_directory_needs_the_word_to_begin(run: Run, tmp_path: Path, config_of: Any, logger: Any) -> None:
+def test_empty_directory_needs_bootstrap(run: Run, tmp_path: Path, config_of: Any, logger: Any) -> None:
     """Without `bootstrap` a node does not begin a cluster by itself."""
 
     async def work() -> None:
@@ -398,7 +396,7 @@ def test_solo_refuses_a_second_member(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_a_start_that_is_given_up_leaves_nothing_open(
+def test_cancelled_start_leaks_no_resources(
     run: Run, start_node: Any, tmp_path: Path, config_of: Any, logger: Any, monkeypatch: Any
 ) -> None:
     """A stop may come during a long replay; afterwards the same directory starts again."""
@@ -430,7 +428,7 @@ def test_a_start_that_is_given_up_leaves_nothing_open(
     run(work())
 
 
-def test_while_it_replays_a_node_says_so(
+def test_status_reports_log_replay(
     run: Run, start_node: Any, tmp_path: Path, config_of: Any, logger: Any, monkeypatch: Any
 ) -> None:
     """The socket answers from the start. The status says why the node is not ready, and writes are refused."""

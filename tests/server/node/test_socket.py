@@ -57,7 +57,7 @@ def cut(node: NodeRuntime) -> None:
         connection.abort()
 
 
-def test_a_worker_can_do_everything(run: Run, connected: Any) -> None:
+def test_all_store_operations_work_over_the_socket(run: Run, connected: Any) -> None:
     """Commands, reads of every kind, watches, status and members, all over the socket."""
 
     async def work() -> None:
@@ -110,7 +110,7 @@ def test_many_keys_are_read_at_one_revision(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_a_transport_shows_its_figures_in_the_status(run: Run, connected: Any) -> None:
+def test_transport_metrics_appear_in_the_status(run: Run, connected: Any) -> None:
     """The status shows each transport's newest figures."""
 
     async def work() -> None:
@@ -127,7 +127,7 @@ def test_a_transport_shows_its_figures_in_the_status(run: Run, connected: Any) -
     run(work())
 
 
-def test_commands_of_one_tick_travel_and_commit_together(run: Run, connected: Any) -> None:
+def test_commands_of_one_loop_iteration_share_an_entry(run: Run, connected: Any) -> None:
     """Two hundred clients at once cost the node one entry."""
 
     async def work() -> None:
@@ -140,7 +140,7 @@ def test_commands_of_one_tick_travel_and_commit_together(run: Run, connected: An
     run(work())
 
 
-def test_the_first_commands_of_a_tick_do_not_wait_for_the_last(
+def test_first_commands_are_sent_before_the_loop_iteration_ends(
     run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node starts on a busy worker's commands while the worker is still reading other requests."""
@@ -165,7 +165,7 @@ def test_the_first_commands_of_a_tick_do_not_wait_for_the_last(
     run(work())
 
 
-def test_reads_of_one_tick_travel_together(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_of_one_loop_iteration_share_a_call(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Fifty readers at once cost the node one call, or as many as their values need; each gets its own answer."""
 
     async def work() -> None:
@@ -200,9 +200,7 @@ def test_reads_of_one_tick_travel_together(run: Run, connected: Any, monkeypatch
     run(work())
 
 
-def test_a_failed_read_is_told_to_all_that_shared_it(
-    run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_batch_read_fails_all_its_readers(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody waits for an answer that cannot come."""
 
     async def work() -> None:
@@ -220,7 +218,7 @@ async def _no_quorum(*_call: Any) -> Any:
     raise Unavailable("no quorum")
 
 
-def test_the_socket_is_its_owners_alone(run: Run, start_node: Any, layout: Layout) -> None:
+def test_socket_is_accessible_only_to_its_owner(run: Run, start_node: Any, layout: Layout) -> None:
     """The socket has mode 0600, in a folder with mode 0700."""
 
     async def work() -> None:
@@ -233,9 +231,7 @@ def test_the_socket_is_its_owners_alone(run: Run, start_node: Any, layout: Layou
 
 
 @pytest.mark.parametrize("what", ["socket", "folder"])
-def test_a_socket_that_is_removed_is_made_anew(
-    run: Run, start_node: Any, layout: Layout, monkeypatch: Any, what: str
-) -> None:
+def test_deleted_socket_is_recreated(run: Run, start_node: Any, layout: Layout, monkeypatch: Any, what: str) -> None:
     """A cleaner of temporary files does not cut later workers off from the node."""
 
     async def work() -> None:
@@ -255,7 +251,7 @@ def test_a_socket_that_is_removed_is_made_anew(
     run(work())
 
 
-def test_another_node_is_refused_clearly(run: Run, start_node: Any, layout: Layout) -> None:
+def test_wrong_node_id_is_refused(run: Run, start_node: Any, layout: Layout) -> None:
     """A worker whose configuration names another node must not read this one's answers."""
 
     async def work() -> None:
@@ -317,7 +313,7 @@ def test_a_node_and_a_command_line_of_two_releases_understand_each_other(
     run(work())
 
 
-def test_a_refusal_reaches_who_says_more_than_hello(run: Run, start_node: Any, layout: Layout) -> None:
+def test_handshake_refusal_is_delivered_despite_further_messages(run: Run, start_node: Any, layout: Layout) -> None:
     """Other messages in the same frame are ignored, and do not hide the reason."""
 
     async def work() -> None:
@@ -331,7 +327,7 @@ def test_a_refusal_reaches_who_says_more_than_hello(run: Run, start_node: Any, l
     run(work())
 
 
-def test_a_stranger_gets_nowhere(run: Run, start_node: Any, layout: Layout, logger: Any) -> None:
+def test_invalid_handshake_closes_the_connection(run: Run, start_node: Any, layout: Layout, logger: Any) -> None:
     """If the first message is not a hello, or is invalid, the node closes the connection without an answer."""
 
     async def work() -> None:
@@ -344,7 +340,9 @@ def test_a_stranger_gets_nowhere(run: Run, start_node: Any, layout: Layout, logg
     run(work())
 
 
-def test_who_does_not_say_hello_is_closed(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
+def test_connection_without_a_handshake_times_out(
+    run: Run, start_node: Any, layout: Layout, monkeypatch: Any
+) -> None:
     """An idle connection holds nothing for long."""
 
     async def work() -> None:
@@ -409,7 +407,7 @@ def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monke
     run(work())
 
 
-def test_who_can_ask_another_node_does_not_wait_for_this_one(run: Run, connected: Any) -> None:
+def test_caller_with_other_nodes_fails_fast_when_this_one_is_down(run: Run, connected: Any) -> None:
     """A node that is down sends no updates, and may stay down for long."""
 
     async def work() -> None:
@@ -556,7 +554,7 @@ def test_a_watch_that_is_catching_up_waits_for_the_node(
 
 
 @pytest.mark.parametrize("waiter", ["watch", "read"])
-def test_the_engine_learns_who_waits_for_other_nodes(run: Run, connected: Any, waiter: str) -> None:
+def test_engine_is_notified_of_watchers_and_revision_waiters(run: Run, connected: Any, waiter: str) -> None:
     """So a follower delays neither a watch nor a read of a coming revision."""
 
     async def work() -> None:
@@ -593,7 +591,7 @@ def test_a_worker_starts_before_its_node(run: Run, start_node: Any, layout: Layo
     run(work())
 
 
-def test_too_many_waiting_in_one_worker_are_refused(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_worker_refuses_commands_beyond_its_queue_limit(run: Run, connected: Any, monkeypatch: Any) -> None:
     """A worker does not queue commands that the node would refuse anyway."""
 
     async def work() -> None:
@@ -632,7 +630,7 @@ def test_the_end_of_the_largest_lease_fits_into_a_frame() -> None:
 
 
 @pytest.mark.parametrize("method", ["drop_everything", "get"])
-def test_calls_are_checked(run: Run, connected: Any, method: str) -> None:
+def test_invalid_calls_are_the_callers_error(run: Run, connected: Any, method: str) -> None:
     """An unknown method or wrong arguments are reported as the caller's error."""
 
     class WrongCall(StatusCall):
@@ -669,7 +667,7 @@ def test_a_change_that_failed_in_the_middle_is_unknown(
     run(work())
 
 
-def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
+def test_backup_during_writes_is_consistent(run: Run, connected: Any) -> None:
     """A backup taken during writes has a matching label, length and content."""
 
     async def work() -> None:
@@ -691,7 +689,7 @@ def test_a_backup_is_a_whole_stream(run: Run, connected: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_receiver_that_does_not_read_holds_the_stream_back(run: Run, connected: Any) -> None:
+def test_slow_backup_receiver_causes_backpressure(run: Run, connected: Any) -> None:
     """The node sends no more than the window allows, and a cancelled stream releases its pin."""
 
     async def work() -> None:
@@ -736,7 +734,7 @@ def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_a_worker_that_does_not_listen_gets_the_newest_news_later(run: Run, connected: Any) -> None:
+def test_stalled_worker_gets_only_the_newest_update(run: Run, connected: Any) -> None:
     """The worker gets only the newest update: a stopped process must not fill the node's memory."""
 
     async def work() -> None:

@@ -83,7 +83,9 @@ def test_a_change_is_confirmed_when_all_workers_of_all_members_have_it(virtual, 
 @pytest.mark.parametrize(
     ("confirmed_at", "cut_off_s", "until"), [(None, 30, -inf), (5.0, 30, 35.0), (5.0, 0, inf), (None, 0, inf)]
 )
-def test_trust_counts_from_the_last_contact_with_a_leader(virtual, machine, tape, confirmed_at, cut_off_s, until):
+def test_user_cache_trust_expires_from_the_last_leader_contact(
+    virtual, machine, tape, confirmed_at, cut_off_s, until
+):
     """A worker's request does not extend the time for which it may trust its names."""
 
     async def work():
@@ -93,7 +95,7 @@ def test_trust_counts_from_the_last_contact_with_a_leader(virtual, machine, tape
     virtual(work())
 
 
-def test_a_node_without_data_confirms_no_names(virtual, storage, tape):
+def test_node_without_data_confirms_no_users(virtual, storage, tape):
     """Even without a cut-off. During a repair, callers then get 503 and ask another node; 401 would stop them."""
 
     async def work():
@@ -104,7 +106,7 @@ def test_a_node_without_data_confirms_no_names(virtual, storage, tape):
     virtual(work())
 
 
-def test_a_worker_enforces_names_that_were_made_through_the_socket(run, connected, layout):
+def test_worker_enforces_user_changes_once_they_return(run, connected, layout):
     """The worker enforces a change by the time `add` or `remove` returns."""
 
     async def work():
@@ -130,7 +132,7 @@ def test_a_worker_enforces_names_that_were_made_through_the_socket(run, connecte
     run(work())
 
 
-def test_admission_looks_at_the_command_behind_the_name(run, start_node):
+def test_admission_checks_the_command_inside_a_user_wrapper(run, start_node):
     """A name cannot send a node's internal commands, and no name is created while a member runs an older release."""
 
     async def work():
@@ -180,7 +182,7 @@ def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, tmp_pat
 
 
 @pytest.mark.usefixtures("no_reconnect")
-def test_names_survive_a_restart_and_a_restore(run, tmp_path):
+def test_users_survive_restart_and_restore(run, tmp_path):
     """The same token works after both, and the backup does not contain it."""
     first, second = (make_config(tmp_path / name, "solo") for name in ("first", "second"))
 
@@ -301,7 +303,7 @@ def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, tm
     assert [(each["name"], each["person"]) for each in events if "key" in each] == [("ops", "on call")] * 4
 
 
-def test_an_audit_log_that_cannot_be_written(run, start_node, tmp_path, logger):
+def test_unwritable_audit_log_fails_only_the_start(run, start_node, tmp_path, logger):
     """The node refuses to start without the file. If it fails later, the node logs that and keeps serving."""
     security = SecuritySettings(audit_file=str(tmp_path / "logs" / "audit"))
 

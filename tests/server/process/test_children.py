@@ -83,12 +83,12 @@ def test_a_child_whose_parent_is_gone_already_ends_at_once() -> None:
     assert ended.stdout == b""
 
 
-def test_a_process_run_by_hand_follows_nobody() -> None:
+def test_manually_started_process_has_no_parent_death_signal() -> None:
     """Without a supervisor in the environment, the process asks the kernel for nothing."""
     follow_supervisor({})
 
 
-def test_what_a_child_leaves_behind_ends_with_it(started: list[Child], tmp_path: Path) -> None:
+def test_grandchildren_exit_with_their_parent(started: list[Child], tmp_path: Path) -> None:
     """A dead master's workers end too, even those that did not ask for it."""
     grandchild = tmp_path / "grandchild"
     child = Child(["sh", "-c", f"sleep 60 & echo $! > {grandchild}.new; mv {grandchild}.new {grandchild}"],
@@ -99,7 +99,7 @@ def test_what_a_child_leaves_behind_ends_with_it(started: list[Child], tmp_path:
     wait_for(lambda: gone(int(grandchild.read_text())))
 
 
-def test_the_end_of_a_child_is_told_as_it_was(started: list[Child]) -> None:
+def test_child_exit_status_is_reported_unchanged(started: list[Child]) -> None:
     """An exit status is reported unchanged, and a signal as its negative number."""
     for command, code in (("exit 3", 3), ("kill -KILL $$", -signal.SIGKILL)):
         child = Child(["sh", "-c", command], environ=os.environ)
@@ -110,7 +110,7 @@ def test_the_end_of_a_child_is_told_as_it_was(started: list[Child]) -> None:
         child.kill()
 
 
-def test_readiness_is_one_line_then_the_end() -> None:
+def test_readiness_writes_one_line_and_closes_the_pipe() -> None:
     """The supervisor reads `ready` and the end of the pipe. A missing or dead supervisor is not an error."""
     read, write = os.pipe()
     notify_ready({READY_FD: str(write)})

@@ -34,7 +34,7 @@ def identity(config: Config) -> str:
     return Layout(config.node.data_dir).identity_file.read_text()
 
 
-def test_an_empty_directory_is_made_ready(config: Config) -> None:
+def test_empty_directory_is_initialized(config: Config) -> None:
     """The first node on a directory makes its folders and its identity, which only its owner may read."""
     config.cluster.id = CLUSTER
     with DataDirectory.open(config) as data:
@@ -60,7 +60,7 @@ def test_a_second_opener_is_refused_with_the_pid_of_the_first(config: Config) ->
     DataDirectory.open(config).close()
 
 
-def test_the_lock_goes_with_a_killed_process(config: Config) -> None:
+def test_lock_is_released_when_its_holder_is_killed(config: Config) -> None:
     """After kill -9 of the lock's holder, the directory opens again."""
     code = (
         "import sys, time; from raftkv_server.process.datadir import DirectoryLock, Layout\n"
@@ -75,7 +75,7 @@ def test_the_lock_goes_with_a_killed_process(config: Config) -> None:
     DataDirectory.open(config).close()
 
 
-def test_a_removed_lock_file_lets_nobody_in(config: Config) -> None:
+def test_directory_stays_locked_after_the_lock_file_is_removed(config: Config) -> None:
     """The directory stays locked, and the supervisor's next node still accepts the lock."""
     layout = Layout(config.node.data_dir)
     with closing(DirectoryLock.acquire(layout)) as lock:
@@ -95,7 +95,7 @@ def test_a_foreign_lock_file_keeps_its_content(tmp_path: Path) -> None:
     assert (tmp_path / "lock").read_text() == "my notes"
 
 
-def test_a_handed_down_lock_is_used(config: Config) -> None:
+def test_inherited_lock_descriptor_is_accepted(config: Config) -> None:
     """The node accepts the descriptor of the supervisor's lock, and no other descriptor."""
     lock = DirectoryLock.acquire(Layout(config.node.data_dir))
     for passed in (lock.descriptors, lock.descriptors[1:]):  # a supervisor of 0.1.5 passes only the file
@@ -242,7 +242,7 @@ def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config
 
 
 @pytest.mark.parametrize("failures", [0, 1, 2])
-def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int) -> None:
+def test_full_disk_releases_the_log_reserve(config: Config, failures: int) -> None:
     """A full disk releases the reserve for one more try. If that fails too, the error says what to do."""
     layout = Layout(config.node.data_dir)
     layout.log.mkdir(parents=True)
@@ -262,12 +262,12 @@ def test_without_room_the_logs_reserve_is_given_up(config: Config, failures: int
     assert reserved == [True, False, False][: min(failures + 1, 2)]
 
 
-def test_the_reserve_that_is_given_up_is_the_logs(config: Config) -> None:
+def test_supervisor_and_log_agree_on_the_reserve_file_name(config: Config) -> None:
     """The supervisor does not import the log, so it has its own copy of the reserve's file name."""
     assert Layout(config.node.data_dir).log_reserve.name == RESERVE_NAME
 
 
-def test_a_disk_that_fails_does_not_hide_why(config: Config) -> None:
+def test_cleanup_failure_does_not_hide_the_original_error(config: Config) -> None:
     """A failed cleanup neither hides the original error nor keeps the lock."""
 
     def fail() -> None:
@@ -306,7 +306,7 @@ def test_a_recorded_socket_directory_that_is_not_ours_is_left_alone(
         recorded.parent.rmdir()
 
 
-def test_a_file_that_is_so_already_is_left_alone(tmp_path: Path) -> None:
+def test_unchanged_file_is_not_rewritten(tmp_path: Path) -> None:
     """An unchanged file needs no room on a full disk. A file with a different mode is still rewritten."""
     path = tmp_path / "file"
     write_file(path, b"same")
@@ -338,7 +338,7 @@ def owners(folder: Path) -> set[tuple[int, int]]:
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("inside", [".", "data", "new/data"])
-def test_root_leaves_a_users_directory_to_that_user(config: Config, tmp_path: Path, inside: str) -> None:
+def test_root_preserves_the_directory_owner(config: Config, tmp_path: Path, inside: str) -> None:
     """Every command that writes a data directory locks it, so this holds for `restore`, `recover` and the rest."""
     (home := tmp_path / "home").mkdir(mode=0o755)
     os.chown(home, NOBODY, NOBODY)
@@ -350,7 +350,7 @@ def test_root_leaves_a_users_directory_to_that_user(config: Config, tmp_path: Pa
 
 
 @pytest.mark.needs("root")
-def test_root_gives_away_nothing_outside_the_directory(tmp_path: Path) -> None:
+def test_root_chowns_nothing_outside_the_directory(tmp_path: Path) -> None:
     """Links lead nowhere, and a folder for everybody makes nothing its owner's."""
     for name, mode in {"outside": 0o700, "data": 0o700, "public": 0o777}.items():
         (tmp_path / name).mkdir()
@@ -368,7 +368,7 @@ def test_root_gives_away_nothing_outside_the_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-def test_root_is_refused_if_it_cannot_give_files_away(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_is_refused_if_it_cannot_chown(config: Config, monkeypatch: pytest.MonkeyPatch) -> None:
     """That happens before anything but the lock is written."""
     Path(config.node.data_dir).mkdir(parents=True, exist_ok=True)
     os.chown(config.node.data_dir, NOBODY, NOBODY)

@@ -58,7 +58,7 @@ def test_a_process_without_the_pipe_writes_nowhere(pipe: IncidentPipe) -> None:
     assert subprocess.run([sys.executable, "-c", LOGS], env=environ, capture_output=True, check=True).stdout == b""
 
 
-def test_only_trouble_that_comes_back_needs_action(pipe: IncidentPipe) -> None:
+def test_only_recurring_errors_become_a_warning(pipe: IncidentPipe) -> None:
     """A burst counts once, the third time in ten minutes is a warning, and ten quiet minutes end it."""
     findings = Findings(lambda: Clock.now)
 

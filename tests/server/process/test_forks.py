@@ -41,7 +41,7 @@ threading.Thread(target=lambda: (threading.main_thread().join(), print("the chil
 """
 
 
-def test_a_fork_ends_like_an_interpreter(tmp_path: Path) -> None:
+def test_fork_joins_threads_and_runs_its_exit_handlers(tmp_path: Path) -> None:
     """It waits for its threads, and runs only its own exit handlers. CPython has no public call for either."""
     (tmp_path / "child").mkdir()
     (tmp_path / "child" / "__main__.py").write_text(ENDING_CHILD)

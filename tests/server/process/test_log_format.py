@@ -12,7 +12,7 @@ from raftkv_core.config import LoggingSettings
 from raftkv_server.process.log_format import LineLogger
 
 
-def test_console_lines_are_for_people() -> None:
+def test_console_format_has_time_level_event_and_fields() -> None:
     """A line has time, level, event and fields. Ambiguous values are quoted, and debug lines are left out."""
     to = io.StringIO()
     say = LineLogger(LoggingSettings(), to, node="node1")
@@ -23,7 +23,7 @@ def test_console_lines_are_for_people() -> None:
     assert re.fullmatch(line, to.getvalue())
 
 
-def test_json_lines_are_for_programs() -> None:
+def test_json_format_writes_one_object_per_line() -> None:
     """Each line is one JSON object, whatever the values are."""
     to = io.StringIO()
     LineLogger(LoggingSettings(format="json"), to, node="node1")("info", "ready", pid=7, path=Path("/x"))
@@ -32,7 +32,7 @@ def test_json_lines_are_for_programs() -> None:
     assert line == {"level": "info", "event": "ready", "node": "node1", "pid": 7, "path": "/x"}
 
 
-def test_a_log_that_cannot_be_written_is_no_fault() -> None:
+def test_unwritable_log_does_not_stop_the_supervisor() -> None:
     """A full disk or a closed terminal does not stop the supervisor."""
 
     class Full(io.StringIO):

@@ -29,25 +29,27 @@ PLAIN = "-std=c11 -Wextra -fvisibility=hidden -I./Include/internal"
     ],
     ids=["pyenv", "official image", "make profile-opt", "Debian", "a compiler that cannot", "nothing noted"],
 )
-def test_what_a_build_notes_tells(noted: dict[str, str], optimised: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_optimized_build_is_detected_from_sysconfig(
+    noted: dict[str, str], optimised: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The cases copy the builds' `sysconfig` values; uv and conda use the same option as the official image."""
     monkeypatch.setattr(sysconfig, "get_config_vars", lambda: {"PY_CFLAGS_NODIST": PLAIN, **noted})
     assert this_python().optimised == optimised
 
 
-def test_an_interpreter_is_asked_without_anything_installed() -> None:
+def test_build_check_runs_without_dependencies() -> None:
     """`make` checks each interpreter that it finds by the exit status."""
     done = subprocess.run([sys.executable, "-I", "-S", python_build.__file__], capture_output=True, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (int(not this_python().optimised), b"", b"")
 
 
-def test_people_read_which_it_is() -> None:
+def test_build_description_is_short() -> None:
     """The description of a build takes a few words."""
     assert str(PythonBuild("3.13.5", True)) == "Python 3.13.5, optimised build"
     assert str(PythonBuild("3.13.5", False)) == "Python 3.13.5, unoptimised build"
 
 
-def test_every_benchmark_says_what_it_ran_on() -> None:
+def test_every_benchmark_prints_its_python_build() -> None:
     """Figures of different builds cannot be compared."""
     sources = {path.name: path.read_text("utf-8") for path in (ROOT / "benchmarks").glob("*.py")}
     programs = {name for name, source in sources.items() if "def main(" in source}

@@ -130,7 +130,7 @@ def test_a_node_starts_and_stops(serve: Serve) -> None:
     ],
 )
 @pytest.mark.long
-def test_the_node_is_a_fork_unless_a_plugin_would_lose_something(
+def test_node_is_forked_unless_a_plugin_is_fork_unsafe(
     serve: Serve, monkeypatch: pytest.MonkeyPatch, plugin: str, is_fork: bool
 ) -> None:
     """It always has its own command line, environment and session, and no descriptor of the supervisor's loop."""
@@ -188,7 +188,7 @@ sys.exit(main())
 
 @pytest.mark.needs("safe_path")
 @pytest.mark.long
-def test_what_lies_in_the_current_folder_is_no_module(
+def test_current_directory_is_not_on_the_import_path(
     serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A user's file with the name of a standard module is not imported."""
@@ -213,7 +213,7 @@ def test_reading_the_configuration_imports_little() -> None:
 
 
 @pytest.mark.long
-def test_another_node_is_refused_with_the_reason(serve: Serve) -> None:
+def test_data_directory_of_another_node_is_refused(serve: Serve) -> None:
     """A data directory of another node ends `serve` with 3 and the node's message, not in a restart loop."""
     serve.start()
     serve.ready()
@@ -262,7 +262,7 @@ def test_a_wrong_configuration_is_refused(serve: Serve) -> None:
 
 @pytest.mark.parametrize("key", ["join_token_file", "join_ca_file"])
 @pytest.mark.long
-def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: Serve, key: str) -> None:
+def test_missing_join_file_is_reported_before_any_write(serve: Serve, key: str) -> None:
     """The error names the key. `config check` reports it too, but not for a node that has data and so has joined."""
     joining = f"join_addr = '127.0.0.1:1'\n{key} = 'none'\n[consensus]\nuse = 'pysyncobj'\n"
     serve.file.write_text(serve.file.read_text().replace("bootstrap = true\n", joining))
@@ -276,7 +276,7 @@ def test_a_missing_file_of_who_joins_is_told_before_anything_is_written(serve: S
 
 
 @pytest.mark.long
-def test_a_missing_file_is_told_before_anything_is_written(serve: Serve) -> None:
+def test_missing_file_is_reported_before_any_write(serve: Serve) -> None:
     """The error names the key and the remedy, and `config check` reports the same."""
     serve.write(more="[cluster]\nsecret_file = 'none'\n")
     assert serve.start().wait(timeout=60) == 2
@@ -297,7 +297,7 @@ def test_an_empty_directory_stays_empty_unless_a_cluster_begins(serve: Serve) ->
 
 
 @pytest.mark.long
-def test_what_is_unsafe_is_told_at_every_start(serve: Serve) -> None:
+def test_unsafe_settings_are_logged_at_every_start(serve: Serve) -> None:
     """A configuration that can lose data says so each time, not only the first."""
     serve.write(more="[log]\nsync = false\n")
     for _ in range(2):
@@ -323,7 +323,7 @@ def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_killed_node_comes_back_where_it_was(serve: Serve) -> None:
+def test_killed_node_restarts_on_the_same_socket(serve: Serve) -> None:
     """After kill -9 of the node, a new one soon runs on the same socket path, and stops cleanly."""
     serve.start()
     serve.ready()
@@ -337,7 +337,7 @@ def test_a_killed_node_comes_back_where_it_was(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_a_killed_supervisor_takes_the_node_along(serve: Serve) -> None:
+def test_node_exits_when_its_supervisor_is_killed(serve: Serve) -> None:
     """kill -9 of `raftkv serve` leaves no node behind, and the next start goes on."""
     process = serve.start()
     serve.ready()
@@ -382,7 +382,7 @@ def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_a_long_path_serves(tmp_path: Path) -> None:
+def test_long_data_directory_path_works(tmp_path: Path) -> None:
     """A data directory of more than 200 characters works, its socket answers."""
     serve = Serve(tmp_path, data=f"{'d' * 100}/{'e' * 100}")
     try:

@@ -37,7 +37,7 @@ def configured(**settings: Any) -> io.StringIO:
     return stream
 
 
-def test_a_program_reads_one_object_a_line() -> None:
+def test_json_log_has_one_object_per_line() -> None:
     """JSON holds time, level, event and every field, whatever is in them."""
     stream = configured(format="json")
     get_logger("raftkv.node", part="log").info("two\nlines", port=8080, odd=b"\xff")
@@ -49,7 +49,7 @@ def test_a_program_reads_one_object_a_line() -> None:
     assert list(line)[:3] == ["timestamp", "level", "event"]
 
 
-def test_a_person_reads_one_line_an_event() -> None:
+def test_console_log_has_one_line_per_event() -> None:
     """External text can neither start a new line nor send colours to the terminal."""
     stream = configured()
     get_logger("raftkv.node").warning("bad\nkey \x1b[31m", key="a b", path="x\ny")
@@ -104,14 +104,14 @@ def test_a_clients_text_in_an_exception_stays_text() -> None:
     assert stream.getvalue().splitlines()[1:] == [r"  ValueError: no tenant \x1b[31m\r", "  forged"]
 
 
-def test_the_module_is_cheap_until_it_is_used() -> None:
+def test_structlog_is_imported_lazily() -> None:
     """A command that logs nothing does not import structlog."""
     code = "import sys, raftkv_server.process.structured_logging, raftkv_core.config"
     code += "; sys.exit('structlog' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_rich_is_not_imported_for_it() -> None:
+def test_logging_does_not_import_rich() -> None:
     """A node's processes start without rich, but can still import it later."""
     code = "import sys; from raftkv_server.process.structured_logging import get_logger; get_logger('a').info('b'); "
     code += "early = 'rich' in sys.modules; import rich.table; sys.exit(early)"

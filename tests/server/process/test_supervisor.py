@@ -170,7 +170,7 @@ def test_transports_start_when_the_node_is_ready(fakes: Fakes) -> None:
     assert f"info node ready pid={ready.node_pid}" in fakes.said
 
 
-def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> None:
+def test_transport_preloads_while_the_node_starts(fakes: Fakes) -> None:
     """The transport starts sooner, serves nobody before the node is ready, and is logged like any other."""
     supervised = fakes.start("patient", "imports")
     wait_for(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
@@ -185,7 +185,7 @@ def test_a_transport_that_waits_imports_while_the_node_starts(fakes: Fakes) -> N
     ]
 
 
-def test_a_transport_that_fails_while_it_waits_is_told_when_the_node_is_ready(fakes: Fakes) -> None:
+def test_early_transport_failure_is_reported_once_the_node_is_ready(fakes: Fakes) -> None:
     """Until then the node may refuse too, and its status says more."""
     supervised = fakes.start("patient", "imports-exit2")
     [waiting] = [pid for pid in supervised.pids if pid != supervised.node_pid]
@@ -220,7 +220,7 @@ def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
     fakes.reach(supervised, Phase.RUNNING)
 
 
-def test_a_node_that_takes_long_is_mentioned(fakes: Fakes) -> None:
+def test_slow_node_start_is_logged(fakes: Fakes) -> None:
     """The log shows that a long replay is still running."""
     supervised = fakes.start("slow")
     for _ in range(2):
@@ -271,7 +271,7 @@ def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
     ]
 
 
-def test_force_ends_everything_now(fakes: Fakes) -> None:
+def test_forced_stop_kills_all_processes(fakes: Fakes) -> None:
     """A second signal does not wait for anybody."""
     supervised = fakes.start("deaf", "deaf")
     fakes.reach(supervised, Phase.RUNNING)
@@ -300,7 +300,7 @@ def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
 
 
 @pytest.mark.long
-def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> None:
+def test_restart_backoff_grows_until_the_node_is_ready(fakes: Fakes) -> None:
     """A node that never gets ready is restarted less and less often; one that was ready is restarted at once."""
     supervised = fakes.start("good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
     fakes.reach(supervised, Phase.RUNNING)
@@ -321,7 +321,7 @@ def test_restarts_come_later_each_time_until_the_node_is_ready(fakes: Fakes) -> 
 
 
 @pytest.mark.parametrize("code", [2, *(pytest.param(code, marks=pytest.mark.long) for code in (3, 6))])
-def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> None:
+def test_node_that_refuses_to_start_is_not_restarted(fakes: Fakes, code: int) -> None:
     """Refusals and fatal faults would repeat, so the supervisor exits with the node's status."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -344,7 +344,7 @@ def test_a_node_that_refuses_is_not_started_again(fakes: Fakes, code: int) -> No
         ("exit0", 1),
     ],
 )
-def test_a_node_that_never_was_ready_ends_everything(fakes: Fakes, behaviour: str, code: int) -> None:
+def test_failed_first_start_stops_the_supervisor(fakes: Fakes, behaviour: str, code: int) -> None:
     """A failed first start is reported to the user, instead of being retried forever."""
     supervised = fakes.start(behaviour, "good", "imports")
     fakes.reach(supervised, Phase.ENDED)
@@ -402,7 +402,7 @@ def test_a_service_that_never_works_is_retried_with_back_off(fakes: Fakes, resta
     assert "job start exit status 2" in fakes.notes_file.read_text()
 
 
-def test_a_transport_that_stood_may_fail_to_come_back_at_once(fakes: Fakes) -> None:
+def test_long_running_transport_may_fail_its_first_restart(fakes: Fakes) -> None:
     """The port may not be free yet, so the failure is not fatal. A long run resets the delay."""
     supervised = fakes.start("good", "good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
     fakes.reach(supervised, Phase.RUNNING)
@@ -486,7 +486,7 @@ def test_no_process_is_restarted_from_the_files_of_an_upgrade(
     assert "error raftkv was upgraded while running, so the node stops; start it again " in fakes.said
 
 
-def test_a_transport_that_refuses_passes_its_status_on(fakes: Fakes) -> None:
+def test_transport_config_error_sets_the_exit_status(fakes: Fakes) -> None:
     """If only the transport can detect a wrong configuration, the exit status is still that of a wrong one."""
     supervised = fakes.start("good", "exit2")
     fakes.reach(supervised, Phase.ENDED)
@@ -503,7 +503,7 @@ def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> Non
     assert fakes.notes("term") == ["node term"]
 
 
-def test_a_node_that_stops_untidily_is_told(fakes: Fakes) -> None:
+def test_unclean_node_exit_is_reported(fakes: Fakes) -> None:
     """A requested stop succeeds only if the node exits cleanly."""
     supervised = fakes.start("untidy")
     fakes.reach(supervised, Phase.RUNNING)
@@ -563,7 +563,7 @@ def main(fakes: Fakes) -> Iterator[Callable[..., subprocess.Popen[str]]]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_in_order(
+def test_signal_causes_a_clean_shutdown(
     fakes: Fakes, main: Callable[..., subprocess.Popen[str]], number: signal.Signals
 ) -> None:
     """SIGTERM and Ctrl-C end in a clean stop with status 0."""
@@ -597,7 +597,7 @@ def test_sighup_stops_only_when_the_terminal_was_closed(
 
 
 @pytest.mark.long
-def test_a_second_signal_forces(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+def test_second_signal_forces_shutdown(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """A second signal stops everything without waiting."""
     process = main("good", "deaf")
     wait_for(lambda: len(fakes.notes("start")) == 2)
@@ -636,7 +636,7 @@ def test_second_signal_is_not_lost_while_the_first_is_handled(
 
 
 @pytest.mark.long
-def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+def test_killed_supervisor_leaves_no_processes(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """kill -9 of the supervisor ends node and transports, even those that ignore SIGTERM."""
     process = main("deaf", "deaf")
     wait_for(lambda: len(fakes.notes("start")) == 2)
@@ -648,7 +648,9 @@ def test_a_killed_supervisor_leaves_nobody(fakes: Fakes, main: Callable[..., sub
 
 
 @pytest.mark.long
-def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+def test_killed_node_is_restarted_with_the_real_clock(
+    fakes: Fakes, main: Callable[..., subprocess.Popen[str]]
+) -> None:
     """With its real clock the supervisor restarts a node within a moment, again and again."""
     process = main("good", "good")
     wait_for(lambda: len(fakes.notes("start")) == 2)  # it has seen that the first one was ready
@@ -661,7 +663,7 @@ def test_a_killed_node_is_replaced_for_real(fakes: Fakes, main: Callable[..., su
     assert process.returncode == 0
 
 
-def test_orphans_of_a_container_are_buried(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
+def test_init_process_reaps_orphans(fakes: Fakes, main: Callable[..., subprocess.Popen[str]]) -> None:
     """As process 1 (here: a subreaper), the supervisor reaps the orphans of other processes."""
     process = main("orphan", first="import ctypes; ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)\n")
     orphan = Path(f"{fakes.notes_file}.orphan")

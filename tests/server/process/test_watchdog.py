@@ -100,7 +100,7 @@ def test_overload_and_suspension_do_not_count(rig):
 
 
 @pytest.mark.long
-def test_pauses_between_replacements_grow_and_are_forgotten(rig):
+def test_replacement_backoff_grows_and_resets(rig):
     """Each successor gets twice the time, until one has been healthy for long."""
     counts = []
     for healthy_s in (0, 0, 0, 10 * TIMEOUT_S):
@@ -133,7 +133,7 @@ def test_a_plugin_may_stop_its_loop_or_close_its_store(rig, then):
     assert rig.checks_until_kill() is None
 
 
-def test_the_kernel_shows_sleep_and_work(rig):
+def test_proc_reports_run_state_and_io(rig):
     """A process that waits is not runnable, and what it reads counts as moved."""
     rig.start()
     wait_for(lambda: not read_activity(rig.child.pid).is_runnable)
@@ -143,7 +143,7 @@ def test_the_kernel_shows_sleep_and_work(rig):
     assert read_activity(os.getpid()).is_runnable
 
 
-def test_an_endless_loop_in_the_first_second_is_no_start(rig):
+def test_early_endless_loop_does_not_count_as_startup(rig):
     """A service that loops as soon as its event loop has turned is killed."""
     rig.start(
         "start_heartbeat('service'); loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())"
@@ -178,7 +178,7 @@ def test_a_worker_that_loops_is_killed_although_it_moves_data(rig):
     assert rig.checks_until_kill(computed_s=1.0, moved_bytes=PROGRESS_BYTES) == TIMEOUT_S / 2 + 1
 
 
-def test_a_process_may_load_a_store_in_place_of_another(rig):
+def test_reloading_a_store_counts_as_progress(rig):
     """Loading counts as progress, also while the process has less memory than before."""
     sizes = iter([1 << 30, *range(0, 1 << 30, PROGRESS_BYTES)])
     rig.watchdog = Watchdog(rig.table, lambda *_, **__: None, lambda _: Activity(False, 0.0, 0, next(sizes)))

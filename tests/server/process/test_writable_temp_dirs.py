@@ -29,7 +29,7 @@ def only(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
     return allow
 
 
-def test_each_place_is_tried_and_the_data_last(
+def test_data_directory_is_the_last_temp_dir_candidate(
     tmp_path: Path, only: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A service may have XDG_RUNTIME_DIR, another folder of its own, or only its data directory."""
@@ -45,7 +45,7 @@ def test_each_place_is_tried_and_the_data_last(
     assert temporary_places(tmp_path) == []
 
 
-def test_the_socket_lies_with_the_data_where_it_must(only: Callable[..., None], tmp_path: Path) -> None:
+def test_socket_falls_back_to_the_data_directory(only: Callable[..., None], tmp_path: Path) -> None:
     """The socket goes into the data directory if its path is short enough; otherwise the error says what to set."""
     with tempfile.TemporaryDirectory() as short:
         only(Path(short))

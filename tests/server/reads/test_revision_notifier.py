@@ -19,7 +19,7 @@ async def ticks() -> None:
         await asyncio.sleep(0)
 
 
-def test_a_wait_ends_when_its_revision_is_shown(virtual: Virtual) -> None:
+def test_wait_completes_when_its_revision_is_visible(virtual: Virtual) -> None:
     """Waits for lower revisions end with it, waits for higher ones go on."""
 
     async def work() -> None:
@@ -35,7 +35,7 @@ def test_a_wait_ends_when_its_revision_is_shown(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_listeners_hear_of_moves_only(virtual: Virtual) -> None:
+def test_listeners_are_notified_only_of_new_revisions(virtual: Virtual) -> None:
     """A repeated revision is not announced, and nothing is after unsubscribing."""
 
     async def work() -> None:
@@ -51,7 +51,7 @@ def test_listeners_hear_of_moves_only(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_it_says_whether_anybody_listens(virtual: Virtual) -> None:
+def test_notifier_reports_whether_it_has_listeners(virtual: Virtual) -> None:
     """The committer hurries only while there is a listener, and for a moment after the last one has left."""
 
     async def work() -> None:
@@ -71,7 +71,7 @@ def test_it_says_whether_anybody_listens(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_watcher_who_takes_page_after_page_counts_as_one(virtual: Virtual) -> None:
+def test_watcher_counts_as_listening_between_pages(virtual: Virtual) -> None:
     """A watcher does not count as gone between two waits."""
 
     async def work() -> None:

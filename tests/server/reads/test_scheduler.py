@@ -122,7 +122,7 @@ def test_readers_of_a_tick_share_a_barrier_and_a_transaction(run: Run, bench_of:
     run(work())
 
 
-def test_four_rounds_at_most_are_under_way(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_at_most_four_barrier_rounds_are_in_flight(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Later readers gather; none joins a round that began before it came."""
 
     async def work() -> None:
@@ -145,7 +145,7 @@ def test_four_rounds_at_most_are_under_way(run: Run, bench_of: Callable[[], Benc
     run(work())
 
 
-def test_a_stale_read_asks_nobody(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_stale_read_needs_no_barrier(run: Run, bench_of: Callable[[], Bench]) -> None:
     """It reports the level and the index that it saw."""
 
     async def work() -> None:
@@ -190,7 +190,7 @@ def test_a_store_that_stays_behind_is_unavailable(run: Run, bench_of: Callable[[
     run(work())
 
 
-def test_a_slow_read_runs_elsewhere_and_is_as_fresh(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_slow_read_runs_in_a_thread_with_the_same_freshness(run: Run, bench_of: Callable[[], Bench]) -> None:
     """It runs in a thread with its own transaction, which is checked like the shared one."""
 
     async def work() -> None:
@@ -252,7 +252,7 @@ def test_a_deadline_ends_the_wait_for_a_barrier(run: Run, bench_of: Callable[[],
     run(work())
 
 
-def test_closing_fails_who_waits(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_close_fails_waiting_reads(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Later readers fail too."""
 
     async def work() -> None:
@@ -285,7 +285,7 @@ class Opened(StorageReader):
 class TestSharedReader:
     """The reader that a worker keeps open."""
 
-    def test_it_is_opened_again_for_another_generation(self, storage: MemoryStorage) -> None:
+    def test_reader_is_reopened_for_a_new_generation(self, storage: MemoryStorage) -> None:
         """The reader is opened once for any number of reads, until the node has another store."""
         opened: list[Opened] = []
 
@@ -392,7 +392,7 @@ def test_a_worker_reads_shared_storage_itself(
     run(work())
 
 
-def test_nothing_is_asked_of_a_node_that_decides_alone(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_solo_read_needs_no_request_to_the_node(run: Run, bench_of: Callable[[], Bench]) -> None:
     """The node's acknowledged index says what a read must see. Only while storage lacks it is the node asked to
     commit.
     """
@@ -435,7 +435,7 @@ def test_a_snapshot_serves_no_read_that_came_after_a_newer_write(run: Run, bench
     run(work())
 
 
-def test_a_bounded_stale_read_asks_once_in_its_time(
+def test_bounded_stale_reads_share_one_barrier_within_their_bound(
     run: Run, bench_of: Callable[[], Bench], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One barrier serves all reads until it is older than they allow, counted from before its request. Data older

@@ -27,7 +27,7 @@ STATUS = {
         (Audience.ADMINS, {name: value for name, value in STATUS.items() if name != "usage"}),
     ],
 )
-def test_a_field_that_nobody_has_described_reaches_only_admins(audience, rest):
+def test_undeclared_status_field_is_visible_only_to_admins(audience, rest):
     """Known fields that a caller may not see keep their names, so that clients find them."""
     assert visible_to(audience, STATUS) == {"role": "leader", **rest}
 

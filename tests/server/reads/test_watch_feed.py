@@ -266,7 +266,7 @@ async def subscribed(world: World, ranges: Sequence[KeyRange]) -> list[asyncio.F
     return pages
 
 
-def test_a_watch_of_a_busy_range_returns_to_early_pages(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_watch_resumes_reading_from_the_write_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     """After a change that only storage has, it does not wait for another commit to get those that followed."""
 
     async def run() -> None:
@@ -358,7 +358,9 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("changes", [[], [(1_001, b"a")]], ids=["alone", "with a put"])
-def test_no_early_page_hides_a_new_epoch(changes: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture) -> None:
+def test_buffered_page_does_not_hide_a_new_epoch(
+    changes: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture
+) -> None:
     """A watch may have resumed at a restored node before its cluster began. It must learn that it cannot go on."""
     applied, watcher, wanted = Mock(return_value=69), Mock(), (b"a", b"b")
     node = WatchRegistry(69, applied, commit_soon := Mock())

@@ -21,7 +21,7 @@ ranges = st.one_of(
 
 
 @given(st.lists(ranges, max_size=30, unique=True), st.data(), keys)
-def test_a_key_finds_all_ranges_that_hold_it(added: list[KeyRange], data: st.DataObject, key: bytes) -> None:
+def test_lookup_finds_all_ranges_containing_a_key(added: list[KeyRange], data: st.DataObject, key: bytes) -> None:
     """A watch hears of every change in its range and of no other, whatever kind of range it is."""
     known = Ranges()
     for wanted in added:

@@ -58,7 +58,7 @@ def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
-def test_leader_only_moves_with_the_leadership(tmp_path, engine):
+def test_leader_only_service_moves_with_leadership(tmp_path, engine):
     """Afterwards only the new leader shows the service's finding, and nobody a failure."""
     (tmp_path / "jobs.py").write_text(PLUGIN)
     options = {"plugins.files": [f"{tmp_path}/jobs.py"], "service.use": ["counts"]}

@@ -44,7 +44,7 @@ def run(scenario):
     asyncio.run(asyncio.wait_for(scenario(), 60))
 
 
-def test_it_starts_on_a_ready_follower_and_stops_with_the_node():
+def test_service_starts_on_a_ready_follower_and_stops_with_the_node():
     """It goes on while the node is down."""
 
     async def scenario():
@@ -63,7 +63,7 @@ def test_it_starts_on_a_ready_follower_and_stops_with_the_node():
 
 
 @pytest.mark.parametrize("loss", ["election", "crash"])
-def test_leader_only_follows_the_leadership(loss):
+def test_leader_only_service_follows_leadership(loss):
     """A follower shows nothing of its time as leader, and losing the leadership is no failure."""
 
     async def scenario():
@@ -93,7 +93,7 @@ def test_leader_only_follows_the_leadership(loss):
         (None, "exited unexpectedly"),
     ],
 )
-def test_a_failure_is_a_finding(error, how):
+def test_service_failure_is_a_finding(error, how):
     """It quotes only errors that were written for people."""
 
     async def service(_store, _settings):
@@ -109,7 +109,7 @@ def test_a_failure_is_a_finding(error, how):
     run(scenario)
 
 
-def test_the_finding_goes_once_the_service_has_lasted(monkeypatch):
+def test_finding_clears_once_the_service_is_stable(monkeypatch):
     """The next process withdraws it."""
     monkeypatch.setattr(runner, "RECOVERED_S", 0.0)
 

@@ -51,7 +51,7 @@ def monitor(tmp_path: Path, registry: Registry) -> Any:
     return make
 
 
-def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) -> None:
+def test_valid_or_absent_certificates_raise_no_finding(tmp_path: Path, monitor: Any) -> None:
     """The status tells the two apart, and only TLS has the metric."""
     files = AUTHORITY.issue(tmp_path)
     secure, plain = monitor(files, files), monitor(None, None)
@@ -71,7 +71,7 @@ def test_good_files_and_no_files_need_no_action(tmp_path: Path, monitor: Any) ->
     assert plain.metrics() == {}
 
 
-def test_an_authority_for_both_clients_and_members_needs_the_secret(tmp_path: Path, monitor: Any) -> None:
+def test_ca_shared_by_clients_and_members_requires_the_secret(tmp_path: Path, monitor: Any) -> None:
     """That includes an authority for clients below the members' one. New files count without a restart."""
     files, clients = AUTHORITY.issue(tmp_path), tmp_path / "clients.pem"
     clients.write_bytes(Authority("other").pem)
@@ -87,7 +87,7 @@ def test_an_authority_for_both_clients_and_members_needs_the_secret(tmp_path: Pa
     assert summaries(monitor(files, files, f"{more}\ncluster.secret_file = 'secret'").findings(), "warnings") == []
 
 
-def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, monitor: Any) -> None:
+def test_expiry_is_reported_14_days_ahead_until_renewal(tmp_path: Path, monitor: Any) -> None:
     """The log repeats the alarm once an hour."""
     now, logger = [time.time()], CapturingLogger()
     node = monitor(AUTHORITY.issue(tmp_path, days=14.1), AUTHORITY.issue(tmp_path / "member"), now_s=lambda: now[0])
@@ -108,7 +108,7 @@ def test_the_end_is_announced_14_days_ahead_until_the_renewal(tmp_path: Path, mo
     assert logger.calls[-1].args == ("new TLS files are in use",)
 
 
-def test_a_short_lived_certificate_takes_a_shorter_notice(tmp_path: Path, monitor: Any) -> None:
+def test_short_lived_certificate_gets_a_shorter_warning_period(tmp_path: Path, monitor: Any) -> None:
     """Its authority's end is still announced 14 days ahead."""
     now, notice = [time.time()], "security.certificate_notice_s = 3600"
     node = monitor(None, AUTHORITY.issue(tmp_path, days=1), notice, lambda: now[0])
@@ -119,7 +119,7 @@ def test_a_short_lived_certificate_takes_a_shorter_notice(tmp_path: Path, monito
     assert f"{AUTHORITY_KEY} expires on" in alarm
 
 
-def test_the_end_of_an_authority_counts_only_if_it_is_needed(tmp_path: Path, monitor: Any) -> None:
+def test_expiry_of_an_unused_ca_is_ignored(tmp_path: Path, monitor: Any) -> None:
     """An old authority may stay in the file; one above the issuer ends the chain."""
     ending = Authority("ending", days=3)
     files = AUTHORITY.issue(tmp_path)
@@ -174,7 +174,7 @@ def test_a_listeners_certificate_should_have_a_name_of_the_node(
     assert any(f"{LISTENER} lacks this node's name" in each for each in warnings) == lacks
 
 
-def test_what_members_will_refuse_is_a_warning(tmp_path: Path, monitor: Any) -> None:
+def test_certificate_that_peers_would_reject_is_a_warning(tmp_path: Path, monitor: Any) -> None:
     """Another name, another authority, a certificate for servers only, and one from the future."""
     files = Authority("other").issue(tmp_path, ["localhost"], server_only=True)
     Path(files["tls_authority_file"]).write_bytes(AUTHORITY.pem)

@@ -39,7 +39,7 @@ def test_a_failed_write_or_sync_is_never_retried(operation: Operation) -> None:
     assert sim.log.last_index == 1
 
 
-def test_the_writer_stops_by_itself() -> None:
+def test_writer_starts_no_work_after_a_failure() -> None:
     """The writer starts no queued work while the failure is on its way to the event loop."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -55,7 +55,7 @@ def test_the_writer_stops_by_itself() -> None:
     assert (len(sim.failures), sim.synced) == (1, [])
 
 
-def test_what_a_killed_process_left_in_memory_is_made_durable_before_it_is_built_upon() -> None:
+def test_unsynced_data_of_a_killed_process_is_synced_at_open() -> None:
     """A pointer that was moved and not yet synced counts only after the next open has synced it."""
     sim = SimulatedLog()
     sim.append_synced(1)
@@ -68,7 +68,7 @@ def test_what_a_killed_process_left_in_memory_is_made_durable_before_it_is_built
     assert sim.log.history_id == b"h" * 16
 
 
-def test_what_a_failed_sync_left_in_memory_is_made_durable_or_not_shown() -> None:
+def test_pages_of_a_failed_sync_are_not_trusted_at_open() -> None:
     """After a failed sync the kernel treats the pages as clean. A log that opens on them does not trust that."""
     sim = SimulatedLog()
     sim.append_synced(1)
@@ -84,7 +84,7 @@ def test_what_a_failed_sync_left_in_memory_is_made_durable_or_not_shown() -> Non
     assert sim.all_entries() == came_back
 
 
-def test_whoever_waits_is_told_of_the_failure() -> None:
+def test_sync_waiters_get_the_failure() -> None:
     """A coroutine that waits for a sync gets an error with the reason."""
 
     async def main() -> None:
@@ -103,7 +103,7 @@ def test_whoever_waits_is_told_of_the_failure() -> None:
     asyncio.run(main())
 
 
-def test_a_full_disk_is_a_failure_when_room_is_needed() -> None:
+def test_full_disk_fails_only_once_preallocated_space_is_used() -> None:
     """Groups that fit into preallocated space are written; the first one that does not fit stops the log."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -123,7 +123,7 @@ def test_a_full_disk_is_a_failure_when_room_is_needed() -> None:
     assert sim.log.last_index == synced
 
 
-def test_room_that_comes_back_in_time_is_used() -> None:
+def test_log_continues_if_space_returns_in_time() -> None:
     """Lack of room for the next segment is not a failure until that segment is needed."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     sim.executor.run()
@@ -136,7 +136,7 @@ def test_room_that_comes_back_in_time_is_used() -> None:
     assert (sim.log.synced_index, sim.failures) == (8, [])
 
 
-def test_a_log_wants_room_for_a_segment_until_it_has_one_to_spare() -> None:
+def test_log_needs_free_space_only_without_a_spare_segment() -> None:
     """A preallocated or trimmed segment can be used without more disk space."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     assert sim.log.wanted_bytes == 16 << 10
@@ -172,7 +172,7 @@ def test_trimming_waits_for_room() -> None:
     assert sim.all_entries() == kept
 
 
-def test_the_reserve_makes_room_to_go_on() -> None:
+def test_released_reserve_lets_the_log_continue() -> None:
     """After a full disk, the log continues after a restart once the reserve is released."""
     sim = SimulatedLog(reserve_bytes=64 << 10)
     sim.executor.run()
@@ -210,7 +210,7 @@ def test_a_disk_that_hangs_is_noticed() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [29.9, 30.0, 30.6, 45.0])
-def test_a_process_that_stood_still_reads_the_answer_first(pause_s: float) -> None:
+def test_process_pause_is_not_mistaken_for_a_disk_stall(pause_s: float) -> None:
     """Time passed while the process was suspended, but the disk answered long ago."""
     sim = SimulatedLog(stall_s=30.0)
     sim.append_synced(1)
@@ -260,7 +260,7 @@ def test_a_history_that_cannot_be_written_is_a_failure() -> None:
     assert sim.log.history_id == b""
 
 
-def test_the_entry_that_began_a_history_is_as_durable_as_the_history() -> None:
+def test_genesis_entry_is_durable_even_without_sync() -> None:
     """Without sync a power loss takes entries, but never the first entry of the log's recorded history, because
     no other history could begin there."""
     sim = SimulatedLog(sync=False)
@@ -287,7 +287,7 @@ def test_a_reset_that_fails_leaves_the_old_log() -> None:
         assert sim.all_entries() == old
 
 
-def test_an_error_of_our_own_stops_the_log_too() -> None:
+def test_unexpected_writer_exception_stops_the_log() -> None:
     """Whatever goes wrong in the writer, nothing is acknowledged after it."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -314,7 +314,7 @@ def test_closing_after_a_failure_writes_nothing() -> None:
     assert sim.disk.calls == calls
 
 
-def test_a_failure_while_closing_is_not_reported_to_nobody() -> None:
+def test_close_returns_despite_a_disk_failure() -> None:
     """`close` returns even if the disk fails meanwhile."""
     sim = SimulatedLog()
     sim.append(1)

@@ -81,7 +81,7 @@ def test_a_frame_belongs_to_one_segment_of_one_log() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(["append", "cut", "trim"]), st.integers(0, 5)), max_size=30))
-def test_terms_are_those_of_the_entries(steps: list[tuple[str, int]]) -> None:
+def test_term_lookup_matches_the_entries(steps: list[tuple[str, int]]) -> None:
     """Every index from the base to the end has the right term, after any cut at either end."""
     terms, model = Terms(Position(0, 0)), {0: 0}
     for what, amount in steps:
@@ -100,7 +100,7 @@ def test_terms_are_those_of_the_entries(steps: list[tuple[str, int]]) -> None:
             assert term == (terms.last if index >= terms.since else terms.older(index))
 
 
-def test_entries_in_memory_are_bounded_but_for_those_not_written() -> None:
+def test_cache_evicts_only_written_entries() -> None:
     """The oldest entries are evicted first, but none that is not on disk yet."""
     recent = RecentEntries(100)
     recent.append(entries(1, *[1] * 10, size=30))
@@ -128,7 +128,7 @@ class TestSimDisk:
         disk.make_directory(self.path.parent)
         return disk
 
-    def test_it_forgets_what_was_not_synced(self) -> None:
+    def test_simulated_power_loss_drops_unsynced_data(self) -> None:
         """Only synced data of synced names survives a power loss."""
         disk = self.disk()
         disk.open(self.path, create=True).write(0, b"a", sync=True)
@@ -143,7 +143,7 @@ class TestSimDisk:
         disk.power_loss()
         assert disk.content(self.path) == b"a" * 600
 
-    def test_it_keeps_any_part_of_the_rest(self) -> None:
+    def test_simulated_power_loss_keeps_any_subset_of_unsynced_sectors(self) -> None:
         """Sectors of unsynced writes survive in any combination, and some are torn."""
         outcomes = set()
         for seed in range(200):
@@ -161,7 +161,7 @@ class TestSimDisk:
         assert (False, False, False, False, True, True) in outcomes
         assert any(begin and not end for begin, end, *_ in outcomes)
 
-    def test_a_failed_sync_forgets(self) -> None:
+    def test_simulated_failed_sync_drops_dirty_pages(self) -> None:
         """As on Linux: after a failed sync the next one succeeds and has done nothing."""
         disk = self.disk()
         file = disk.open(self.path, create=True)

@@ -36,7 +36,7 @@ def test_what_was_appended_is_readable_at_once_and_synced_later() -> None:
     assert sim.all_entries() == new
 
 
-def test_what_arrives_during_a_sync_shares_the_next_one() -> None:
+def test_appends_during_a_sync_share_the_next_sync() -> None:
     """One group takes one sync, however many calls it gathers."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -56,7 +56,7 @@ def test_what_arrives_during_a_sync_shares_the_next_one() -> None:
     assert sim.synced == [2, 7]
 
 
-def test_a_lone_entry_takes_one_job() -> None:
+def test_single_append_takes_one_writer_job() -> None:
     """With nothing left to prepare, the writer goes idle right after the entry."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -67,7 +67,7 @@ def test_a_lone_entry_takes_one_job() -> None:
     assert sim.synced == [1]
 
 
-def test_a_group_has_a_bound() -> None:
+def test_write_group_size_is_bounded() -> None:
     """A long queue is written in several frames, and a large entry gets its own."""
     sim = SimulatedLog(segment_bytes=4 << 20)
     new = sim.append(*[1] * 5, size=GROUP_BYTES_MAX // 2) + sim.append(1, size=3 * GROUP_BYTES_MAX)
@@ -166,7 +166,7 @@ def test_an_entry_that_was_replaced_while_it_was_synced_is_not_called_synced() -
     assert sim.log.synced_index == 3
 
 
-def test_truncating_beyond_the_ends() -> None:
+def test_truncation_outside_the_log_is_a_no_op_or_an_error() -> None:
     """Truncating above the last entry does nothing; truncating at or below the base is an error."""
     sim = SimulatedLog()
     kept = sim.append_synced(1, 1)
@@ -196,7 +196,7 @@ def test_trim_removes_whole_segments_and_keeps_the_term_of_the_base() -> None:
     assert (sim.log.base, sim.all_entries()) == (base, new[base.index :])
 
 
-def test_what_lies_behind_so_many_bytes_can_be_trimmed() -> None:
+def test_trim_index_retains_the_requested_bytes() -> None:
     """The log reports the trim index that leaves the given number of bytes, plus less than one segment."""
     sim = SimulatedLog()
     assert sim.log.index_behind(0) == 0
@@ -247,7 +247,7 @@ def test_a_trimmed_segment_is_used_again_without_its_old_entries() -> None:
     assert sim.log.last_index == 31
 
 
-def test_the_log_may_begin_anywhere() -> None:
+def test_reset_starts_the_log_at_any_index() -> None:
     """A reset begins the log above 1 and carries term and vote over."""
     sim = SimulatedLog()
     sim.log.set_state(5, "a")
@@ -339,7 +339,7 @@ def test_a_reset_to_where_an_old_entry_was_does_not_bring_it_back() -> None:
     assert sim.all_entries() == new
 
 
-def test_the_history_is_kept() -> None:
+def test_history_id_is_durable() -> None:
     """`set_history` is durable when it returns."""
     sim = SimulatedLog()
     sim.log.set_history(b"h" * 16)
@@ -395,7 +395,7 @@ def test_the_term_never_goes_back() -> None:
     assert (sim.log.term, sim.log.vote) == (3, "b")
 
 
-def test_waiting_for_what_was_handed_over() -> None:
+def test_sync_wait_covers_only_earlier_appends() -> None:
     """A coroutine waits for the changes made before its call, and for no later ones."""
 
     async def main() -> list[str]:
@@ -424,7 +424,7 @@ def test_waiting_for_what_was_handed_over() -> None:
     assert asyncio.run(main()) == ["first", "second"]
 
 
-def test_closing_writes_what_was_handed_over() -> None:
+def test_close_flushes_pending_appends() -> None:
     """A clean close loses nothing and runs no callbacks."""
 
     async def main() -> None:
@@ -460,7 +460,7 @@ def test_the_reserve_is_held_and_released() -> None:
     assert "reserve" not in sim.disk.names(sim.directory)
 
 
-def test_figures_are_numbers() -> None:
+def test_log_metrics_are_numeric() -> None:
     """Every figure is a number, and the important ones exist."""
     sim = SimulatedLog()
     sim.append_synced(1, 1)

@@ -32,7 +32,7 @@ def open_log(directory: Path, **options: object) -> DurableLog:
     )
 
 
-def test_a_life_on_real_files(tmp_path: Path) -> None:
+def test_log_operations_survive_restarts_on_real_files(tmp_path: Path) -> None:
     """Appending, truncating, trimming and resetting work with a real thread, across several restarts."""
 
     async def main() -> None:
@@ -68,7 +68,7 @@ def test_a_life_on_real_files(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_synced_is_told_on_the_loop(tmp_path: Path) -> None:
+def test_sync_callback_runs_on_the_event_loop(tmp_path: Path) -> None:
     """`on_synced` runs in the loop's thread, in order, and reaches the last appended index."""
     import threading
 
@@ -114,7 +114,7 @@ def test_without_sync_nothing_is_synced_and_a_killed_process_loses_nothing(tmp_p
     asyncio.run(main())
 
 
-def test_new_segments_are_filled_ahead(tmp_path: Path) -> None:
+def test_new_segments_are_preallocated(tmp_path: Path) -> None:
     """An idle log preallocates and fills space, so that no group waits for file system metadata."""
 
     async def main() -> None:
@@ -212,9 +212,7 @@ def test_killed_processes_lose_nothing_that_was_called_synced(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("refused", ["nothing", "opening", "writing"])
-def test_a_write_reads_back_whichever_way_it_went(
-    tmp_path: Path, refused: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_direct_and_buffered_writes_read_back(tmp_path: Path, refused: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Writes work aligned or not, large or small, synced or not, and over data written another way. They also
     work if the file system refuses direct I/O, at the open or at the first write."""
     opened, written, direct = os.open, os.pwrite, set[int]()

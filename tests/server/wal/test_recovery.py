@@ -51,7 +51,7 @@ def test_a_flipped_bit_below_the_last_frame_is_refused(byte: int) -> None:
 
 
 @pytest.mark.parametrize("byte", [0, 5, 20, HEADER_BYTES + 100])
-def test_a_bad_last_frame_is_cut(byte: int) -> None:
+def test_torn_last_frame_is_truncated(byte: int) -> None:
     """A frame that a crash spoiled was never acknowledged, so it is cut and the log continues there."""
     sim = filled_log()
     path = sim.segment_paths()[-2]
@@ -67,7 +67,7 @@ def test_a_bad_last_frame_is_cut(byte: int) -> None:
     assert sim.log.last_index == 10
 
 
-def test_a_cut_frame_does_not_come_back() -> None:
+def test_truncated_frame_does_not_reappear() -> None:
     """A cut frame leaves nothing that a later recovery could mistake for a frame or for damage."""
     for seed in range(60):
         choice = random.Random(seed)
@@ -106,7 +106,7 @@ def test_a_file_that_was_cut_short_is_refused(groups: int) -> None:
 
 
 @pytest.mark.parametrize(("place", "size"), [(-1, 0), (-1, 5000), (-2, 2 * FRAME_ALIGN + 100)])
-def test_a_cut_that_takes_only_unused_room_is_no_damage(place: int, size: int) -> None:
+def test_truncated_unused_space_is_not_corruption(place: int, size: int) -> None:
     """The log goes on after its spare file, or the empty end of its newest one, was cut."""
     sim = filled_log(9)
     kept = sim.all_entries()
@@ -118,7 +118,7 @@ def test_a_cut_that_takes_only_unused_room_is_no_damage(place: int, size: int) -
 
 
 @pytest.mark.parametrize("segment_bytes", [8 << 10, 64 << 10])
-def test_another_segment_size_is_no_damage(segment_bytes: int) -> None:
+def test_log_opens_with_another_segment_size(segment_bytes: int) -> None:
     """A log opens with larger or smaller segments than it was written with, however full its newest one is."""
     for groups in range(1, 9):
         sim = filled_log(groups)
@@ -191,7 +191,7 @@ def test_a_frame_of_another_format_is_refused() -> None:
         sim.kill()
 
 
-def test_a_frame_that_does_not_fit_is_refused() -> None:
+def test_frame_that_leaves_a_gap_is_refused() -> None:
     """A frame with valid checksums that leaves a gap raises an error, and is not applied."""
     sim = filled_log(2)
     path = sim.segment_paths()[0]
@@ -281,7 +281,7 @@ def test_opening_on_a_full_disk_works() -> None:
     assert not sim.log.restore_reserve()
 
 
-def test_a_log_that_cannot_begin_for_want_of_room_says_so() -> None:
+def test_creating_a_log_on_a_full_disk_has_its_own_error() -> None:
     """A full disk gets its own error, unlike a failed one, because the log starts once there is room."""
     disk = SimDisk(capacity_bytes=0)
     with pytest.raises(DirectoryFull, match="free some space"):

@@ -60,7 +60,7 @@ def test_good_page_passes(tmp_path: Path) -> None:
         ("<!-- not run: -->\n```console\n$ x\n```\n", "page.md:3: not run, without a reason"),
     ],
 )
-def test_fault_is_named_with_its_place(tmp_path: Path, text: str, fault: str) -> None:
+def test_error_is_reported_with_its_line(tmp_path: Path, text: str, fault: str) -> None:
     """Each kind of fault is found, with the line number for an example."""
     (found,) = check(tmp_path, text)
     assert found.startswith(fault)

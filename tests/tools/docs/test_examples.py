@@ -88,7 +88,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_true_page_passes(folder: Path) -> None:
+def test_page_with_correct_examples_passes(folder: Path) -> None:
     """Commands share a shell, code shares its names, files are written, terminals run in parallel, and examples
     marked "not run" are skipped."""
     follow(folder, GOOD)
@@ -117,7 +117,7 @@ def test_true_page_passes(folder: Path) -> None:
         ("<!-- terminal: t -->\n```console\n$ echo a\na\n$ echo b\nb\n```", "a block is one command"),
     ],
 )
-def test_what_is_not_true_is_found(folder: Path, text: str, fault: str) -> None:
+def test_wrong_example_is_reported_with_its_line(folder: Path, text: str, fault: str) -> None:
     """Each kind of example fails when it differs from the page, and the report names the line."""
     with pytest.raises(SybilFailure) as caught:
         follow(folder, f"# Page\n\n{text}\n")
@@ -160,7 +160,7 @@ begun
         ("", "a", False),
     ],
 )
-def test_three_dots_stand_for_what_varies(shown: str, got: str, same: bool) -> None:
+def test_ellipsis_matches_any_text(shown: str, got: str, same: bool) -> None:
     """Within a line, `...` matches any text; as a whole line, it matches any lines. Nothing else is special."""
     assert same_text(shown, got) is same
 
@@ -173,7 +173,7 @@ def test_documents_are_compared_by_value() -> None:
     assert not same_document(["...", "..."], [1])
 
 
-def test_every_block_is_known_with_its_comment(tmp_path: Path) -> None:
+def test_blocks_are_parsed_with_their_comments(tmp_path: Path) -> None:
     """Each block has its line, language, text and reason not to run. A comment inside a block belongs to it."""
     page = tmp_path / "page.md"
     page.write_text("<!-- not run: too long -->\n```console\n$ a\n```\n- or:\n  ```text\n  <!-- file: x -->\n  ```\n")
@@ -184,6 +184,6 @@ def test_every_block_is_known_with_its_comment(tmp_path: Path) -> None:
     assert (second.language, second.body, second.mark) == ("text", "<!-- file: x -->\n", "")
 
 
-def test_a_kill_is_over_when_the_process_is_gone(folder: Path) -> None:
+def test_kill_waits_for_the_process_to_exit(folder: Path) -> None:
     """The next command finds the state that a human reader, who is slower than a machine, would find."""
     follow(folder, KILL)

@@ -23,7 +23,7 @@ def faults(tmp_path: Path, page: str, style: str = "") -> list[str]:
     return list(outside_fetches(tmp_path))
 
 
-def test_page_that_loads_its_own_passes(tmp_path: Path) -> None:
+def test_page_with_only_local_resources_passes(tmp_path: Path) -> None:
     """A plain link loads nothing, and inline or local resources are fine."""
     assert faults(tmp_path, GOOD, "a { background: url(data:image/svg+xml;x) } b { src: url('one two.png') }") == []
 
@@ -41,14 +41,14 @@ def test_page_that_loads_its_own_passes(tmp_path: Path) -> None:
         ('<svg><use href="http://a.b/c.svg#d"></use></svg>', "http://a.b/c.svg#d, which is outside"),
     ],
 )
-def test_outside_fetch_is_named(tmp_path: Path, page: str, fault: str) -> None:
+def test_external_resource_is_reported(tmp_path: Path, page: str, fault: str) -> None:
     """This covers scripts, styles, images and fonts, however a page loads them."""
     (found,) = faults(tmp_path, page)
     assert found.startswith("docs/page.html loads ")
     assert fault in found
 
 
-def test_outside_fetch_of_a_style_is_named(tmp_path: Path) -> None:
+def test_external_resource_in_a_stylesheet_is_reported(tmp_path: Path) -> None:
     """Styles can load fonts, so they are checked too."""
     style = "@font-face { src: url(https://a.b/c.woff2) }"
     assert faults(tmp_path, "", style) == ["style.css loads https://a.b/c.woff2, which is outside this site"]

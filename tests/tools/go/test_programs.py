@@ -46,7 +46,7 @@ def said(path: Path) -> str:
 
 @pytest.mark.needs("go")
 @pytest.mark.long
-def test_built_once_for_each_state(program: GoProgram) -> None:
+def test_unchanged_sources_are_not_rebuilt(program: GoProgram) -> None:
     """Unchanged sources are not rebuilt, even if their tests change. Any other change rebuilds, also in a
     subfolder."""
     first = build(program)
@@ -65,7 +65,7 @@ def test_built_once_for_each_state(program: GoProgram) -> None:
 
 @pytest.mark.needs("go")
 @pytest.mark.long
-def test_the_newest_few_are_kept(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_cache_keeps_only_the_newest_builds(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     """The cache does not grow with each change."""
     monkeypatch.setattr(go_programs, "BUILDS_KEPT_MAX", 2)
     made = []
@@ -78,7 +78,7 @@ def test_the_newest_few_are_kept(program: GoProgram, monkeypatch: pytest.MonkeyP
 
 @pytest.mark.needs("go")
 @pytest.mark.long
-def test_a_file_is_replaced_for_one_program(program: GoProgram, tmp_path: Path) -> None:
+def test_overlay_affects_only_one_program(program: GoProgram, tmp_path: Path) -> None:
     """An overlay changes neither the module's own file nor its build, and counts as a source."""
     other = tmp_path / "other.go"
     other.write_text(SOURCE % "other")
@@ -91,7 +91,7 @@ def test_a_file_is_replaced_for_one_program(program: GoProgram, tmp_path: Path) 
 
 
 @pytest.mark.needs("go")
-def test_compiler_says_what_is_wrong(program: GoProgram) -> None:
+def test_build_error_includes_compiler_output(program: GoProgram) -> None:
     """The error has the compiler's output, and no file is left that could pass for the program."""
     (program.module / "main.go").write_text("package main\n\nfunc main() { nonsense }\n")
     with pytest.raises(RuntimeError, match="nonsense") as failed:
@@ -101,7 +101,7 @@ def test_compiler_says_what_is_wrong(program: GoProgram) -> None:
 
 
 @pytest.mark.needs("go")
-def test_who_start_together_build_once(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_callers_share_one_build(program: GoProgram, monkeypatch: pytest.MonkeyPatch) -> None:
     """If three nodes start on one machine, one builds, and the others wait and use its program."""
     builds, everybody, lock = [], Barrier(3), fcntl.flock
 
@@ -147,7 +147,7 @@ class Onlooker(io.StringIO):
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])
-def test_a_build_shows_how_far_it_is(
+def test_build_shows_progress(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, is_terminal: bool
 ) -> None:
     """Progress shows the current module or package: in one line on a terminal, otherwise in a line now and then."""
@@ -189,7 +189,7 @@ def test_downloads_are_announced_first(
     )
 
 
-def test_the_machines_go_is_taken_before_a_wheels(
+def test_system_go_is_preferred_to_the_wheels(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """All environments then use the same Go and share its builds. The wheel's Go is only the fallback."""

@@ -38,7 +38,7 @@ def test_shim_that_fails_is_passed_over(tmp_path: Path) -> None:
     assert found.path == path
 
 
-def test_oldest_first_and_one_of_each(tmp_path: Path) -> None:
+def test_interpreters_are_sorted_and_deduplicated(tmp_path: Path) -> None:
     """If a version exists twice, the one on PATH wins. Other implementations are ignored."""
     for folder, version, release in (("a", "3.13", "3.13.1"), ("a", "3.10", "3.10.2"), ("b", "3.13", "3.13.0")):
         path = tmp_path / folder / f"python{version}"

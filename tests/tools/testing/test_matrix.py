@@ -41,7 +41,7 @@ def test_both_suites_share_one_environment(tmp_path: Path, monkeypatch: pytest.M
     ]
 
 
-def test_the_matrix_runs_everything_at_both_ends() -> None:
+def test_matrix_runs_suites_on_the_oldest_and_newest_python() -> None:
     """The oldest and newest Python run everything. Those in between only need to install and start."""
     assert plan(PYTHONS, "all") == [*CHECKS, "py310-protocol", "py310-brief", "py311-mid", "py312-full"]
     assert plan(PYTHONS[:1], "all") == [*CHECKS, "py310-protocol", "py310-full"]
@@ -76,7 +76,7 @@ def test_test_that_no_environment_ran_is_a_fault() -> None:
     assert summary_faults(results, PYTHONS[:1], everything=False) == []
 
 
-def test_last_line_is_the_sum(capsys: pytest.CaptureFixture[str]) -> None:
+def test_last_line_has_the_totals(capsys: pytest.CaptureFixture[str]) -> None:
     """The total is alone on the last line, with the reasons for all skips above it."""
     results = [
         Result("lint", True, 1, passed=1),
@@ -140,7 +140,7 @@ def test_failed_build_of_the_sidecar_ends_the_run(monkeypatch, arguments, error)
 
 
 @pytest.mark.usefixtures("passing_gate")
-def test_the_gate_calls_no_installed_python_missing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_gate_reports_no_installed_python_as_missing(capsys: pytest.CaptureFixture[str]) -> None:
     """It leaves out the versions between the oldest and the newest, and says so."""
     assert test_matrix.main() == 0
     assert (
@@ -163,14 +163,14 @@ def test_gate_fetches_only_the_newest_python(monkeypatch, capsys, fetched, newes
 
 
 @pytest.mark.parametrize("faults", [[], ["no environment of the matrix runs c"]])
-def test_any_failure_or_fault_makes_it_red(faults: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_any_failure_or_fault_fails_the_run(faults: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """A fault counts as a failure, in the status and in the last line."""
     results = [Result("py310-core", ok=bool(faults), seconds=1, passed=5, failed=0 if faults else 1)]
     assert print_summary(results, faults, PYTHONS) == 1
     assert capsys.readouterr().out.splitlines()[-1] == "5 passed, 1 failed, 0 skipped"
 
 
-def test_failures_stand_once_more_above_the_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failures_are_repeated_above_the_table(capsys: pytest.CaptureFixture[str]) -> None:
     """The end of a long output shows what failed, and why."""
     results = [Result("py310-core", False, 1, failed=1, failures={"test_it.py::test_a": "assert 1 == 2\nline 99"})]
     assert print_summary(results, [], PYTHONS) == 1
@@ -178,7 +178,7 @@ def test_failures_stand_once_more_above_the_table(capsys: pytest.CaptureFixture[
     assert "FAILED in py310-core: test_it.py::test_a\n    assert 1 == 2\n    line 99\n\nenvironment" in said
 
 
-def test_nothing_run_is_red(capsys: pytest.CaptureFixture[str]) -> None:
+def test_empty_run_fails(capsys: pytest.CaptureFixture[str]) -> None:
     """An empty matrix is not a success."""
     assert print_summary([], [], PYTHONS) == 1
 
@@ -199,7 +199,7 @@ def test_bad_status_is_a_failure_whatever_was_reported(tmp_path: Path) -> None:
     assert (result.ok, result.passed, result.failed) == (False, 4, 1)
 
 
-def test_how_far_the_tests_are(tmp_path: Path) -> None:
+def test_progress_is_read_from_the_logs(tmp_path: Path) -> None:
     """Progress comes from the newest progress line of each log; an environment without one shows only its name."""
     (tmp_path / "gate").write_text("..... [  9%]\n..... [ 35%]\n...")
     (tmp_path / "go").write_text("building")

@@ -7,7 +7,7 @@ import pytest
 from tools.testing.soak import runs
 
 
-def test_an_engine_is_run_for_as_long_as_is_asked() -> None:
+def test_minutes_and_engine_are_passed_to_the_soak() -> None:
     """Minutes and engine reach the rig, and nothing else runs."""
     [run] = runs(["--minutes", "60", "--engine", "sidecar"])
     assert run[:3] == ["-e", "robustness", "--"]
@@ -16,20 +16,20 @@ def test_an_engine_is_run_for_as_long_as_is_asked() -> None:
 
 
 @pytest.mark.parametrize("option", ["--kills", "--damages"])
-def test_faults_are_counted(option: str) -> None:
+def test_rounds_option_runs_counted_faults(option: str) -> None:
     """Kills and damages are counted for each engine, and no timed run with all faults is added."""
     found = list(runs([option, "100"]))
     assert [run[run.index(option) + 1] for run in found] == ["100", "100"]
 
 
-def test_seeds_are_simulated_from_the_first_on() -> None:
+def test_simulation_starts_at_the_given_seed() -> None:
     """A run can start after a seed that failed earlier."""
     [run] = runs(["--seeds", "50", "--start", "7000"])
     assert run[1] == "simulation"
     assert (run[run.index("--seeds") + 1], run[run.index("--start") + 1]) == ("50", "7000")
 
 
-def test_without_options_it_is_a_little_of_each() -> None:
+def test_default_soak_runs_seeds_and_both_engines() -> None:
     """By default it runs seeds, then both engines."""
     assert [run[1] for run in runs([])] == ["simulation", "robustness", "robustness"]
 

@@ -30,7 +30,7 @@ def values(payload: Any) -> dict[bytes, bytes]:
     return {key: decode_record(row).value for key, row in payload[0]}
 
 
-def test_nested_compares_see_the_past_and_reads_the_present(filled: Node) -> None:
+def test_nested_compares_ignore_earlier_writes_but_reads_see_them(filled: Node) -> None:
     """As in etcd: branches are chosen before the first write, but a read sees earlier writes unless it names a
     revision."""
     inner = op_txn(
@@ -107,7 +107,7 @@ def test_a_refusal_after_a_large_delete_restores_every_key(filled: Node) -> None
 
 
 @pytest.mark.long
-def test_the_documented_number_of_keys_is_deleted_and_no_more(filled: Node) -> None:
+def test_range_delete_key_limit_is_exact(filled: Node) -> None:
     """One key more is refused, and the error names the limit."""
     load(filled, 100_000)
     refused, done = filled.do(*(txn([], [commands.op_delete_range(start, b"")]) for start in (b"b", b"many/")))
@@ -152,6 +152,6 @@ def test_nesting_and_size_are_limited(filled: Node) -> None:
         (commands.op_delete_range(b"a", b""), 48),
     ],
 )
-def test_the_weight_covers_what_may_stay_in_memory(operation: Any, weight: int) -> None:
+def test_transaction_weight_bounds_its_memory(operation: Any, weight: int) -> None:
     """An entry holds few large transactions, but many small ones."""
     assert decode_command(txn([], [operation])).operation.weight() == weight

@@ -59,7 +59,7 @@ def test_a_query_agrees_with_apply(
             assert [Query(command).answer(snapshot) for command in asked] == applied
 
 
-def test_limits_are_those_of_the_command(storages: Storages) -> None:
+def test_query_has_the_same_limits_as_the_command(storages: Storages) -> None:
     """A plain transaction returns at most 1,024 keys and a wide one more. A long one is not answered quickly."""
     with Node(storages) as node:
         node.begin()
@@ -80,7 +80,7 @@ def test_limits_are_those_of_the_command(storages: Storages) -> None:
         txn([], [op_txn([], [], [op_txn([], [commands.op_delete_range(b"b", b"a")])])]),
     ],
 )
-def test_a_write_in_any_branch_is_no_query(command: bytes) -> None:
+def test_write_in_any_branch_makes_a_transaction_not_read_only(command: bytes) -> None:
     """It does not matter whether the branch would run."""
     assert not only_reads(command)
     with pytest.raises(InvalidRequest, match="read-only transaction"):

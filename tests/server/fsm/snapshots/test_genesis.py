@@ -21,7 +21,7 @@ from tests.server.fsm.strategies import KEYS
 OTHER = b"other-history-id"
 
 
-def test_a_history_begins(node: Node) -> None:
+def test_genesis_initializes_cluster_history_and_settings(node: Node) -> None:
     """Cluster, history and settings are those of the command; the revision stays 0."""
     assert (node.machine.cluster_id, node.machine.history_id) == (b"", b"")
     (outcome,) = node.do(genesis({"tick_ms": 500}))
@@ -54,7 +54,7 @@ def test_a_second_genesis_is_refused(begun: Node) -> None:
     assert after == before
 
 
-def test_a_second_genesis_with_an_id_of_its_own_is_refused_and_stops_nobody(begun: Node) -> None:
+def test_second_genesis_with_a_new_id_is_refused_without_a_fault(begun: Node) -> None:
     """A leader that missed the outcome of its genesis proposes another, with a new history id. If both are
     committed, no member may stop with a fault, now or at a replay."""
     (outcome,) = begun.do(genesis(history=OTHER), history=OTHER)
@@ -63,7 +63,7 @@ def test_a_second_genesis_with_an_id_of_its_own_is_refused_and_stops_nobody(begu
     assert begun.do(commands.put(b"a", b"1"))[0].status == Status.OK
 
 
-def test_nothing_hides_behind_a_second_genesis(begun: Node) -> None:
+def test_foreign_commands_after_a_second_genesis_are_a_fault(begun: Node) -> None:
     """Other commands of a foreign history are still a fault, even in the same entry as its genesis."""
     with pytest.raises(MachineFault, match="epoch"):
         begun.do(genesis(history=OTHER), commands.put(b"a", b"1"), history=OTHER)
@@ -162,7 +162,7 @@ def test_history_bounds_hold_across_a_restore(storages: Storages, history_bytes:
 
 
 @pytest.mark.parametrize("field", Base._fields)
-def test_members_whose_base_differs_in_anything_refuse(storages: Storages, field: str) -> None:
+def test_genesis_is_refused_on_different_restored_data(storages: Storages, field: str) -> None:
     """Members compare more than their keys. Backups with equal keys but different idempotency keys or clocks
     would later answer retries differently."""
     node, model = restored(storages)
@@ -190,7 +190,7 @@ def test_backups_with_equal_keys_and_other_idempotency_keys_do_not_mix(storages:
     assert len(set(bases)) == len(bases)
 
 
-def test_an_empty_store_says_that_it_needs_a_stream(storages: Storages, node: Node) -> None:
+def test_empty_store_needs_a_snapshot_to_join_a_restored_history(storages: Storages, node: Node) -> None:
     """A joiner gets the log of a history on restored data from entry 1. The error asks for a stream and blames no
     backup, since no log could build this store."""
     source, model = restored(storages)
@@ -209,7 +209,7 @@ def test_an_empty_store_says_that_it_needs_a_stream(storages: Storages, node: No
         assert node.do(commands.put(b"b", b"newer"), history=OTHER)[0].status == Status.OK
 
 
-def test_history_totals_begin_anew_with_a_history(storages: Storages) -> None:
+def test_genesis_resets_history_totals(storages: Storages) -> None:
     """Two stores reach the same records through different histories. After the genesis, no row differs."""
     streams = []
     for replaced in (b"short", b"longer than that"):
@@ -230,7 +230,7 @@ def test_history_totals_begin_anew_with_a_history(storages: Storages) -> None:
     assert streams[0] == streams[1]
 
 
-def test_a_history_cannot_begin_below_its_data() -> None:
+def test_genesis_revision_cannot_be_below_the_restored_data() -> None:
     """Revisions never go back."""
     with pytest.raises(InvalidRequest, match="below"):
         genesis(base_revision=4, base=Base(revision=5))

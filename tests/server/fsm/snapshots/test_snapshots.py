@@ -64,7 +64,7 @@ def sample(storages: Storages) -> Iterator[bytes]:
 
 @given(small_settings, long_lists(actions, 30), long_lists(actions, 30), st.booleans(), st.integers(0, 3))
 @examples(60)
-def test_an_installed_store_is_the_same_and_goes_on_the_same(
+def test_installed_snapshot_matches_its_source(
     storages: Storages, first: dict[str, int], before: list, after: list, trimmed: bool, seed: int
 ) -> None:
     """Reads, changes, digests and remembered keys match the source, also after further commands."""
@@ -97,7 +97,7 @@ def test_an_installed_store_is_the_same_and_goes_on_the_same(
         assert copy.stream() == source.stream()
 
 
-def test_the_header_names_the_stream(storages: Storages, sample: bytes) -> None:
+def test_snapshot_header_identifies_cluster_and_position(storages: Storages, sample: bytes) -> None:
     """The first bytes give the cluster, history, position, revisions and length."""
     header = read_header(sample[: HEAD.size])
     assert (header.cluster_id, header.history_id) == (CLUSTER, HISTORY)
@@ -106,7 +106,7 @@ def test_the_header_names_the_stream(storages: Storages, sample: bytes) -> None:
     assert receive(storages, sample).state.position == header.position
 
 
-def test_an_empty_store_has_a_stream(storages: Storages) -> None:
+def test_empty_store_can_be_snapshotted(storages: Storages) -> None:
     """A store before its genesis can be streamed too, and stays without a history."""
     with Node(storages) as empty, Node(storages) as copy:
         stream = empty.stream()
@@ -116,7 +116,7 @@ def test_an_empty_store_has_a_stream(storages: Storages) -> None:
         copy.begin()
 
 
-def test_a_stream_is_what_its_transaction_saw(begun: Node, storages: Storages) -> None:
+def test_snapshot_ignores_concurrent_commits(begun: Node, storages: Storages) -> None:
     """Commits made while a stream is taken change nothing in it, its length included."""
     for number in range(20):
         begun.do(commands.put(b"%d" % number, b"x" * number))
@@ -131,7 +131,7 @@ def test_a_stream_is_what_its_transaction_saw(begun: Node, storages: Storages) -
         assert source.label == read_header(before).position
 
 
-def test_large_rows_travel_in_pieces(begun: Node, storages: Storages) -> None:
+def test_large_rows_are_split_into_chunks(begun: Node, storages: Storages) -> None:
     """Rows larger than a piece, and more of them than one storage transaction takes, arrive whole."""
     for number in range(12):
         begun.do(commands.put(b"big%d" % (number % 6), bytes([number]) * (1 << 20)))
@@ -160,7 +160,7 @@ def test_every_flipped_bit_is_found(storages: Storages, sample: bytes) -> None:
 
 
 @pytest.mark.long
-def test_every_shortened_or_lengthened_stream_is_found(storages: Storages, sample: bytes) -> None:
+def test_truncated_or_extended_snapshot_is_rejected(storages: Storages, sample: bytes) -> None:
     """A stream that ends early or late is refused, and so is one that lacks a byte in the middle."""
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):
         with pytest.raises(StreamInvalid):
@@ -227,7 +227,7 @@ def test_an_unknown_format_is_refused_by_name(
         receive(storages, forged(newer))
 
 
-def test_something_else_is_no_stream(storages: Storages) -> None:
+def test_foreign_file_is_rejected_as_a_snapshot(storages: Storages) -> None:
     """Any other file is recognised by its first bytes."""
     with pytest.raises(StreamInvalid, match="not a RaftKV snapshot"):
         receive(storages, b"SQLite format 3\x00" + bytes(200))
@@ -235,7 +235,9 @@ def test_something_else_is_no_stream(storages: Storages) -> None:
 
 @given(st.data())
 @examples(300)
-def test_no_forgery_raises_anything_else(storages: Storages, sample_once: bytes, data: st.DataObject) -> None:
+def test_corrupt_rows_with_valid_checksums_raise_only_the_documented_error(
+    storages: Storages, sample_once: bytes, data: st.DataObject
+) -> None:
     """Damaged rows with a valid checksum are either refused as invalid or harmless."""
     rows = rows_of(sample_once)
     for _ in range(data.draw(st.integers(1, 3))):

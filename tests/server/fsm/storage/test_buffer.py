@@ -41,7 +41,7 @@ def every_gap_is_remembered() -> Iterator[None]:
 
 @given(long_lists(steps, 60))
 @examples(150)
-def test_it_reads_like_a_dictionary(storages: Storages, plan: list[tuple[Any, ...]]) -> None:
+def test_buffer_matches_a_dictionary_model(storages: Storages, plan: list[tuple[Any, ...]]) -> None:
     """Get and scan see every pending write of both layers, deletions included, and undo reverts them."""
     storage = storages.new()
     buffer = WriteBuffer(storage)
@@ -95,7 +95,7 @@ def test_it_reads_like_a_dictionary(storages: Storages, plan: list[tuple[Any, ..
     storage.close()
 
 
-def test_pending_bytes_bound_what_is_held(storages: Storages) -> None:
+def test_pending_bytes_include_both_layers(storages: Storages) -> None:
     """Pending bytes count rows and overhead in both layers, including rows put twice, until the commit ends."""
     storage = storages.new()
     buffer = WriteBuffer(storage)
@@ -215,7 +215,7 @@ def test_a_scan_does_not_slow_down_later_puts(begun: Node) -> None:
         assert [key for key, _row in begun.do(reader)[0].payload[1][0]] == expected
 
 
-def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_reads_skip_pending_deletes_only_once(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Range reads skip uncommitted deletions once. Otherwise a transaction of 1,024 reads behind 100,000
     deletions would hold up every node for minutes."""
     monkeypatch.setattr(buffer_module, "GAP_ROWS_MIN", 16)
@@ -252,7 +252,7 @@ def test_deleted_keys_are_stepped_over_once(begun: Node, monkeypatch: pytest.Mon
     assert looked_at < 4_000
 
 
-def test_what_a_refused_command_deleted_is_found_again(begun: Node) -> None:
+def test_deletes_of_a_refused_command_are_undone(begun: Node) -> None:
     """A command deletes a range, sees it empty and is refused. The next scan finds all keys again."""
     names = [b"k%02d" % number for number in range(40)]
     begun.do(*(commands.put(name, b"") for name in names))

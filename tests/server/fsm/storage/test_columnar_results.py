@@ -16,7 +16,7 @@ STORED = [
 ]
 
 
-def test_columns_read_like_rows_without_attributes():
+def test_columnar_result_supports_iteration_index_and_slice():
     """By iteration, index and slice."""
     page = Columns.from_stored(STORED, False, 1_000)
     assert ([*page], page[-1], [*page[1:3]]) == (ROWS, ROWS[-1], ROWS[1:3])

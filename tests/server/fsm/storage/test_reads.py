@@ -19,7 +19,7 @@ def value(node: Node, key: bytes, revision: int | None = None) -> bytes | None:
     return None if record is None else record.value
 
 
-def test_a_key_deleted_and_made_again_is_two_keys_in_time(begun: Node) -> None:
+def test_recreated_key_restarts_its_version(begun: Node) -> None:
     """Each revision shows the key as it was then, and versions restart at 1."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.delete(b"a"), commands.put(b"a", b"3"))
     assert [value(begun, b"a", revision) for revision in range(5)] == [None, b"1", b"2", None, b"3"]
@@ -60,7 +60,7 @@ def test_the_compacted_revision_itself_can_be_read(begun: Node) -> None:
         assert raised.value.code == "compacted"
 
 
-def test_everything_compacted_leaves_the_newest(begun: Node) -> None:
+def test_newest_state_is_readable_after_full_compaction(begun: Node) -> None:
     """Without any history, the newest state can still be read, also by its revision."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"b", b"2"), commands.delete(b"b"), commands.compact(3))
     assert (value(begun, b"a", 3), value(begun, b"b", 3), value(begun, b"a")) == (b"1", None, b"1")
@@ -69,7 +69,7 @@ def test_everything_compacted_leaves_the_newest(begun: Node) -> None:
     assert [(c.key, c.previous) for c in reads.changes(Pending(begun.machine), 3).changes] == [(b"b", None)]
 
 
-def test_the_future_is_refused_by_name(begun: Node) -> None:
+def test_read_of_a_future_revision_raises(begun: Node) -> None:
     """Reading a future revision is an error, not an empty answer."""
     with pytest.raises(InvalidRequest, match="future") as raised:
         reads.get(Pending(begun.machine), b"a", 1)
@@ -91,7 +91,7 @@ def test_ranges_have_an_inclusive_start_and_an_exclusive_end(begun: Node) -> Non
     assert found(b"\xff", None) == [b"\xff" * 480]
 
 
-def test_keys_of_a_range_can_be_had_without_values_and_counted(begun: Node) -> None:
+def test_range_supports_keys_only_and_count(begun: Node) -> None:
     """`keys_only` leaves the values out, `count` counts beyond the limit, attributes stay."""
     for number in range(5):
         begun.do(commands.put(b"%d" % number, b"value", attributes={"content-type": "text/plain"}))
@@ -105,7 +105,7 @@ def test_keys_of_a_range_can_be_had_without_values_and_counted(begun: Node) -> N
     assert ([key for key, _record in rows], more, count) == ([b"4", b"3", b"2", b"1", b"0"], False, None)
 
 
-def test_a_page_of_changes_outside_the_key_range_still_gets_on(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_change_page_advances_the_revision(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A watcher of few keys in a busy store gets empty pages, and each one advances the revision."""
     monkeypatch.setattr(reads, "_EXAMINED_MAX", 4)
     for number in range(10):
@@ -130,7 +130,7 @@ def test_a_page_of_large_changes_is_short(begun: Node, monkeypatch: pytest.Monke
     assert pages == [2, 2, 1]
 
 
-def test_a_store_that_contradicts_itself_is_named_as_such(begun: Node) -> None:
+def test_missing_history_row_is_reported_as_a_store_fault(begun: Node) -> None:
     """A missing change is reported as a fault of the store, not as a missing key."""
     begun.do(commands.put(b"a", b"1"), commands.put(b"a", b"2"), commands.put(b"a", b"3"))
     begun.commit()
@@ -197,7 +197,7 @@ def test_trimming_finishes_what_an_older_release_left_of_the_compacted_revision(
         assert [*txn.scan("changes")] == []
 
 
-def test_one_wide_revision_is_not_quick_to_read(begun: Node) -> None:
+def test_large_revision_is_classified_as_a_slow_read(begun: Node) -> None:
     """A store then reads the page in a thread."""
     keys = [b"%d" % number for number in range(1_010)]
     begun.do(commands.txn([], commands.op_puts(keys, keys)), commands.put(b"a", b""))
@@ -218,7 +218,7 @@ def test_a_page_ends_with_the_row_that_reaches_its_bytes(begun: Node) -> None:
         assert (len(rows), more, count) == (length, length < 3, 3), options
 
 
-def test_changes_of_large_values_are_not_quick_to_read(begun: Node) -> None:
+def test_changes_of_large_values_are_classified_as_a_slow_read(begun: Node) -> None:
     """Hundreds of new watches of other keys would each read them on the event loop."""
     begun.do(commands.put(b"large", bytes(300_000)), commands.put(b"large", b""), commands.put(b"small", b""))
     view = Pending(begun.machine)

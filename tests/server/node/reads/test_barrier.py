@@ -84,7 +84,7 @@ def test_a_read_waits_until_storage_shows_the_index(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_levels_have_rounds_of_their_own(virtual: Virtual) -> None:
+def test_read_levels_use_separate_rounds(virtual: Virtual) -> None:
     """A lease read does not wait for a quorum."""
 
     async def work() -> None:
@@ -118,7 +118,7 @@ def test_a_failed_round_fails_its_readers_and_not_the_next(virtual: Virtual) -> 
     virtual(work())
 
 
-def test_an_engines_bug_is_the_readers_error(virtual: Virtual) -> None:
+def test_engine_exception_fails_the_read(virtual: Virtual) -> None:
     """The read fails and names the fault, instead of waiting forever."""
 
     async def work() -> None:
@@ -132,7 +132,7 @@ def test_an_engines_bug_is_the_readers_error(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_storage_that_does_not_follow_ends_the_wait(virtual: Virtual) -> None:
+def test_deadline_covers_the_wait_for_storage(virtual: Virtual) -> None:
     """The deadline covers the wait for storage too."""
 
     async def work() -> None:
@@ -147,7 +147,7 @@ def test_storage_that_does_not_follow_ends_the_wait(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_reader_who_leaves_disturbs_nobody(virtual: Virtual) -> None:
+def test_cancelled_read_does_not_affect_other_reads(virtual: Virtual) -> None:
     """The other readers of the round are still served."""
 
     async def work() -> None:

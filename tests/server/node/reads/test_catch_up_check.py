@@ -38,7 +38,7 @@ class Cluster:
         return self.catching_up.reason(), self.catching_up.lag
 
 
-def test_a_restarted_node_is_ready_when_it_has_what_it_missed() -> None:
+def test_restarted_node_is_ready_only_after_catching_up() -> None:
     """Replaying its own log is not enough, nor is falling behind new writes. The same holds after an absence."""
 
     async def told() -> None:
@@ -77,7 +77,7 @@ def test_node_is_not_ready_after_ten_seconds_without_a_read_barrier() -> None:
     run_virtual(scenario())
 
 
-def test_a_lone_node_lacks_nothing() -> None:
+def test_single_node_is_always_caught_up() -> None:
     """Solo has nobody to ask."""
     assert LagMonitor(None, None, None, alone=True, timeout_s=5).reason() == ""  # type: ignore[arg-type]
 

@@ -17,7 +17,7 @@ from raftkv_testing.ports import free_ports
 
 
 @pytest.mark.parametrize("question", ["serializable read", "progress", "older watch"])
-def test_nothing_goes_back_behind_an_event(run, connected, question):
+def test_reads_are_never_older_than_a_delivered_event(run, connected, question):
     """Storage would not commit by itself for an hour, so each question must ask for the commit."""
     from raftkv_transport_etcd.plugin import EtcdSettings
 

@@ -34,7 +34,7 @@ LED = "follower", "node2"
     ],
     ids=["election", "cut", "lasting cut", "start", "start alone", "engine restarts", "engine hangs", "stop"],
 )
-def test_only_a_lasting_loss_of_the_leader_cuts_a_node_off(
+def test_only_prolonged_leader_loss_marks_a_node_partitioned(
     roles: list[Any], states: list[LeaderState], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A start or a stop is no election, because the cluster may well have a leader."""
@@ -53,7 +53,9 @@ def test_only_a_lasting_loss_of_the_leader_cuts_a_node_off(
     asyncio.run(work())
 
 
-def test_waits_end_in_the_node_and_in_its_workers(run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_loss_cancels_waits_in_node_and_workers(
+    run: Run, connected: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An idle worker hears of the loss without asking, and of the next leader too."""
     monkeypatch.setattr(leader_loss, "CUT_OFF_S", 0.0)
 

@@ -159,7 +159,7 @@ def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any,
     run(work())
 
 
-def test_an_event_costs_only_its_put(run: Any, bench: Any) -> None:
+def test_watch_event_causes_no_extra_commit(run: Any, bench: Any) -> None:
     """It may come during a long poll or between two. Writes that nobody watches cost stale reads nothing."""
 
     async def work() -> None:
@@ -207,7 +207,7 @@ def test_a_stale_get_of_an_unchanged_key_needs_no_commit(run: Any, bench: Any) -
     run(work())
 
 
-def test_a_crowd_of_watches_is_woken_once_for_many_changes(run: Any, bench: Any) -> None:
+def test_many_watches_wake_once_for_a_batch_of_changes(run: Any, bench: Any) -> None:
     """They share the page of one storage commit."""
 
     async def work() -> None:
@@ -380,7 +380,7 @@ def test_many_gets_start_a_commit_only_once_writes_pause(run, member, is_alone, 
     run(work())
 
 
-def test_a_commit_that_overtakes_an_overlay_wins(run, member):
+def test_newer_commit_supersedes_the_overlay(run, member):
     """Otherwise one read would mix the overlay's records with later ones."""
 
     async def work():

@@ -73,7 +73,7 @@ def test_a_backup_that_is_terminated_leaves_no_file(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("replace", [True, False])
-def test_two_backups_to_one_name_leave_a_whole_one(tmp_path: Path, replace: bool) -> None:
+def test_concurrent_backups_to_one_path_leave_a_valid_file(tmp_path: Path, replace: bool) -> None:
     """Both write at the same time. Unless it may replace a file, the one that ends second fails."""
     config, file = make_config(tmp_path / "node", "solo"), tmp_path / "backups" / "night"
     file.parent.mkdir()
@@ -127,9 +127,7 @@ def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
     asyncio.run(work())
 
 
-def test_a_backup_that_is_restored_twice_gives_no_token_twice(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_restoring_a_backup_twice_reuses_no_fencing_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A clock that is behind is refused before anything is written. Giving the revision that the first store
     reached works, whatever the clock says."""
     file = saved(tmp_path)

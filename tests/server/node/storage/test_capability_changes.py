@@ -10,7 +10,7 @@ from itertools import product
 import pytest
 from msgspec import structs
 from raftkv_storage_sqlite.plugin import SQLITE
-from raftkv_storage_sqlite.sqlite_storage import Read
+from raftkv_storage_sqlite.sqlite_storage import Database, Read
 
 from raftkv_core import ConsensusPlugin, commands
 from raftkv_core.config import load_config

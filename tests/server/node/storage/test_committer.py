@@ -98,7 +98,7 @@ def test_a_reader_who_waits_starts_a_commit_at_once(run: Run, tape: Any) -> None
     run(work())
 
 
-def test_without_anybody_waiting_a_commit_comes_after_the_delay(run: Run, tape: Any) -> None:
+def test_commit_follows_the_delay_without_waiters(run: Run, tape: Any) -> None:
     """Applied writes become visible even if nobody reads."""
 
     async def work() -> None:
@@ -112,7 +112,7 @@ def test_without_anybody_waiting_a_commit_comes_after_the_delay(run: Run, tape: 
     run(work())
 
 
-def test_compacted_history_goes_without_waiting_for_the_delay(run: Run, tape: Any, monkeypatch: Any) -> None:
+def test_history_trimming_skips_the_commit_delay(run: Run, tape: Any, monkeypatch: Any) -> None:
     """One commit removes only some of it, and the next ones follow although nobody asks for them."""
     monkeypatch.setattr("raftkv_server.fsm.state.TRIM_ROWS_MIN", 2)
 
@@ -186,7 +186,7 @@ def test_while_watched_changes_that_follow_closely_share_a_commit(
     run(work())
 
 
-def test_durable_follows_as_the_engine_says(run: Run, tape: Any) -> None:
+def test_durable_index_lags_by_the_engines_commits_at_risk(run: Run, tape: Any) -> None:
     """With one commit at risk, the one before the newest is durable. The newest is synced on request."""
 
     async def work() -> None:
@@ -236,7 +236,7 @@ def test_make_durable_waits_for_an_index_that_is_still_to_come(run: Run, tape: A
     run(work())
 
 
-def test_a_full_buffer_has_no_room_until_a_commit_took_it(run: Run, tape: Any) -> None:
+def test_full_write_buffer_blocks_apply_until_a_commit(run: Run, tape: Any) -> None:
     """The buffer is bounded: apply waits for room, and that wait starts a commit."""
 
     async def work() -> None:
@@ -270,7 +270,7 @@ def test_a_failed_commit_stops_the_node(run: Run, tape: Any) -> None:
     run(work())
 
 
-def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any) -> None:
+def test_failure_to_open_a_storage_snapshot_stops_the_node(run: Run, tape: Any) -> None:
     """If storage commits but cannot open a snapshot, for example for lack of reader slots, nobody waits forever."""
 
     async def work() -> None:
@@ -290,7 +290,7 @@ def test_a_storage_that_shows_nothing_new_stops_the_node(run: Run, tape: Any) ->
     run(work())
 
 
-def test_the_reserve_is_given_up_for_what_was_acknowledged(run: Run, tape: Any) -> None:
+def test_commit_on_a_full_disk_releases_the_reserve(run: Run, tape: Any) -> None:
     """A commit that finds no room uses storage's reserve, and the node continues."""
 
     async def work() -> None:
@@ -326,7 +326,7 @@ def test_nothing_commits_while_paused(run: Run, tape: Any) -> None:
     run(work())
 
 
-def test_a_pause_that_is_given_up_holds_nobody_up(run: Run, tape: Any, monkeypatch: Any) -> None:
+def test_cancelled_pause_does_not_block_commits(run: Run, tape: Any, monkeypatch: Any) -> None:
     """A stopping node cancels maintenance that is waiting for a commit. Applied writes still become durable."""
 
     async def work() -> None:
@@ -389,7 +389,7 @@ class Keeper:
         return self.machine.visible
 
 
-def test_a_storage_that_is_not_durable_is_kept_elsewhere(run: Run, tape: Any) -> None:
+def test_non_durable_storage_is_saved_to_a_snapshot_file(run: Run, tape: Any) -> None:
     """The snapshot file decides the durable position. It is called when due or for a waiter, not for every commit."""
 
     async def work() -> None:
@@ -439,7 +439,7 @@ def test_the_snapshot_file_is_written_again_for_a_later_waiter(run: Run, tape: A
     run(work())
 
 
-def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
+def test_commits_continue_while_the_snapshot_file_is_written(run: Run, tape: Any) -> None:
     """Writing the snapshot file may take long. Maintenance does not wait for it, or readers would too."""
 
     async def work() -> None:
@@ -467,7 +467,7 @@ def test_commits_go_on_while_the_state_is_kept(run: Run, tape: Any) -> None:
 
 
 @pytest.mark.parametrize("full", [False, True])
-def test_who_waits_for_a_keeper_is_answered_at_once(run: Run, tape: Any, full: bool) -> None:
+def test_waiter_triggers_an_immediate_snapshot_retry(run: Run, tape: Any, full: bool) -> None:
     """After a failure for lack of room, the next request is tried at once, above all that of a stopping node."""
 
     async def work() -> None:
@@ -486,7 +486,7 @@ def test_who_waits_for_a_keeper_is_answered_at_once(run: Run, tape: Any, full: b
     run(work())
 
 
-def test_who_comes_during_a_pause_is_not_forgotten(run: Run, tape: Any) -> None:
+def test_wait_begun_during_a_pause_completes(run: Run, tape: Any) -> None:
     """A wait that begins during a pause ends even if nothing is written afterwards."""
 
     async def work() -> None:
@@ -505,7 +505,7 @@ def test_who_comes_during_a_pause_is_not_forgotten(run: Run, tape: Any) -> None:
 
 
 @pytest.mark.parametrize("halted", [False, True])
-def test_after_the_last_commit_nobody_waits(run: Run, tape: Any, halted: bool) -> None:
+def test_waiters_fail_after_the_final_commit(run: Run, tape: Any, halted: bool) -> None:
     """A stopping node waits for a stream's installer, which waits for a commit. The installer gets an error."""
 
     async def work() -> None:

@@ -10,7 +10,7 @@ import pytest
 from raftkv_server.node.storage.consensus_metadata import NotesFile
 
 
-def test_notes_come_back_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_corrupt_metadata_file_is_rejected(tmp_path: Path) -> None:
     """A flipped bit or a cut file is an error, since wrong notes could accuse a healthy member."""
     assert NotesFile(tmp_path).load() == b""
     asyncio.run(NotesFile(tmp_path).save(b"marks"))

@@ -93,7 +93,7 @@ def bench(logger: Any) -> Bench:
     return Bench(logger)
 
 
-def test_the_newest_digests_are_said_once(virtual: Virtual, bench: Bench) -> None:
+def test_only_the_newest_digest_is_reported(virtual: Virtual, bench: Bench) -> None:
     """A node that catches up reports only its newest digest each time, not every one that it passed."""
 
     async def work() -> None:
@@ -114,7 +114,7 @@ def test_the_newest_digests_are_said_once(virtual: Virtual, bench: Bench) -> Non
     virtual(work())
 
 
-def test_a_sealed_store_says_nothing(virtual: Virtual, bench: Bench) -> None:
+def test_sealed_store_reports_no_digest(virtual: Virtual, bench: Bench) -> None:
     """The report would be refused, and a sealed store applies nothing that could differ."""
 
     async def work() -> None:
@@ -126,7 +126,7 @@ def test_a_sealed_store_says_nothing(virtual: Virtual, bench: Bench) -> None:
     virtual(work())
 
 
-def test_a_node_alone_says_nothing(virtual: Virtual, logger: Any) -> None:
+def test_single_node_reports_no_digest(virtual: Virtual, logger: Any) -> None:
     """There is nobody to compare with."""
 
     async def work() -> None:
@@ -147,7 +147,7 @@ def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
     bench.check.refuse()
 
 
-def test_who_differs_from_a_majority_is_faulty_for_good(bench: Bench) -> None:
+def test_member_that_differs_from_the_majority_stays_faulty(bench: Bench) -> None:
     """The node serves nothing that may be wrong, stays faulty after a restart, and later agreement
     changes nothing."""
     bench.collect_digests(1_024, OTHER, SOUND)
@@ -187,7 +187,9 @@ def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
 
 
 @pytest.mark.parametrize(("members", "said"), [(2, [SOUND, OTHER]), (3, [SOUND, OTHER, THIRD])])
-def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: list[tuple[int, int]]) -> None:
+def test_no_member_is_faulty_without_a_majority_digest(
+    logger: Any, members: int, said: list[tuple[int, int]]
+) -> None:
     """Every node raises the alarm and keeps running."""
     bench = Bench(logger, members)
     bench.collect_digests(1_024, *said)
@@ -197,7 +199,7 @@ def test_without_a_majority_nobody_is_faulty(logger: Any, members: int, said: li
     assert not bench.check.faulty
 
 
-def test_a_majority_is_of_the_members(logger: Any) -> None:
+def test_majority_counts_only_current_members(logger: Any) -> None:
     """A removed node's report no longer counts, and two of five that agree are not a majority."""
     bench = Bench(logger, 5)
     bench.collect_digests(1_024, OTHER, SOUND, SOUND)
@@ -209,7 +211,7 @@ def test_a_majority_is_of_the_members(logger: Any) -> None:
     assert bench.check.faulty
 
 
-def test_a_majority_may_show_late(logger: Any) -> None:
+def test_late_reports_can_complete_a_majority(logger: Any) -> None:
     """The first reports all differ, and then the remaining members agree on another digest."""
     bench = Bench(logger, 5)
     bench.collect_digests(1_024, OTHER, THIRD)
@@ -220,7 +222,7 @@ def test_a_majority_may_show_late(logger: Any) -> None:
     assert summaries(bench.check.findings(), "alarms") == ["the data of node1 and node2 differs at index 1024"]
 
 
-def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
+def test_old_digest_report_does_not_hide_a_newer_mismatch(bench: Bench) -> None:
     """A node that catches up sends late checks of older indexes."""
     bench.collect_digests(2_048, SOUND, SOUND, OTHER)
     bench.collect_digests(1_024, SOUND, SOUND, SOUND)
@@ -228,7 +230,7 @@ def test_news_of_long_ago_does_not_hide_what_came_later(bench: Bench) -> None:
     assert bench.check.agreed_index == 0
 
 
-def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
+def test_old_mismatch_raises_no_alarm_after_agreement(bench: Bench) -> None:
     """A late check of such an index raises no alarm."""
     bench.collect_digests(1_024, SOUND, SOUND)
     bench.collect_digests(2_048, SOUND, SOUND, SOUND)
@@ -236,7 +238,7 @@ def test_what_differed_before_all_agreed_is_over(bench: Bench) -> None:
     assert summaries(bench.check.findings(), "alarms") == []
 
 
-def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
+def test_failure_to_write_the_fault_marker_is_logged(bench: Bench) -> None:
     """The node is still faulty until its next start."""
     bench.full = True
     bench.collect_digests(1_024, OTHER, SOUND, SOUND)
@@ -244,14 +246,14 @@ def test_a_mark_that_cannot_be_written_is_said(bench: Bench) -> None:
     assert bench.logger.said("could not write the marker file")
 
 
-def test_what_was_heard_is_bounded(bench: Bench) -> None:
+def test_stored_digest_reports_are_bounded(bench: Bench) -> None:
     """A node remembers as many indexes as the machine keeps digests of."""
     for number in range(1, 200):
         bench.collect_digests(1_024 * number, SOUND)
     assert len(bench.check._reports) == 64
 
 
-def test_a_check_is_a_command_that_nodes_propose(bench: Bench) -> None:
+def test_digest_check_encoding_is_stable(bench: Bench) -> None:
     """The command's bytes are part of the format."""
     assert msgpack.unpackb(commands.check("node1", 1, SOUND)) == [10, None, "node1", 1, [1, 2]]
 

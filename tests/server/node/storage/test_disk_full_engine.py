@@ -154,7 +154,7 @@ def no_room(*_: object, **_options: object) -> NoReturn:
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def test_a_log_that_cannot_be_opened_for_want_of_room_is_a_node_that_only_reads(
+def test_node_starts_read_only_if_the_log_has_no_space(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The node serves the data in storage. That state ends once there is room, and nothing is lost."""

@@ -65,7 +65,7 @@ class Member:
         return [(each.severity, each.summary) for each in self.incoming.findings(store_bytes)]
 
 
-def test_a_copy_shows_bytes_rate_and_time_left(run: Run) -> None:
+def test_snapshot_transfer_reports_bytes_rate_and_time_left(run: Run) -> None:
     """Afterwards there is nothing to show."""
     member = Member(2_000 * MIB)
     run(member.receive())
@@ -73,7 +73,7 @@ def test_a_copy_shows_bytes_rate_and_time_left(run: Run) -> None:
     assert (member.incoming.status(), member.incoming.reason(), member.findings(800 * MIB)) == (None, "", [])
 
 
-def test_a_copy_that_does_not_fit_is_refused_by_its_header(run: Run) -> None:
+def test_snapshot_that_does_not_fit_is_refused_by_its_header(run: Run) -> None:
     """The member says once what it lacks, and takes the next copy when it has that much."""
     member, lacking = Member(900 * MIB), 109 * MIB
     for _ in range(3):
@@ -88,7 +88,7 @@ def test_a_copy_that_does_not_fit_is_refused_by_its_header(run: Run) -> None:
     assert member.findings() == []
 
 
-def test_a_copy_that_takes_more_than_usual_never_makes_space_low(run: Run) -> None:
+def test_oversized_snapshot_is_aborted_before_space_runs_low(run: Run) -> None:
     """It is refused on the way, and the next one by its header."""
     member = Member(1_200 * MIB, factor=2.0)
     with pytest.raises(StorageFull):
@@ -101,7 +101,7 @@ def test_a_copy_that_takes_more_than_usual_never_makes_space_low(run: Run) -> No
     assert member.findings() == []
 
 
-def test_copies_that_fail_in_a_row_are_a_finding(run: Run) -> None:
+def test_repeated_snapshot_failures_are_a_finding(run: Run) -> None:
     """It lasts through the next copy, however long that takes, and ends when one succeeds or none follows."""
     member = Member(2_000 * MIB)
     twice = [
@@ -124,7 +124,7 @@ def test_copies_that_fail_in_a_row_are_a_finding(run: Run) -> None:
     assert member.findings() == fail() == []
 
 
-def test_the_doctor_warns_before_a_copy_is_needed() -> None:
+def test_doctor_warns_if_a_snapshot_would_not_fit() -> None:
     """A node without other members needs none."""
     member = Member(500 * MIB)
     assert member.findings(300 * MIB) == member.findings(0) == []

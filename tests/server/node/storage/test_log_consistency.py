@@ -45,12 +45,12 @@ def check(log: Log, index: int, history: bytes = OURS, term: int = 1) -> bool:
     return check_core_log(log, DIRECTORY, Position(index, term if index else 0), history)  # type: ignore[arg-type]
 
 
-def test_a_new_node_passes() -> None:
+def test_empty_log_and_store_are_consistent() -> None:
     """An empty log and an empty store belong together."""
     assert check(Log(), 0, b"")
 
 
-def test_a_log_that_goes_on_where_the_store_is_passes() -> None:
+def test_log_that_continues_the_store_is_consistent() -> None:
     """In a normal start, the entries above the store's position are replayed."""
     assert check(Log(last_index=9, history_id=OURS), 5)
     assert check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 5)
@@ -89,7 +89,7 @@ def test_a_store_below_the_logs_beginning_is_refused() -> None:
         check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 0, b"")
 
 
-def test_a_store_may_have_come_over_entries_of_an_older_term() -> None:
+def test_snapshot_may_supersede_entries_of_an_older_term() -> None:
     """A dead leader never committed those entries, and a crash came before the log was reset after the stream."""
     assert not check(Log(last_index=9, history_id=OURS), 5, term=3)
 

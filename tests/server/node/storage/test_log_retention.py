@@ -19,7 +19,7 @@ def test_the_log_grows_with_the_store_within_the_disk() -> None:
     assert log_budget(settings, store_bytes=10 * GIB, spare_bytes=-1) == LogBudget(10_000, 0, 0)
 
 
-def test_explicit_settings_hold() -> None:
+def test_explicit_retention_settings_are_respected() -> None:
     """Also those that equal the usual tail."""
     settings = LogSettings(keep_entries=10_000, keep_bytes=0)
     assert tail(settings) == log_budget(settings, store_bytes=10 * GIB, spare_bytes=100 * GIB)[:2] == (10_000, 0)

@@ -44,9 +44,7 @@ def filled(machine: StateMachine, tape: Any) -> StateMachine:
     return machine
 
 
-def test_a_stream_file_brings_the_whole_state_back(
-    filled: StateMachine, storage: MemoryStorage, tmp_path: Path
-) -> None:
+def test_snapshot_file_restores_the_whole_state(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
     """Loading the file into an empty storage gives the same position, digest and rows."""
     assert SnapshotFile(tmp_path, storage).write() == filled.visible
     other = MemoryStorage(Path(), None)
@@ -56,7 +54,7 @@ def test_a_stream_file_brings_the_whole_state_back(
         assert reads.get(txn, b"key7") is not None
 
 
-def test_without_a_file_a_start_begins_at_nothing(storage: MemoryStorage, tmp_path: Path) -> None:
+def test_start_without_a_snapshot_file_is_empty(storage: MemoryStorage, tmp_path: Path) -> None:
     """The log then replays everything. An unfinished file is discarded."""
     unfinished = tmp_path / "state.stream.new"
     unfinished.write_bytes(b"half")
@@ -85,7 +83,7 @@ def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: Memory
         SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load()
 
 
-def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
+def test_snapshot_interval_scales_with_state_size(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So a large state is not written again and again for a little log."""
@@ -101,7 +99,7 @@ def test_a_file_is_due_after_so_many_log_bytes_or_as_many_as_the_state_has(
     assert not again.due(1_000_000), "a start remembers how large it was"
 
 
-def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
+def test_low_space_triggers_a_snapshot_only_if_it_frees_space(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The gain is the log since the last file, plus the amount by which the state shrank. A small gain causes no
@@ -118,7 +116,7 @@ def test_while_space_is_low_a_file_is_due_when_it_gives_something_back(
     assert snapshot_file.due(1 << 20)
 
 
-def test_without_room_the_old_file_stays(
+def test_old_snapshot_file_is_kept_on_a_full_disk(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No partial file uses up the remaining room."""
@@ -250,7 +248,7 @@ def test_the_receiver_is_served_while_the_rest_is_spooled(
         assert b"".join(received) == b"".join(chunks(SnapshotSource(txn)))
 
 
-def test_a_pin_that_grows_the_store_ends_early(
+def test_read_transaction_is_released_early_if_it_grows_the_store(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock
 ) -> None:
     """Each commit would add pages to the file for good. While nothing is written, no spool file is needed."""
@@ -270,7 +268,7 @@ def test_a_pin_that_grows_the_store_ends_early(
 
 
 @pytest.mark.parametrize("threat", ["none", "pinned pages", "size limit", "spool file"])
-def test_a_slow_receiver_takes_no_room_that_is_needed(
+def test_spooling_stops_before_space_runs_low(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, free: Mock, threat: str
 ) -> None:
     """The stream ends instead, and says why. One that takes no room goes on, however full the disk is."""
@@ -297,7 +295,7 @@ def test_a_slow_receiver_takes_no_room_that_is_needed(
     run(work())
 
 
-def test_few_streams_run_at_once_and_none_stalls_for_ever(
+def test_snapshot_streams_are_limited_in_number_and_time_out(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """A receiver that takes nothing loses its place, even if it never goes away."""
@@ -317,7 +315,7 @@ def test_few_streams_run_at_once_and_none_stalls_for_ever(
     run(work())
 
 
-def test_two_slow_receivers_do_not_share_one_room(
+def test_concurrent_spool_files_reserve_separate_space(
     run: Run,
     filled: StateMachine,
     storage: MemoryStorage,
@@ -368,7 +366,7 @@ def test_closing_early_releases_the_pin(
     run(work())
 
 
-def test_a_receiver_that_is_gone_before_the_beginning_leaves_nothing(
+def test_receiver_that_disconnects_early_leaks_nothing(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """It leaves no pin and no thread, and does not spool the whole store needlessly."""

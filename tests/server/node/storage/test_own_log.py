@@ -54,7 +54,7 @@ async def fill(start: Start) -> Path:
         return engine.file
 
 
-def test_a_whole_journal_goes_on(run: Any, start: Start) -> None:
+def test_intact_engine_log_survives_a_restart(run: Any, start: Start) -> None:
     """Writes survive a restart, and the node accepts more."""
 
     async def work() -> None:
@@ -98,7 +98,7 @@ def test_a_journal_that_does_not_continue_the_store_is_refused(
     run(work())
 
 
-def test_an_engine_that_does_not_show_its_log_goes_on(run: Any, start: Start, logger: Any) -> None:
+def test_engine_that_hides_its_log_still_starts(run: Any, start: Start, logger: Any) -> None:
     """The engine may predate this check, so the node only logs which damage would go unnoticed."""
 
     async def work() -> None:
@@ -111,7 +111,7 @@ def test_an_engine_that_does_not_show_its_log_goes_on(run: Any, start: Start, lo
     run(work())
 
 
-def test_a_journal_knows_its_history_before_storage_does(run: Any, start: Start) -> None:
+def test_engine_log_records_the_history_before_storage(run: Any, start: Start) -> None:
     """So no crash leaves a store whose log has no history."""
 
     async def work() -> None:
@@ -124,7 +124,7 @@ def test_a_journal_knows_its_history_before_storage_does(run: Any, start: Start)
     run(work())
 
 
-def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopped_engine_gets_no_trim_request(run: Any, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """The last commit comes after the engine's stop, when its log is closed and cannot be trimmed."""
     monkeypatch.setattr(log_trimmer, "TRIM_EVERY_ENTRIES", 1)
 
@@ -140,7 +140,7 @@ def test_a_stopped_engine_is_told_nothing(run: Any, start: Start, monkeypatch: p
     assert set(run(work())) == {"trim"}
 
 
-def test_an_engine_that_takes_too_little_is_refused(run: Any, start: Start) -> None:
+def test_engine_with_a_small_entry_limit_is_refused(run: Any, start: Start) -> None:
     """The error comes at start and names the engine, instead of coming with the first large transaction."""
 
     async def work() -> None:

@@ -95,7 +95,7 @@ class Bench:
         return [msgpack.unpackb(command) for command, _future in proposed]
 
 
-def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_member_reports_at_start_and_on_space_changes(virtual: Virtual, tape: Any, logger: Any) -> None:
     """A member first reports its formats, and then each time it crosses the space threshold in either direction."""
 
     async def work() -> None:
@@ -119,7 +119,7 @@ def test_a_member_reports_itself_once_and_then_when_it_changes(virtual: Virtual,
     virtual(work())
 
 
-def test_while_space_is_low_so_many_more_locks_are_taken(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_limited_new_locks_are_allowed_while_space_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
     """These locks fit into the reserves. Locks that were already held do not count."""
 
     async def work() -> None:
@@ -180,7 +180,7 @@ def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any,
     virtual(work())
 
 
-def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_zero_threshold_disables_extra_space_checks(virtual: Virtual, tape: Any, logger: Any) -> None:
     """`space_low_bytes = 0` refuses nothing, and no write pays for a check of the disk."""
 
     async def work() -> None:
@@ -196,7 +196,7 @@ def test_without_a_threshold_nobody_looks_between_two_polls(virtual: Virtual, ta
     virtual(work())
 
 
-def test_a_sealed_store_is_left_alone(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_sealed_store_proposes_no_report_or_compaction(virtual: Virtual, tape: Any, logger: Any) -> None:
     """Reports and compactions would be refused and retried forever, compactions without any pause."""
 
     async def work() -> None:
@@ -261,7 +261,7 @@ def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, 
     virtual(work())
 
 
-def test_a_low_member_that_stays_away_holds_up_growth_no_more(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_absent_full_member_stops_blocking_writes(virtual: Virtual, tape: Any, logger: Any) -> None:
     """Nor does it block requests of newer releases: the formats that it reported stay."""
 
     async def work() -> None:
@@ -311,7 +311,7 @@ def test_the_leader_deletes_the_reports_of_former_members(virtual: Virtual, tape
     virtual(work())
 
 
-def test_a_low_member_that_returns_says_so_again(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_returning_full_member_reports_low_space_again(virtual: Virtual, tape: Any, logger: Any) -> None:
     """The leader's report for it during its absence is out of date."""
 
     async def work() -> None:
@@ -365,7 +365,7 @@ def test_a_full_store_keeps_its_deletes_for_the_watches_and_then_compacts(
     virtual(work())
 
 
-def test_history_that_would_fill_the_rest_is_compacted_at_once(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_history_is_compacted_at_once_if_it_would_fill_the_disk(virtual: Virtual, tape: Any, logger: Any) -> None:
     """Each delete adds rows to the history. Many of them do not wait, and one compaction runs at a time."""
 
     async def work() -> None:
@@ -465,13 +465,13 @@ def test_nothing_is_reported_before_genesis(virtual: Virtual, storage: MemorySto
     virtual(work())
 
 
-def test_free_bytes_are_the_file_systems(tmp_path: Path) -> None:
+def test_free_bytes_come_from_the_file_system(tmp_path: Path) -> None:
     """It counts the bytes that a user may still write, which is more than 0 here."""
     assert free_bytes(tmp_path) > 0
 
 
 @pytest.mark.parametrize(("files", "free_files", "free"), [(300, 31, 0), (300, 32, 4096), (0, 0, 4096)])
-def test_no_bytes_are_free_where_no_file_can_be_made(
+def test_disk_without_free_inodes_has_no_free_bytes(
     monkeypatch: pytest.MonkeyPatch, files: int, free_files: int, free: int
 ) -> None:
     """A disk without free inodes is full. Some file systems have no limit, and report 0."""
@@ -498,7 +498,7 @@ def test_commits_fit_in_the_room_that_is_left(buffer_bytes: int, space_low_bytes
     assert commit_bytes_max(LimitSettings(buffer_bytes=buffer_bytes), space_low_bytes) == expected
 
 
-def test_what_waits_fits_in_the_room_that_is_left() -> None:
+def test_queued_writes_are_limited_by_free_space() -> None:
     """Every queued command was admitted, so it will be stored. The largest command always fits."""
     limits = LimitSettings()
     assert queue_bytes_max(limits, 256 << 20, 1) == limits.queue_bytes == queue_bytes_max(limits, 0, 3)
@@ -506,7 +506,7 @@ def test_what_waits_fits_in_the_room_that_is_left() -> None:
     assert COMMAND_BYTES_MAX < queue_bytes_max(limits, 1 << 20, 3) < 2 * COMMAND_BYTES_MAX
 
 
-def test_a_store_with_a_limit_of_its_own_is_there_to_be_used() -> None:
+def test_most_of_a_size_limited_store_is_usable() -> None:
     """Three quarters of the store are usable, however small it is compared with the threshold."""
     storage = Store(Path(), None)
     for limit_mib, low_mib, expected_mib in (
@@ -540,7 +540,7 @@ def test_a_note_says_when_shrinking_is_worth_it(
     virtual(work())
 
 
-def test_an_observer_keeps_its_full_disk_to_itself(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_full_observer_does_not_block_voters(virtual: Virtual, tape: Any, logger: Any) -> None:
     """It refuses growth, and reports nothing that would make the voters refuse it."""
 
     async def work() -> None:

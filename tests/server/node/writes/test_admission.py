@@ -92,7 +92,7 @@ class Bench:
         self.admission.propose(self.sink, 100, encoded, 5.0)
 
 
-def test_puts_are_taken_as_the_batch_they_are() -> None:
+def test_batch_of_puts_is_admitted_whole() -> None:
     """The common case: one batch in, one batch out, every command weighing 1."""
     bench = Bench()
     bench.propose(commands.put(b"a", b"1"), commands.put(b"b", b"2"))
@@ -139,7 +139,7 @@ def test_commands_are_weighed_by_what_they_may_replace() -> None:
         commands.genesis(b"c" * 16, b"h" * 16, DEFAULTS),
     ],
 )
-def test_what_only_nodes_say_is_refused(command: bytes) -> None:
+def test_internal_commands_are_refused(command: bytes) -> None:
     """A transport cannot move the clock, speak for a member or begin a history."""
     bench = Bench()
     bench.propose(commands.put(b"a", b"1"), command, commands.put(b"b", b"2"))
@@ -168,7 +168,7 @@ def test_what_only_nodes_say_is_refused(command: bytes) -> None:
         ),
     ],
 )
-def test_what_is_no_command_is_refused_alone(command: bytes) -> None:
+def test_malformed_command_does_not_affect_its_batch(command: bytes) -> None:
     """Malformed bytes never reach the log, and the commands beside them do."""
     bench = Bench()
     good = commands.delete(b"a")
@@ -198,7 +198,7 @@ def test_an_oversized_command_is_refused() -> None:
     assert bench.sink.errors[100].code == "command_too_large"
 
 
-def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
+def test_full_disk_refuses_puts_and_admits_deletes() -> None:
     """Puts and transactions that may put get 507. Deletes and compaction pass, because they free space."""
     bench = Bench(low="node2 is low on space")
     bench.propose(
@@ -214,7 +214,7 @@ def test_without_space_what_grows_is_refused_and_what_shrinks_passes() -> None:
     assert "node2" in str(bench.sink.errors[100])
 
 
-def test_without_space_locks_change_hands() -> None:
+def test_locks_work_on_a_full_disk() -> None:
     """Leases and claims pass, as they are small and end by themselves. Other keys among them are refused."""
     claim, name = commands.op_put(b"locks/job/5d1c", b"{}", lease=0x5D1C, ttl_ms=9), b"locks/job/5d1c"
     asked = [
@@ -246,7 +246,7 @@ def test_without_space_an_empty_store_gets_its_first_revision() -> None:
     assert (list(bench.queue.taken), list(bench.sink.errors)) == ([100], [101])
 
 
-def test_without_space_what_was_done_is_still_answered() -> None:
+def test_retry_of_an_applied_command_succeeds_on_a_full_disk() -> None:
     """A retry of an applied command stores nothing, and must not get "not applied"."""
     bench = Bench(low="node2 is low on space", known=(b"done", 0))
     bench.propose(*(commands.put(b"a", b"1", idempotency_key=key) for key in (b"done", b"new")))
@@ -258,7 +258,7 @@ def test_without_space_what_was_done_is_still_answered() -> None:
     assert isinstance(bench.sink.errors[101], NoSpace)
 
 
-def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
+def test_sequence_number_is_stripped_for_older_members() -> None:
     """The command has its own idempotency key, so a retry is safe before, during and after an upgrade."""
     wrapped = (
         commands.put(b"a", b"1", idempotency_key=b"c;turn=1"),
@@ -274,7 +274,7 @@ def test_members_that_do_not_know_turns_get_the_command_alone() -> None:
     assert [bench.sink.errors[token].code for token in (100, 101)] == ["upgrade_first", "malformed"]
 
 
-def test_large_commands_are_checked_over_several_turns(virtual) -> None:
+def test_checking_large_commands_yields_to_the_event_loop(virtual) -> None:
     """The event loop runs in between, and each command is queued once, under its own number."""
     large = commands.txn([], [commands.op_delete(b"a")] * 1_024, [commands.op_delete(b"b")] * 1_024)
 
@@ -293,7 +293,7 @@ def test_large_commands_are_checked_over_several_turns(virtual) -> None:
     virtual(work())
 
 
-def test_empty_ranges_are_weighed_over_several_turns(virtual) -> None:
+def test_weighing_empty_ranges_yields_to_the_event_loop(virtual) -> None:
     """A look that finds no key takes time too, as the engine may read the large value that follows the range."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 
@@ -305,7 +305,7 @@ def test_empty_ranges_are_weighed_over_several_turns(virtual) -> None:
     virtual(work())
 
 
-def test_ranges_are_weighed_over_several_turns(virtual) -> None:
+def test_weighing_ranges_yields_to_the_event_loop(virtual) -> None:
     """Short commands whose ranges take long to look at let the event loop run too."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 
@@ -320,7 +320,7 @@ def test_ranges_are_weighed_over_several_turns(virtual) -> None:
     virtual(work())
 
 
-def test_a_transaction_is_queued_if_the_look_at_its_range_fails(virtual) -> None:
+def test_transaction_is_queued_if_its_range_estimate_fails(virtual) -> None:
     """Whatever the engine raises, the range counts as the whole store. Each kind of fault is logged once."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b")])
 

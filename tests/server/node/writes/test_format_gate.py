@@ -16,7 +16,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.format_gate import can_raise_format, check_format
 
 
-def test_a_new_request_names_who_is_in_the_way(tmp_path: Any, tape: Any) -> None:
+def test_format_error_names_the_blocking_members(tmp_path: Any, tape: Any) -> None:
     """The error names members on an older release first, then silent ones. Removed members do not count."""
     members = ["a", "b", "c"]
     machine = StateMachine(MemoryStorage(tmp_path, None))

@@ -39,7 +39,7 @@ class Bench:
         return future
 
 
-def test_the_leader_of_an_empty_store_begins_a_history_once(
+def test_leader_of_an_empty_store_proposes_genesis_once(
     virtual: Virtual, storage: MemoryStorage, logger: Any
 ) -> None:
     """The leader generates both ids, includes every setting, and does not propose again while it waits."""
@@ -70,7 +70,7 @@ def test_the_configured_cluster_id_is_used(virtual: Virtual, storage: MemoryStor
     virtual(work())
 
 
-def test_a_store_with_a_history_gets_no_other(virtual: Virtual, machine: StateMachine, logger: Any) -> None:
+def test_initialized_store_gets_no_second_genesis(virtual: Virtual, machine: StateMachine, logger: Any) -> None:
     """A later leader proposes no genesis."""
 
     async def work() -> None:

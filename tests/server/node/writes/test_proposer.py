@@ -38,7 +38,9 @@ def test_commands_of_one_loop_iteration_share_an_entry(virtual: Virtual) -> None
 @pytest.mark.parametrize(
     ("trip_s", "in_flight", "is_sent"), [(0.02, 7, True), (0.02, 20, True), (0.002, 7, False), (0.02, 40, False)]
 )
-def test_a_late_command_waits_no_round_trip(virtual: Virtual, trip_s: float, in_flight: int, is_sent: bool) -> None:
+def test_late_command_is_sent_without_waiting_a_round_trip(
+    virtual: Virtual, trip_s: float, in_flight: int, is_sent: bool
+) -> None:
     """Between near members, and under load, it waits for a larger group."""
 
     async def work() -> None:

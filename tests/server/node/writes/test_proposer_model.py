@@ -228,7 +228,7 @@ class World:
 
 @settings(max_examples=2 * settings().max_examples, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_every_command_ends_once_and_truthfully(virtual: Any, data: st.DataObject) -> None:
+def test_every_command_gets_one_correct_outcome(virtual: Any, data: st.DataObject) -> None:
     """A resolved command was applied. One that is "not applied" never will be. All others are reported as unknown."""
 
     async def work() -> None:

@@ -198,7 +198,7 @@ def test_a_time_resolves_to_the_last_revision_before_it(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize(("wrong_s", "stated_ms"), [(-5e9, 0), (500.0, 500_125), (1e18, TIME_MS_MAX)])
-def test_a_wrong_clock_spoils_only_its_own_times(leader: Leader, wrong_s: float, stated_ms: int) -> None:
+def test_wrong_clock_affects_only_its_own_timestamps(leader: Leader, wrong_s: float, stated_ms: int) -> None:
     """Later times are right again, and no lease is nearer to its end."""
     leader.put()
     leader.wall_s = wrong_s
@@ -230,7 +230,7 @@ def test_time_after_the_last_correct_date_is_ambiguous_while_the_clock_is_behind
         revision_at(Pending(leader.node.machine), 1_005_000, 2_000, strict=True)
 
 
-def test_a_new_leader_states_when_it_saw_the_change(leader: Leader) -> None:
+def test_new_leader_records_when_it_first_saw_a_change(leader: Leader) -> None:
     """A follower proposes nothing, and a long election does not make the time late."""
     leader.keeper.leads = False
     leader.put(30)
@@ -250,7 +250,7 @@ def test_a_crash_leaves_a_change_without_a_time_instead_of_a_wrong_one(leader: L
     assert leader.times() == [1_002_125, None, 87_406_125]
 
 
-def test_a_leader_that_stops_states_the_last_time_first(leader: Leader) -> None:
+def test_stopping_leader_records_the_last_timestamp(leader: Leader) -> None:
     """It does not wait until the second is over."""
     leader.put(0.125)
     leader.put(0.125)
@@ -280,7 +280,7 @@ def test_times_survive_a_restore_and_end_with_the_history(leader: Leader) -> Non
     assert len(list(Pending(node.machine).scan("meta", b"time"))) == 1
 
 
-def test_a_node_gives_times_to_its_workers(run: Run, connected: Any) -> None:
+def test_workers_can_read_revision_times(run: Run, connected: Any) -> None:
     """A new node does all of it by itself."""
 
     async def work() -> None:

@@ -26,7 +26,7 @@ from tests.server.node.writes.proposer_bench import Bench, ticks
     [(1_024, (1, 3, 4, 5), 1_024, 3), (3_000, (1, 3, 4, 5), 3_000, 5), (3_000, (1, 3, 4), 1_024, 3)],
 )
 @pytest.mark.long
-def test_a_large_lease(
+def test_large_lease_is_revoked_beside_an_older_member(
     run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, format_version: int
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
@@ -47,7 +47,7 @@ def test_a_large_lease(
     run(work())
 
 
-def test_a_key_outside_the_rules(run: Run, start_node: Any) -> None:
+def test_revoke_is_refused_for_a_key_without_permission(run: Run, start_node: Any) -> None:
     """The name's revoke is refused, and the key stays."""
     red = principal_head(encode_principal("red", 1))
 
@@ -62,7 +62,7 @@ def test_a_key_outside_the_rules(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_a_member_that_is_behind_catches_up_before_it_looks(machine: StateMachine, tape: Any, virtual: Any) -> None:
+def test_lagging_member_catches_up_before_checking_a_revoke(machine: StateMachine, tape: Any, virtual: Any) -> None:
     """The keys may have been attached through another member. An engine that is restarting fails at once."""
     proposed: list[bytes] = []
     failures = [Unavailable("restarting")] * 2
@@ -88,7 +88,7 @@ def test_a_member_that_is_behind_catches_up_before_it_looks(machine: StateMachin
     assert proposed == [c.format_5(), c.lease_revoke(7)]
 
 
-def test_revokes_of_small_leases_go_together(machine: StateMachine, virtual: Any) -> None:
+def test_revokes_of_small_leases_are_batched(machine: StateMachine, virtual: Any) -> None:
     """One per turn of the event loop would be a few hundred a second on a busy node."""
     proposed: list[Batch] = []
 

@@ -28,7 +28,7 @@ def refusing(node: Any, monkeypatch: pytest.MonkeyPatch, *errors: RequestError) 
     return made
 
 
-def test_an_election_is_waited_for(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seal_is_retried_through_an_election(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A seal that was certainly not applied is proposed until it succeeds. Asking again returns the same seal."""
 
     async def work() -> None:
@@ -44,7 +44,7 @@ def test_an_election_is_waited_for(run: Run, start_node: Any, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("error", [OutcomeUnknown("nobody answered"), NotApplied("too large", retryable=False)])
-def test_what_no_waiting_mends_is_told(
+def test_non_retryable_seal_error_is_raised(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch, error: RequestError
 ) -> None:
     """An unknown outcome needs the operator's attention, and a refusal would only repeat."""
@@ -60,7 +60,7 @@ def test_what_no_waiting_mends_is_told(
     run(work())
 
 
-def test_there_is_an_end_to_waiting(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seal_times_out_without_a_leader(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without a leader, the error says that nothing was applied."""
 
     async def work() -> None:

@@ -64,7 +64,7 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
     ],
     ids=["silent", "older", "short keys", "small values"],
 )
-def test_one_member_is_enough_to_refuse(
+def test_one_incapable_member_blocks_raising_the_limits(
     run: Run, start_node: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
 ) -> None:
     """The refusal names it, and changes nothing. Once the member reports more, the same command passes."""

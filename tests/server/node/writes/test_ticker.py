@@ -72,7 +72,7 @@ class Bench:
         await asyncio.sleep(0)
 
 
-def test_a_tick_names_what_passed_and_leaves_time_for_its_way(virtual: Virtual) -> None:
+def test_tick_carries_elapsed_time_and_allows_for_commit_latency(virtual: Virtual) -> None:
     """The ticker waits three quarters of the interval that every expiry allows for."""
 
     async def work() -> None:
@@ -87,7 +87,7 @@ def test_a_tick_names_what_passed_and_leaves_time_for_its_way(virtual: Virtual) 
     virtual(work())
 
 
-def test_time_on_the_way_into_the_log_counts(virtual: Virtual) -> None:
+def test_commit_latency_counts_towards_the_next_tick(virtual: Virtual) -> None:
     """The next tick counts from the time that the last one named, not from when it was applied."""
 
     async def work() -> None:
@@ -103,7 +103,7 @@ def test_time_on_the_way_into_the_log_counts(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_what_took_longer_than_any_expiry_allows_for_is_given_back(virtual: Virtual) -> None:
+def test_delayed_tick_advances_the_clock_by_one_interval(virtual: Virtual) -> None:
     """A tick that took five seconds to apply moves the clock by one interval, and the rest is never counted."""
 
     async def work() -> None:
@@ -119,7 +119,7 @@ def test_what_took_longer_than_any_expiry_allows_for_is_given_back(virtual: Virt
     virtual(work())
 
 
-def test_after_a_lost_tick_one_of_no_term_finds_out(virtual: Virtual) -> None:
+def test_lost_tick_is_settled_before_time_is_counted_again(virtual: Virtual) -> None:
     """The lost tick may still be applied, so time is counted again only once earlier proposals are settled."""
 
     async def work() -> None:
@@ -155,7 +155,7 @@ def test_there_are_no_ticks_while_nothing_can_expire(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_node_that_leads_no_longer_ticks_no_longer(virtual: Virtual) -> None:
+def test_former_leader_stops_ticking(virtual: Virtual) -> None:
     """A node stops ticking when it stops leading, and starts over when it leads in a new term."""
 
     async def work() -> None:
@@ -171,7 +171,7 @@ def test_a_node_that_leads_no_longer_ticks_no_longer(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_term_that_is_led_again_goes_on(virtual: Virtual) -> None:
+def test_ticking_resumes_within_the_same_term(virtual: Virtual) -> None:
     """A node that briefly lost contact with its engine keeps waiting for the tick in flight."""
 
     async def work() -> None:
@@ -207,7 +207,7 @@ def test_a_new_term_does_not_wait_for_a_tick_of_an_earlier_one(virtual: Virtual)
     virtual(work())
 
 
-def test_what_one_tick_did_not_forget_is_soon_forgotten(virtual: Virtual) -> None:
+def test_expiry_backlog_is_cleared_by_further_ticks(virtual: Virtual) -> None:
     """Otherwise many writes with idempotency keys would fill the table with expired ones."""
 
     async def work() -> None:
@@ -239,7 +239,7 @@ def test_a_slow_disk_does_not_slow_the_clock(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_leases_end_though_leaders_change_all_the_time(virtual: Virtual) -> None:
+def test_leases_expire_despite_frequent_leader_changes(virtual: Virtual) -> None:
     """Time counts however briefly each leader leads. A stable leader ticks no more often than before."""
 
     async def work() -> None:

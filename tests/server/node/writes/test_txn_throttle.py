@@ -40,7 +40,7 @@ SMALL_ROW = (b"lock/1", b"", 50)
         (c.txn([], [c.op_range(b"a")] * 1_000), 128_000),
     ],
 )
-def test_the_cost_is_what_may_be_examined(command: bytes, cost: int) -> None:
+def test_transaction_cost_is_its_worst_case_read_size(command: bytes, cost: int) -> None:
     """A range may cover the whole store, and a single key may hold the largest value."""
     assert cost_of(decode_command(command).operation, State(keys=50_000, live_bytes=100 * 8_192)) == cost
 
@@ -52,7 +52,7 @@ def add(bench: Bench, command: bytes, cost: int, timeout_s: float = 60.0) -> Non
     bench.proposer.add(batch)
 
 
-def test_lines_take_turns_and_other_commands_pass(virtual: Any) -> None:
+def test_throttle_queues_alternate_and_cheap_commands_bypass_them(virtual: Any) -> None:
     """Small costly commands go together, after one of the large ones that came before them."""
 
     async def work() -> None:
@@ -70,7 +70,7 @@ def test_lines_take_turns_and_other_commands_pass(virtual: Any) -> None:
     virtual(work())
 
 
-def test_in_a_large_store_a_lock_still_has_a_line_of_its_own(virtual: Any) -> None:
+def test_locks_have_their_own_queue_in_a_large_store(virtual: Any) -> None:
     """One range may then cost as much as the largest transaction."""
     lock, large = c.txn([], [PUT, c.op_range(b"lock/", b"lock0")]), c.txn([ALL_EXIST] * 128, [PUT])
 
@@ -86,7 +86,7 @@ def test_in_a_large_store_a_lock_still_has_a_line_of_its_own(virtual: Any) -> No
     virtual(work())
 
 
-def test_a_slow_entry_is_followed_by_a_rest(virtual: Any) -> None:
+def test_slow_entry_is_followed_by_a_pause(virtual: Any) -> None:
     """Slower members catch up in it."""
 
     async def work() -> None:
@@ -102,7 +102,7 @@ def test_a_slow_entry_is_followed_by_a_rest(virtual: Any) -> None:
     virtual(work())
 
 
-def test_a_short_deadline_makes_no_room(virtual: Any) -> None:
+def test_timed_out_entry_still_occupies_the_throttle(virtual: Any) -> None:
     """The entry still has to be applied. Commands that waited until their deadline or a stop were not applied."""
 
     async def work() -> None:
@@ -176,7 +176,7 @@ def test_a_small_range_costs_the_same_in_any_store() -> None:
 @pytest.mark.parametrize(
     ("row", "read_rows"), [(SMALL_ROW, 513), ((bytes(4_096), b"", 50), 31), ((b"lock/1", b"", 1 << 20), 4)]
 )
-def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
+def test_estimate_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int], read_rows: int) -> None:
     """The event loop waits for the look. A range whose end the look does not reach counts as the whole store."""
     rows = iter([row] * 1_000)
     assert CostEstimator(machine_with(rows), logger=None).cost_of(LOCK) > 1_000_000
@@ -187,7 +187,7 @@ def test_a_look_reads_fewer_rows_if_they_are_large(row: tuple[bytes, bytes, int]
     ("keys", "history_bytes", "live_bytes", "growth"),
     [(2, 100 << 20, 0, 0), (30_000, 100 << 20, 0, 20_000), (1_000_000, 3_200, 100 << 20, 12_900)],
 )
-def test_a_range_grows_by_keys_and_values_up_to_the_whole_store(
+def test_range_estimate_grows_with_writes_up_to_the_store_size(
     keys: int, history_bytes: int, live_bytes: int, growth: int
 ) -> None:
     """A busy writer does not hold back the locks of a small store, and new values count by their size."""

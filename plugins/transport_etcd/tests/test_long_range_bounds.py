@@ -74,7 +74,7 @@ def test_a_long_key_that_is_put_or_was_deleted_is_not_missed(server, etcd):
 @pytest.mark.parametrize(
     ("rule", "key", "end"), [("*", STEM + b"m", b""), ("", STEM, STEM + b"\0")], ids=["prefix", "key"]
 )
-def test_the_longest_rule_allows_what_it_covers(serve, rule, key, end):
+def test_permission_with_the_longest_prefix_covers_its_keys(serve, rule, key, end):
     server = serve(access="names")
     names, run = Administration(server.store), server.host.loop.run
     run(names.add("boss", admin=True))

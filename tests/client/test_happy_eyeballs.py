@@ -46,7 +46,7 @@ def resolve(monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop])
-def test_the_next_address_is_tried_in_time(
+def test_silent_or_refusing_address_falls_back_to_the_next(
     served: Any, silent: int, resolve: Callable[..., None], ask: Callable[[str], None]
 ) -> None:
     """The call has days to wait, and spends them on neither a silent address nor one that refuses."""
@@ -60,7 +60,7 @@ def ask_from_the_shell(url: str) -> None:
 
 
 @pytest.mark.parametrize("ask", [ask, ask_from_asyncio, ask_from_uvloop, ask_from_the_shell])
-def test_dead_hosts_do_not_use_up_their_time(
+def test_dead_hosts_do_not_delay_a_write_until_their_timeout(
     served: Any, db: Client, silent: int, monkeypatch: pytest.MonkeyPatch, ask: Callable[[str], None]
 ) -> None:
     """Each has days to answer, yet the living node gets the write, once."""
@@ -69,7 +69,7 @@ def test_dead_hosts_do_not_use_up_their_time(
     assert [entry.version for entry in db.range()] == [1]
 
 
-def test_a_distant_node_is_not_overtaken_for_ever() -> None:
+def test_slow_connecting_node_eventually_gets_the_request() -> None:
     """It gets more time against a node that refuses the request, and all its time against one that hangs."""
     nodes = Nodes("far:1,near:1", None, None, None)
     far, near = nodes.all

@@ -58,13 +58,13 @@ def execute(
 
 
 @pytest.mark.parametrize("failure", [AWAY, NO_LEADER])
-def test_what_was_not_applied_goes_to_the_next_node(failure: Any) -> None:
+def test_unapplied_request_is_retried_at_the_next_node(failure: Any) -> None:
     """The client asks the nodes in turn until one can answer."""
     assert execute([failure, failure, failure, DONE]) == (204, ["a", "b", "a", "b"])
 
 
 @pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
-def test_what_may_have_been_applied_is_sent_again(failure: Any) -> None:
+def test_request_with_unknown_outcome_is_retried(failure: Any) -> None:
     """The idempotency key makes retries safe. After the timeout, the caller learns that the outcome is unknown."""
     assert execute([failure, DONE]) == (204, ["a", "b"])
     with pytest.raises(OutcomeUnknown) as raised:
@@ -120,7 +120,7 @@ def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
-def test_an_open_outcome_stays_open() -> None:
+def test_unknown_outcome_survives_a_later_refusal() -> None:
     """If the last attempt was refused, the first may still have been applied."""
     with pytest.raises(OutcomeUnknown):
         execute([UNKNOWN, NO_LEADER])
@@ -139,7 +139,7 @@ def test_the_last_failure_is_raised(failure: Any, kind: type[RequestError], retr
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", retryable)
 
 
-def test_pauses_grow_and_differ(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_backoff_grows_with_jitter(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients that failed together retry at different times, and ask an overloaded store less and less often."""
 
     def pauses(by_chance: int) -> list[float]:
@@ -202,7 +202,7 @@ PASSED = answer(409, "turn_passed")
 WRONG = answer(400, "empty_key")
 
 
-def test_each_write_has_its_turn() -> None:
+def test_successive_writes_get_consecutive_sequence_numbers() -> None:
     """Successive writes share a name as long as the store knows it."""
     numbers = SequenceNumbers()
     assert numbers(DONE) == [("0", 1)]
@@ -215,7 +215,7 @@ def test_each_write_has_its_turn() -> None:
 
 
 @pytest.mark.parametrize("settled", [DONE, answer(422, "idempotency_mismatch"), PASSED])
-def test_a_write_that_was_given_up_is_settled_before_the_next(settled: Any) -> None:
+def test_abandoned_write_is_settled_before_the_next_write(settled: Any) -> None:
     """Afterwards the store refuses the abandoned write, unless it has already applied it."""
     numbers = SequenceNumbers()
     assert numbers(SILENT) == [("0", 1)]  # the caller is cancelled while the client would try again
@@ -224,7 +224,7 @@ def test_a_write_that_was_given_up_is_settled_before_the_next(settled: Any) -> N
     assert numbers(DONE) == [("1", 2)]
 
 
-def test_a_child_process_settles_what_its_parent_gave_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_settles_its_parents_abandoned_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The child may write after its parent, and uses its own names."""
     numbers = SequenceNumbers()
     assert numbers(DONE) == [("0", 1)]
@@ -233,7 +233,7 @@ def test_a_child_process_settles_what_its_parent_gave_up(monkeypatch: pytest.Mon
     assert numbers(DONE, DONE) == [("settle0", 2), ("1", 1)]
 
 
-def test_a_lock_is_released_after_what_was_given_up_is_settled() -> None:
+def test_abandoned_writes_are_settled_before_a_lock_is_released() -> None:
     """The next holder of the lock may write the same keys."""
     nodes = Nodes("http://a:1", None, None, None)
     with pytest.raises(OutcomeUnknown):
@@ -255,7 +255,7 @@ def test_a_write_that_was_not_sent_is_known_not_to_be_applied() -> None:
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", True)
 
 
-def test_nodes_that_never_took_a_connection_are_not_waited_for() -> None:
+def test_client_fails_fast_if_no_node_ever_accepted_a_connection() -> None:
     """The client gives up soon, unless the call has a timeout or a node has answered before."""
 
     def seconds(call: Call[Any], nodes: Nodes) -> float:
@@ -278,7 +278,7 @@ def test_nodes_that_never_took_a_connection_are_not_waited_for() -> None:
     assert seconds(Call(Request("GET", "/"), bool, timeout=None), nodes) > 28
 
 
-def test_a_name_that_the_store_forgot_is_replaced() -> None:
+def test_expired_idempotency_session_is_replaced() -> None:
     """After an attempt without an answer, this is only safe if the store would still remember that attempt."""
     numbers = SequenceNumbers()
     assert numbers(DONE) == [("0", 1)]
@@ -290,7 +290,7 @@ def test_a_name_that_the_store_forgot_is_replaced() -> None:
     assert numbers(DONE) == [("settle1", 2)]
 
 
-def test_the_first_write_under_a_name_is_not_repeated_for_ever() -> None:
+def test_first_write_is_not_retried_beyond_the_deduplication_window() -> None:
     """Once the store may have forgotten the name, it would apply the write twice."""
     nodes = Nodes("http://a:1", None, None, None)
     call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1e9, is_sequenced=True)
@@ -298,20 +298,20 @@ def test_the_first_write_under_a_name_is_not_repeated_for_ever() -> None:
         execute([SILENT, AWAY], nodes=nodes, call=call)
 
 
-def test_a_failure_is_told_once() -> None:
+def test_traceback_does_not_repeat_the_connection_error() -> None:
     """The message includes the connection's error, and the traceback does not repeat it."""
     with pytest.raises(Unavailable, match="connection refused") as raised:
         execute([AWAY])
     assert raised.value.__suppress_context__
 
 
-def test_who_does_not_get_a_lock_is_told_at_once() -> None:
+def test_held_lock_error_is_not_retried() -> None:
     """The client does not retry, because the node has already waited as long as requested."""
     with pytest.raises(Held):
         execute([answer(409, "held", retryable=True), DONE])
 
 
-def test_a_node_is_left_for_its_own_failures_only() -> None:
+def test_client_fails_over_only_on_server_errors() -> None:
     """After an error that is the caller's, the client stays with the node."""
     nodes = Nodes("http://a:1,http://b:2", None, None, None)
     with pytest.raises(RequestError):
@@ -340,7 +340,7 @@ def limited(retry_after_s: float) -> Response:
     return made
 
 
-def test_a_caller_over_its_rate_waits_at_its_node() -> None:
+def test_rate_limited_call_retries_at_the_same_node() -> None:
     """Going round the nodes would multiply its rate. Only a patient call waits beyond its timeout."""
     call = Call(Request("PUT", "/"), lambda got: got.status, timeout=10)
     assert (execute([limited(2)] * 3 + [DONE], call=call), call.tried) == ((204, ["a"] * 4), 1)
@@ -352,7 +352,7 @@ def test_a_caller_over_its_rate_waits_at_its_node() -> None:
     assert execute([limited(60)] * 9 + [DONE], call=patient)[0] == 204
 
 
-def test_every_call_under_way_takes_a_renewed_token(tmp_path: Path) -> None:
+def test_all_calls_in_flight_use_a_renewed_token(tmp_path: Path) -> None:
     """Not only the first that is refused, and also if the file is gone by then. A refusal of the new one is final."""
     file = tmp_path / "token"
     file.write_text("old")
@@ -390,7 +390,7 @@ def test_concurrent_writes_settle_each_abandoned_write_once(monkeypatch: pytest.
     assert requests == 53 + 10
 
 
-def test_write_takes_over_from_a_stuck_settler(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_event_loop_does_not_stall_writes_of_other_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """A task on a blocked event loop does not hold up the writes of other threads."""
     monkeypatch.setattr("raftkv_client.connections.retry_loop.SETTLE_ALONE_S", 600)
     nodes = Nodes("a:1", None, None, None)
@@ -414,7 +414,7 @@ def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abando
 
 
 @pytest.mark.parametrize(("late", "outcome"), [(NO_LEADER, "not_applied"), (UNKNOWN, "unknown"), (None, "unknown")])
-def test_outcome_includes_the_overdue_attempt(late: Response | None, outcome: str) -> None:
+def test_write_is_not_applied_only_if_both_hedged_attempts_were_refused(late: Response | None, outcome: str) -> None:
     """A write is reported as not applied only if both connections have refused it."""
     write, connection = start_write(Nodes("a:1", None, None, None)), Mock(route=NO_ROUTE, poll=lambda: late)
     next(write)
@@ -425,7 +425,7 @@ def test_outcome_includes_the_overdue_attempt(late: Response | None, outcome: st
     assert (raised.value.outcome, connection.close.called) == (outcome, True)
 
 
-def test_overdue_success_counts_from_its_own_start() -> None:
+def test_slow_renewal_is_timed_from_its_first_attempt() -> None:
     """A slow renewal does not extend a lease from the time of its retry."""
     call = Call(Request("POST", "/"), bool, timeout=60)
     steps: Any = attempts(Nodes("a:1", None, None, None), call, 0.0, iter(range(100)).__next__)

@@ -23,7 +23,7 @@ ANSWERS = {
 
 
 @given(st.sampled_from(sorted(ANSWERS)), st.lists(st.integers(1, 200)))
-def test_the_parts_do_not_matter(data: bytes, cuts: list[int]) -> None:
+def test_response_parses_at_any_chunk_boundary(data: bytes, cuts: list[int]) -> None:
     """An answer can be split anywhere."""
     status, body, is_reusable = ANSWERS[data]
     ends = sorted({cut for cut in cuts if cut < len(data)} | {len(data)})
@@ -47,14 +47,14 @@ def test_the_parts_do_not_matter(data: bytes, cuts: list[int]) -> None:
         b"HTTP/1.1 200 OK\r\nx: " + b"x" * 70_000,
     ],
 )
-def test_what_is_no_answer_is_told(data: bytes) -> None:
+def test_malformed_response_raises_at_once(data: bytes) -> None:
     """The error comes at once, not after the timeout."""
     with pytest.raises(BrokenAnswer):
         Response().feed(data)
 
 
 @pytest.mark.parametrize("data", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhell"])
-def test_half_an_answer_is_none(data: bytes) -> None:
+def test_truncated_response_raises(data: bytes) -> None:
     """A truncated value is never returned as the whole value."""
     answer = Response()
     assert not data or not answer.feed(data)
@@ -62,7 +62,7 @@ def test_half_an_answer_is_none(data: bytes) -> None:
         answer.feed(b"")
 
 
-def test_requests_go_out_as_they_are() -> None:
+def test_request_target_is_sent_unchanged() -> None:
     """The target is sent unchanged, and a body has a Content-Length."""
     request = Request("PUT", "/v1/kv/a%2F..%2Fb", {"if-none-match": "*"}, b"xy")
     assert request.encode("host: a\r\n") == (

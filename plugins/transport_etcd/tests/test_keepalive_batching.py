@@ -9,7 +9,7 @@ from raftkv_server.auth import Access, Administration, Forbidden
 from raftkv_testing.in_memory_store import MachineStore
 
 
-def test_each_stream_keeps_its_own_outcome():
+def test_batched_keepalive_failure_affects_only_its_stream():
     """Another name's lease fails only the stream that sent it, and a stream that ends takes no other with it."""
 
     async def scenario():
