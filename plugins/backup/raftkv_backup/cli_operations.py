@@ -35,7 +35,6 @@ __all__ = [
     "find_key_history",
     "find_unreadable",
     "list_epoch_ids",
-    "list_epochs",
     "make_key",
     "public_keys",
     "read_secret",
@@ -62,15 +61,6 @@ def public_keys(key_file: Path) -> list[str]:
     from raftkv_backup.encryption import read_identities
 
     return [str(each.to_public()) for each in read_identities(key_file)]
-
-
-def list_epochs(address: str, credentials_file: Path | None = None) -> list[Epoch]:
-    """Return the backup series (epochs) in a target, newest first. Raises BackupError if there is none."""
-    require_libraries()
-    from raftkv_backup.series_listing import read_epochs
-    from raftkv_backup.target import Target
-
-    return read_epochs(Target(address, credentials_file))
 
 
 def list_epoch_ids(address: str, credentials_file: Path | None = None) -> list[str]:

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from raftkv_backup import cli_operations, encryption
 from raftkv_backup.manifest import Cut, Manifest, Part
-from raftkv_backup.series_listing import time_of
+from raftkv_backup.series_listing import read_epochs, time_of
 from raftkv_backup.target import Target
 
 from plugins.backup.tests.rig import EPOCH, Rig
@@ -207,7 +207,7 @@ def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any,
     answers = iter(["3", "2"])
     monkeypatch.setattr("typer.prompt", lambda *_given, **_options: next(answers))
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
-    assert cli_operations.ask_epoch(cli_operations.list_epochs(str(rig.target))).id == EPOCH
+    assert cli_operations.ask_epoch(read_epochs(Target(str(rig.target)))).id == EPOCH
 
 
 def test_usage_errors_name_their_remedy(rig: Rig) -> None:
