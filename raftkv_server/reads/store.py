@@ -106,7 +106,7 @@ class ReadingStore:
             slow=revision is not None,
             places=[key] if revision is None else (),
         )
-        return await self._counted(read, level, timeout_s)
+        return await self._counted(read, level, timeout_s, min_revision)
 
     async def get_many(
         self, keys: Sequence[bytes], *, level: Level = "linearizable", timeout_s: float | None = None
@@ -166,7 +166,7 @@ class ReadingStore:
             whole_range=counts,
             places=[(start, end)] if revision is None else (),
         )
-        (rows, more, total), info = await self._counted(read, level, timeout_s)
+        (rows, more, total), info = await self._counted(read, level, timeout_s, min_revision)
         return Range(rows, more, total, info)
 
     async def query(self, command: bytes, *, timeout_s: float | None = None) -> Outcome:
@@ -260,7 +260,9 @@ class ReadingStore:
         )
         return page
 
-    async def _counted(self, read: Awaitable[ResultT], level: Level, timeout_s: float | None) -> ResultT:
+    async def _counted(
+        self, read: Awaitable[ResultT], level: Level, timeout_s: float | None, min_revision: int | None = None
+    ) -> ResultT:
         """Await a read of keys. If it is linearizable, extend or end the member's failure streak."""
         if level != "linearizable":
             return await read
@@ -268,7 +270,8 @@ class ReadingStore:
         try:
             result = await read
         except BaseException as error:
-            self._failures.add_error(error, self._failures.now() - began, timeout_s)
+            if not (min_revision and isinstance(error, asyncio.CancelledError)):  # that revision may not exist yet
+                self._failures.add_error(error, self._failures.now() - began, timeout_s)
             raise
         self._failures.state.count = 0
         return result

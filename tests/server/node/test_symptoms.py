@@ -4,7 +4,9 @@
 """
 
 import asyncio
+from itertools import count
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -13,6 +15,7 @@ from raftkv_core.values import Finding
 from raftkv_server._util.failure_streaks import FailureStreaks
 from raftkv_server.auth import Forbidden
 from raftkv_server.node.health.symptoms import FailingRequests, RepeatedElections
+from raftkv_server.reads.store import ReadingStore
 
 DOWN = errors.Unavailable("it is down")
 
@@ -88,6 +91,19 @@ def test_only_server_side_failures_count(member, error, waited_s, timeout_s, cou
     """A caller's mistakes, limits and tiny timeouts raise no finding."""
     member.fail_writes(error=error, waited_s=waited_s, timeout_s=timeout_s)
     assert bool(member.severities()) == counts
+
+
+@pytest.mark.parametrize(("min_revision", "failures"), [(None, 2), (99, 0)])
+def test_abandoned_read_counts_unless_it_waits_for_a_revision(min_revision, failures):
+    """A client that gives up waiting for a future revision raises no finding."""
+    streak = FailureStreaks(now=count(step=5).__next__).reads
+    scheduler = Mock(run=AsyncMock(side_effect=asyncio.CancelledError))
+    store = ReadingStore(scheduler, Mock(), streak, node_id="a", timeout_s=10)
+    options = {"revision": 1, "min_revision": min_revision}
+    for read in (store.get(b"a", **options), store.range(b"a", None, **options)):
+        with pytest.raises(asyncio.CancelledError):
+            asyncio.run(read)
+    assert streak.state.count == failures
 
 
 def test_long_error_is_quoted_as_one_truncated_line(member):
