@@ -38,6 +38,8 @@ _CALLERS_CODES: Final = frozenset(
     {"rate_limited", "no_space", "read_too_long", "revision_not_reached", "rights_changed", "superseded"}
 )
 """Errors of a server's class that are caused by the request or by a limit."""
+_ISSUER_KEYS_CODE: Final = "issuer_keys_missing"
+"""Any JWT with an unknown key id causes this error. The check `sign_in_failed` reports an issuer that is down."""
 
 
 class _State(ctypes.Structure):
@@ -65,7 +67,7 @@ class Streak:
         elif isinstance(error, RequestError):
             is_tiny_timeout = timeout_s is not None and timeout_s < min(TIMEOUT_MIN_S, waited_s + TIMER_ERROR_S)
             is_servers = isinstance(error, NotApplied | OutcomeUnknown) or error.code == "check_failed"
-            if is_servers and not is_tiny_timeout and error.code not in _CALLERS_CODES:
+            if is_servers and not is_tiny_timeout and error.code not in (*_CALLERS_CODES, _ISSUER_KEYS_CODE):
                 self.add(str(error))
         elif isinstance(error, Exception):
             self.add(repr(error))

@@ -31,7 +31,8 @@ def plant(owner, name):
     real = getattr(owner, name)
     def faulty(*arguments, **options):
         if os.path.exists(f"{__file__}.{name}"):
-            raise Unavailable(f"planted in {name}")
+            with open(f"{__file__}.{name}") as switch:
+                raise Unavailable(f"planted in {name}", code=switch.read() or None)
         return real(*arguments, **options)
     setattr(owner, name, faulty)
 
@@ -87,10 +88,13 @@ def test_refusals_before_and_after_the_log_are_reported(tmp_path):
     ]
     with node.started():
         for place, check, send in cases:
-            (switch := tmp_path / f"faults.py.{place}").touch()
-            for _ in range(3):
-                send()
-            switch.unlink()
+            switch = tmp_path / f"faults.py.{place}"
+            for code in ("issuer_keys_missing", "superseded", "unavailable"):  # a stranger can cause the first two
+                assert check not in findings(node)
+                switch.write_text(code)
+                for _ in range(3):
+                    send()
+                switch.unlink()
             assert f"planted in {place}" in findings(node)[check]["summary"]
             node.put("a", b"1")
         settings, headers = b'{"dedupe_keys": 0}', {"Content-Type": "application/json"}

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, cast
 from falcon.asgi import Response
 from falcon.routing import map_http_methods, set_default_responders
 
-from raftkv_core.errors import RequestError
+from raftkv_core.errors import RequestError, Unavailable
 from raftkv_server.auth import SignInPending
 from raftkv_server.frontend.connections import failures_of
 from raftkv_transport_http_falcon.api import openapi
@@ -301,12 +301,13 @@ class Router:
     def count_early_failure(self, req: Request, problem: Problem) -> None:
         """Report to `raftkv doctor` that a sign-in or middleware has failed a request for keys or leases."""
         is_for_data = req.path.startswith(("/v1/kv", "/v1/txn", "/v1/counters", "/v1/leases"))
-        if problem.status < 500 or problem.code == "superseded" or not is_for_data:
+        if problem.status < 500 or not is_for_data:
             return
         failures = failures_of(self._service.node)
         streak = failures.reads if req.method in SAFE else failures.writes
         if req.params.get("level", "linearizable") == "linearizable":
-            streak.add(f"HTTP {problem.status} from authentication or middleware: {problem.detail}")
+            message = f"HTTP {problem.status} from authentication or middleware: {problem.detail}"
+            streak.add_error(Unavailable(message, code=problem.code))
 
     def admit(self, req: Request) -> bool:
         """Check a request before its body arrives. Returns whether the route reads the body. Raises Problem if
