@@ -6,7 +6,10 @@ also be the only copy of some writes. It is therefore replaced only if the file 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing, suppress
+from errno import EINVAL, ENOENT
+from typing import Final, Literal, TypeVar
 
 from raftkv_core.commands.decode import parse_command
 from raftkv_core.commands.entries import decode_entry, operation_of
@@ -24,6 +27,13 @@ from raftkv_server.node.storage.non_durable_storage import FILE_NAME, SnapshotFi
 
 __all__ = ["select_store"]
 
+_T = TypeVar("_T")
+_Reach = Literal["complete", "short", "gap", "unknown"]
+"""The log leads from the file to the store, ends before the store, does not reach the file, or cannot be read."""
+_TORN_ERRNOS: Final = (None, ENOENT, EINVAL)
+"""A torn store can cause these, by a missing file or a wrong offset."""
+_REBUILDING: Final = "discarding the store, to rebuild it from the snapshot file and the log"
+
 
 async def select_store(env: NodeEnvironment) -> None:
     """Make it safe to load the snapshot file of a non-durable storage, or to trust the store of a durable one.
@@ -37,56 +47,96 @@ async def select_store(env: NodeEnvironment) -> None:
     blame = Blame.of(plugin, env.registry, env.logger)
     storage, _file = make_storage(env.config, env.registry, env.data, env.logger)
     with closing(storage), blame.refusing("open"), suppress(StreamInvalid):  # `load` reports a corrupt file
-        await _select(env, storage, SnapshotFile(env.data.streams, storage), is_durable=is_durable)
+        file = SnapshotFile(env.data.streams, storage)
+        header, stored = file.read_header(), _unless_corrupt(env, lambda: _read_meta(storage))
+        if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
+            return  # another cluster's store must not be saved to the file
+        is_covered = stored is not None and _covers(header, stored)
+        if is_durable:
+            _retire_file(env, file, await _log_reach(env, header, stored), stored, is_covered=is_covered)
+        elif not is_covered:
+            _keep_or_rebuild(env, storage, file, await _log_reach(env, header, stored), stored)
+        elif any(env.data.storage.glob("*")):  # an engine without files cannot be torn
+            _ensure_file(storage, file)
 
 
-async def _select(env: NodeEnvironment, storage: Storage, file: SnapshotFile, *, is_durable: bool) -> None:
-    header, stored = file.read_header(), None
-    with suppress(Exception), storage.read() as txn:  # an engine may raise anything for a torn store
-        stored = read_meta(txn)
-    if stored and stored.identity.cluster_id.hex() not in ("", env.data.identity.cluster_id):
-        return  # another cluster's store, which `StateParts` refuses
-    is_covered = stored is not None and _covers(header, stored)
-    can_replay = can_rebuild = has_log = False
-    if is_durable or not is_covered:
-        async with inspecting_log(env) as log:
-            if log is not None:
-                has_log, can_replay = True, await _continues(log, header, stored)
-                can_rebuild = can_replay and (stored is None or stored.state.index <= log.last.index)
-    if is_durable:
-        with suppress(StorageDamaged, StorageFull):  # the store is used as it is
-            if can_rebuild:
-                file.load()
-            if can_rebuild or (stored and not is_covered):
-                file.remove()
-        return
-    if not (is_covered or can_rebuild):
-        has_gap, has_data = has_log and not can_replay, bool(header.history_id or header.revision)
-        if has_gap and header.history_id:
-            raise _refusal(env)
-        if stored and _save_store(file, has_data=has_data):
-            return
-        if has_gap:  # the store is corrupt, but nothing else has its writes
-            if has_data:
-                raise _refusal(env)
+def _retire_file(
+    env: NodeEnvironment, file: SnapshotFile, reach: _Reach, stored: Meta | None, *, is_covered: bool
+) -> None:
+    """Remove the file of a storage that has become durable. Load it first if that loses no write."""
+    with suppress(StorageDamaged, StorageFull):  # the store is used as it is
+        if reach == "complete" or (reach == "unknown" and is_covered):
+            env.logger.info(_REBUILDING, log=reach)
+            file.load()
             file.remove()
-    if not file.exists() and (can_replay or (is_covered and any(env.data.storage.iterdir()))):
+        elif stored and not is_covered:
+            file.remove()
+
+
+def _keep_or_rebuild(
+    env: NodeEnvironment, storage: Storage, file: SnapshotFile, reach: _Reach, stored: Meta | None
+) -> None:
+    """Decide on a non-durable store that is unreadable, or has writes that the file lacks."""
+    header = file.read_header()
+    has_data = bool(header.history_id or header.revision)
+    if reach == "gap" and header.history_id:
+        raise _refusal(env)
+    if reach != "complete" and stored and _save_store(env, file, has_data=has_data):
+        return
+    if reach == "gap":  # the store is corrupt, but nothing else has its writes
+        if has_data:
+            raise _refusal(env)
+        file.remove()
+    elif reach != "unknown" or file.exists():
+        env.logger.info(_REBUILDING, log=reach)
+        _ensure_file(storage, file)
+
+
+def _ensure_file(storage: Storage, file: SnapshotFile) -> None:
+    """Without a file, empty the store and save that, so that no start trusts what a crash leaves."""
+    if not file.exists():
         with suppress(StorageFull):  # the node can still serve stale reads
             storage.begin_restore().activate()
-            file.write()  # of the empty store, so that no later start trusts what a crash leaves
+            file.write()
 
 
-def _save_store(file: SnapshotFile, *, has_data: bool) -> bool:
+def _save_store(env: NodeEnvironment, file: SnapshotFile, *, has_data: bool) -> bool:
     """Write a store that may be the only copy to the file. Returns False if the store is torn or corrupt."""
     try:
-        file.write()
-    except (StorageFull, OSError):
+        return _unless_corrupt(env, file.write) is not None
+    except StorageFull:
         if has_data:
             raise
         file.remove()  # the store is used as it is
-    except Exception:  # noqa: BLE001 - an engine may raise anything for a torn store
-        return False
-    return True
+        return True
+
+
+def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
+    """Return `read()`, or None if it fails twice. Raises errors of the machine, which say nothing about the store."""
+    with suppress(Exception):
+        return read()
+    try:
+        return read()
+    except Exception as error:  # an engine may raise anything for a torn store
+        for each in (error, error.__cause__):
+            if isinstance(each, (MemoryError, StorageFull)) or getattr(each, "errno", None) not in _TORN_ERRNOS:
+                raise
+        env.logger.warning("the store is torn or corrupt", directory=str(env.data.storage), reason=repr(error))
+        return None
+
+
+def _read_meta(storage: Storage) -> Meta:
+    with storage.read() as txn:
+        return read_meta(txn)
+
+
+async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:
+    async with inspecting_log(env) as log:
+        if log is None:
+            return "unknown"
+        if not await _continues(log, header, stored):
+            return "gap"
+        return "short" if stored and stored.state.index > log.last.index else "complete"
 
 
 def _covers(header: SnapshotHeader, stored: Meta) -> bool:

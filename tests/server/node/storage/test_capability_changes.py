@@ -1,6 +1,7 @@
 """Acknowledged writes survive a torn store, and any change of the storage's capabilities between two starts."""
 
 import asyncio
+import errno
 import shutil
 import sqlite3
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
@@ -14,7 +15,7 @@ from raftkv_storage_sqlite.sqlite_storage import Database, Read
 
 from raftkv_core import ConsensusPlugin, commands
 from raftkv_core.config import load_config
-from raftkv_core.errors import ConfigError, DataDirectoryError
+from raftkv_core.errors import ConfigError, DataDirectoryError, StorageError
 from raftkv_core.registry import Registry, installed_entry_points
 from raftkv_core.values import raise_for_status
 from raftkv_server.cli.offline.engine_migration import migrate
@@ -283,6 +284,40 @@ def test_torn_store_is_rebuilt_whatever_its_engine_raises(node, monkeypatch):
 
     monkeypatch.setattr(Read, "get", get_unless_torn)
     node.run(OFF)
+    assert node.logger.said("the store is torn or corrupt")
+    assert node.logger.said("discarding the store")
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+@pytest.mark.parametrize("method", ["get", "scan"])
+@pytest.mark.parametrize("cause", [None, MemoryError(), OSError(errno.EMFILE, "Too many open files")], ids=repr)
+def test_transient_read_error_does_not_discard_the_only_copy(node, monkeypatch, method, cause):
+    """A single failure is retried. A lasting error of the machine stops the start."""
+    node.run(ON)
+    with node.losing_changes("log"):
+        node.run(ON)
+    read, failures = getattr(Read, method), [StorageError("busy")] * (2 if cause else 1)
+
+    def read_after_failures(*arguments, **options):
+        if failures:
+            raise failures.pop() from cause
+        return read(*arguments, **options)
+
+    monkeypatch.setattr(Read, method, read_after_failures)
+    if cause:
+        with pytest.raises(StorageError, match="busy"):
+            node.run(OFF)
+    node.run(OFF)
+    assert not node.logger.said("discarding the store")
+
+
+@pytest.mark.parametrize("engine", ["hidden"])
+def test_durable_start_loads_and_removes_a_current_snapshot_file(node):
+    """A power loss after a clean stop can tear the store. The file has all of its writes, so no log is needed."""
+    node.run(OFF)
+    node.tear()
+    node.run(ON)
+    assert not node.file.exists()
 
 
 @pytest.mark.parametrize("engine", REPLICATED)
