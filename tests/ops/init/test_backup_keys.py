@@ -255,7 +255,8 @@ def test_key_stays_retired_after_the_cluster_is_renamed(
         return rig
 
     rig = asyncio.run(back_up())
-    assert cli_operations.find_replaced_keys(str(rig.target), [keys["old"][1]], None) == [keys["old"][1]] * is_retired
+    found = cli_operations.find_key_history(str(rig.target), [keys["old"][1]], None)
+    assert found.replaced == [keys["old"][1]] * is_retired
     rig.key_file.write_text(keys["new"][0] + keys["old"][0])
     for host in ("kv1", "kv2"):  # a new folder, and then the same
         init(folder := tmp_path / "e", "--restore", rig.target, "--key-file", rig.key_file, "--hosts", host)
