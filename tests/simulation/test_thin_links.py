@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import suppress
+from unittest.mock import patch
 
 import pytest
 
@@ -66,6 +67,23 @@ async def test_partial_forward_confirms_no_read_and_extends_no_lease(
     assert leader_at(other) in {follower.node_id, other.node_id}
     await assert_serves_no_read(leader)
     await write
+
+
+@on_three
+async def test_member_that_stopped_participating_ignores_partial_messages(
+    leader: Host, follower: Host, other: Host
+) -> None:
+    """A member that found its own log rolled back keeps no leader in office while it exits."""
+    other.kill()
+    throttle(leader, follower, seconds_per_value=4)
+    write = asyncio.ensure_future(put_value(leader, 3))
+    engine = follower.parts.engine
+    with patch.object(engine.machine, "fatal"):  # the exit is slow
+        engine._stop_participating("its log was rolled back")
+    await asyncio.sleep(2)
+    assert leader_at(leader) is None
+    with pytest.raises(RequestError):
+        await write
 
 
 async def assert_serves_no_read(leader: Host) -> None:

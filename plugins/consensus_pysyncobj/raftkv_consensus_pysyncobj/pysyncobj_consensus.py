@@ -420,7 +420,7 @@ class PySyncObjConsensus(RaftNode, Consensus):
 
     def _received_part(self, peer: str) -> None:
         if (heartbeat := self.replicator.substitute_heartbeat(peer)) is not None:
-            self._received(peer, heartbeat)
+            self.peers.on_message(peer, heartbeat)  # which `_stop_participating` disables
 
     def _on_response(self, peer: str, answer: Answer) -> None:
         asked = self._pending.get(answer.id if answer.id >= 0 else ~answer.id)  # see MembersAsked
