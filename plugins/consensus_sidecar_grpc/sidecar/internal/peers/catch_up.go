@@ -5,8 +5,9 @@ package peers
 
 import "github.com/hashicorp/raft"
 
-// catchUpBytes is the size up to which entries are added to a message.
-const catchUpBytes = 256 << 10
+// catchUpBytes is the size up to which entries are added to a message. Heartbeats queue behind the message on the
+// leader's uplink, so it must take well under a lease at 1 Mbit/s.
+const catchUpBytes = 32 << 10
 
 // extendForCatchUp adds committed entries to a request that continues a member's log. Raft continues after the last
 // entry in the request.

@@ -15,8 +15,8 @@ func TestCatchUpMessageIsLimitedByCountAndSize(t *testing.T) {
 		first, committed, trimmed uint64
 		bytes, sent, loaded       int
 	}{
-		"small entries":       {first: 8, committed: 5_000, bytes: 100, sent: 1_024, loaded: 1_023},
-		"medium entries":      {first: 8, committed: 5_000, bytes: 100_000, sent: 2, loaded: 2},
+		"small entries":       {first: 8, committed: 5_000, bytes: 30, sent: 1_024, loaded: 1_023},
+		"medium entries":      {first: 8, committed: 5_000, bytes: 1_000, sent: 32, loaded: 32},
 		"large entries":       {first: 8, committed: 5_000, bytes: 1 << 20, sent: 1},
 		"few are committed":   {first: 8, committed: 10, bytes: 100, sent: 3, loaded: 2},
 		"the log was trimmed": {first: 8, committed: 5_000, trimmed: 10, bytes: 100, sent: 2, loaded: 2},
