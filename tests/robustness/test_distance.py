@@ -83,6 +83,17 @@ def test_leadership_transfers_to_a_distant_voter(cluster: Cluster) -> None:
     assert len(cluster.terms_led() - terms) == 1
 
 
+@pytest.mark.parametrize("cluster", ["sidecar"], indirect=True)  # only this engine logs a failed transfer
+def test_distant_leader_transfers_leadership_at_shutdown(cluster: Cluster) -> None:
+    """The short time of a shutdown is enough to find a successor."""
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    cluster.network.shape(FAR, only=leader.node_id)
+    put(leader, times=20)  # meanwhile the members notice the distance
+    leader.stop()
+    assert "did not take over" not in leader.output()
+    put(follower)
+
+
 def test_distant_voter_catches_up(cluster: Cluster) -> None:
     """A voter that missed several messages' worth of entries ends with the same data."""
     leader, far = cluster.leader(), cluster.followers()[0]

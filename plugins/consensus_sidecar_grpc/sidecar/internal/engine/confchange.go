@@ -417,7 +417,7 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 		return changeFailed(errors.New("cannot transfer leadership: there is no other voting member"), lastMember), nil
 	}
 	if nodeID != "" { // writes continue during this wait
-		switch err := e.waitForTransferee(ctx, raftNode, asked[0]); {
+		switch err := e.waitForTransferee(ctx, raftNode, asked[0], raftNode.LastIndex()); {
 		case errors.Is(err, errNotLeader):
 			return nil, err
 		case err != nil:
@@ -433,6 +433,7 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 	e.sortByProgress(asked)
 	reason, wasRequested := errors.New("the deadline passed before the first attempt"), false
 	for try := 0; ctx.Err() == nil; try++ { // the first candidate may be suspended, or must not lead
+		nextAttempt := time.After(changeRetryInterval)
 		requested, err := e.transferTo(ctx, raftNode, asked[try%len(asked)])
 		switch {
 		case raftNode.State() != raft.Leader:
@@ -445,7 +446,7 @@ func (e *Engine) transfer(ctx context.Context, raftNode *raft.Raft, nodeID strin
 		wasRequested = wasRequested || requested
 		select {
 		case <-ctx.Done():
-		case <-time.After(changeRetryInterval):
+		case <-nextAttempt:
 		}
 	}
 	response := e.transferTimedOut(nodeID, reason)
@@ -465,14 +466,15 @@ func (e *Engine) transferTimedOut(nodeID string, reason error) *pb.ChangeRespons
 func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raft.Server) (requested bool, err error) {
 	soon, cancel := context.WithTimeout(ctx, transfereeWait(e.config.TransfereeTimeout(), timeLeft(ctx)))
 	defer cancel()
-	if err := e.waitForTransferee(soon, raftNode, server); err != nil {
+	// A probe for newer entries could overtake their sync, and a second probe costs another round trip.
+	if err := e.waitForTransferee(soon, raftNode, server, raftNode.CommitIndex()); err != nil {
 		return false, err
 	}
 	running, err := e.requireRunning()
 	if err != nil {
 		return false, err
 	}
-	if err := e.waitAcknowledged(ctx, running, server.ID); err != nil {
+	if err := e.waitAcknowledged(soon, running, server.ID); err != nil {
 		return false, err
 	}
 	handed := make(chan error, 1)
@@ -494,16 +496,15 @@ func (e *Engine) transferTo(ctx context.Context, raftNode *raft.Raft, server raf
 
 // transfereeWait is long enough for a distant candidate, and leaves time for others if it is suspended.
 func transfereeWait(timeout, remaining time.Duration) time.Duration {
-	return max(transfereeWaitMin, min(timeout, remaining/3))
+	return max(transfereeWaitMin, min(timeout, remaining/2))
 }
 
-// waitForTransferee waits until a member has the log as it is now; errNotLeader if this node is no longer the leader.
-func (e *Engine) waitForTransferee(ctx context.Context, raftNode *raft.Raft, server raft.Server) error {
+// waitForTransferee waits until a member has the log up to last; errNotLeader if this node is no longer the leader.
+func (e *Engine) waitForTransferee(ctx context.Context, raftNode *raft.Raft, server raft.Server, last uint64) error {
 	address, err := peers.Decode(server.Address)
 	if err != nil {
 		return err
 	}
-	last := raftNode.LastIndex()
 	reason := fmt.Errorf("%s does not answer", server.ID)
 	for {
 		response, err := e.probe(ctx, address)

@@ -138,7 +138,7 @@ func TestForwardedRequestsReturnWhenTheLeaderVanishes(t *testing.T) {
 func TestWaitForOneTransfereeLeavesTimeForOthers(t *testing.T) {
 	t.Parallel()
 	for _, ms := range []struct{ timeout, remaining, wait time.Duration }{
-		{500, 5_000, 500}, {1_500, 5_000, 1_500}, {1_500, 750, 250}, {100, 5_000, 150},
+		{500, 5_000, 500}, {1_500, 5_000, 1_500}, {1_500, 750, 375}, {100, 5_000, 150},
 	} {
 		wait := engine.KeepUpWait(ms.timeout*time.Millisecond, ms.remaining*time.Millisecond)
 		if wait != ms.wait*time.Millisecond {

@@ -14,7 +14,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"raftkv/sidecar/internal/config"
 	"raftkv/sidecar/internal/report"
 )
 
@@ -31,8 +30,6 @@ type transferAttempts struct {
 // waitAcknowledged waits until Raft has a member's acknowledgement of the whole log, which the transport withholds until
 // the leader's own sync.
 func (e *Engine) waitAcknowledged(ctx context.Context, running *running, id raft.ServerID) error {
-	ctx, cancel := context.WithTimeout(ctx, config.Milliseconds(e.config.ElectionTimeoutMS))
-	defer cancel()
 	for running.raft.State() == raft.Leader {
 		var reason error
 		switch last := running.raft.LastIndex(); {
