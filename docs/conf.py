@@ -67,7 +67,10 @@ html_show_sphinx = False
 html_additional_pages = {"index": "redirect.html"}
 html_static_path = ["_static"]
 html_css_files = ["raftkv.css"]
-copybutton_exclude = ".gp, .go"  # prompts and output
+copybutton_exclude = ".go"  # output, which may begin with dots like a prompt
+copybutton_prompt_text = r"\$ |> |>>> |\.\.\. "
+copybutton_prompt_is_regexp = True
+copybutton_line_continuation_character = "\\"
 pygments_style = "friendly"
 pygments_dark_style = "github-dark"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -52,6 +53,13 @@ def test_page_examples_run_as_documented(page: Path, tmp_path: Path) -> None:
     """Commands, answers, configuration and code are as a reader will find them."""
     with Reader(tmp_path) as reader:
         reader.follow(page)
+
+
+def test_continued_commands_end_in_a_backslash() -> None:
+    """Otherwise the site takes the next line for output, and the copy button omits it."""
+    for page in (ROOT / "docs").rglob("*.md"):
+        for block in re.findall(r"```console\n(.*?)```", page.read_text("utf-8"), re.DOTALL):
+            assert not re.search(r"[^\\]\n> ", block), page
 
 
 def test_introductory_pages_are_tested() -> None:
