@@ -1,10 +1,12 @@
 """Functions that make the parts of a transaction.
 
+```
 db.txn(
     [compare("stock/pears", "version", ">", 0)],
     [add("stock/pears", -1), put("sold/17", "pears")],
     [get("stock/", end="stock0")],
 )
+```
 """
 
 from __future__ import annotations

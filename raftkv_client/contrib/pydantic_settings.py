@@ -1,5 +1,6 @@
 """Settings from the keys of a prefix, for pydantic-settings: read once, or kept current.
 
+```
 class Settings(BaseSettings):
     pool_size: int = 5
 
@@ -8,6 +9,7 @@ class Settings(BaseSettings):
         return *sources.values(), SettingsSource(settings_cls, "shop/")
 
 live = LiveSettings(Settings)
+```
 """
 
 from __future__ import annotations

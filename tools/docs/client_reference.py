@@ -19,6 +19,8 @@ _CLASSES = {
     "Watches and views": ("Watch", "Stream", "AsyncStream", "View", "AsyncView", "snapshots.Snapshot"),
     "Results": ("Entry", "Change", "Transacted", "Line", "Version", "RevertPlan", "KeyRevert", "Quota", "Usage"),
 }
+_HANDLES = (*_CLASSES["Locks and leases"], *_CLASSES["Watches and views"])
+"""Only a client creates these, so the reference omits their constructors' arguments."""
 _MODULES = {
     "Transactions": "raftkv_client.transactions",
     "pydantic-settings": "raftkv_client.contrib.pydantic_settings",
@@ -30,10 +32,7 @@ _MODULES = {
 def reference() -> str:
     """Return the sections of the page, as directives for autodoc."""
     errors = [name for name in raftkv_client.__all__ if issubclass(getattr(raftkv_client, name), Exception)]
-    sections = {
-        title: [f".. autoclass:: raftkv_client.{name}\n   :inherited-members: tuple, Mapping" for name in names]
-        for title, names in _CLASSES.items()
-    }
+    sections = {title: [_class_directive(name) for name in names] for title, names in _CLASSES.items()}
     sections["Errors"] = [f".. autoexception:: raftkv_client.{name}\n   :show-inheritance:" for name in errors]
     for title, module in _MODULES.items():
         sections[title] = [f"Import these from ``{module}``.", f".. automodule:: {module}\n   :no-ignore-module-all:"]
@@ -41,6 +40,11 @@ def reference() -> str:
         f"## {title}\n\n```{{eval-rst}}\n" + "\n\n".join(directives) + "\n```\n"
         for title, directives in sections.items()
     )
+
+
+def _class_directive(name: str) -> str:
+    signature = "()" if name in _HANDLES else ""
+    return f".. autoclass:: raftkv_client.{name}{signature}\n   :inherited-members: tuple, Mapping"
 
 
 def public_names() -> Iterator[str]:
