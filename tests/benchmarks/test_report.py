@@ -25,7 +25,7 @@ RESULTS = [
 ]
 
 
-def test_a_row_has_both_figures_and_their_ratio():
+def test_report_row_shows_both_rates_and_their_ratio():
     """Rates and CPU times have separate columns, and a ratio has the range of its rounds."""
     assert read_rows(RESULTS) == [
         ["quick", "2,000 / 1,000", "2.00 (1.75 to 2.50)", "", "1.00 (1.00 to 1.00)"],

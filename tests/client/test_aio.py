@@ -173,7 +173,7 @@ def test_one_client_serves_several_event_loops(served: Any) -> None:
         loop.close()
 
 
-def test_a_cancelled_write_does_not_come_after_the_next(served: Any, run_loop: RunLoop) -> None:
+def test_cancelled_write_is_not_applied_after_the_next_write(served: Any, run_loop: RunLoop) -> None:
     """The store refuses the cancelled write if it arrives late, even while its task still exists."""
 
     async def program(db: AsyncClient) -> None:

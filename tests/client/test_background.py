@@ -83,7 +83,7 @@ def test_lock_request_cancelled_while_connecting_needs_no_clean_up(monkeypatch):
     release_later.assert_not_called()
 
 
-def test_ended_renewers_are_forgotten():
+def test_finished_renewers_are_freed():
     """A program that computes a new `ttl` for each lock does not grow."""
     renewers = keepalive.Renewers(Mock(), lambda _renewer: Mock())
     renewers.keep("home", make_claim(ttl=TTL_S), Mock())

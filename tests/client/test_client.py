@@ -205,7 +205,7 @@ def test_credentials_come_from_the_environment(serve: Any, tmp_path: Any, monkey
 
 
 @pytest.mark.parametrize("token", ["one\n", "one\r\nx-other: header"])
-def test_a_token_is_one_line(token: str) -> None:
+def test_token_with_a_newline_is_refused(token: str) -> None:
     """A token cannot inject headers, and errors do not show it."""
     with pytest.raises(ValueError, match="one line") as raised:
         Client(token=token)
@@ -322,7 +322,7 @@ def test_client_errors_match_the_stores_errors(
     )
 
 
-def test_options_reach_the_store(db: Client, served: Any) -> None:
+def test_read_level_and_ttl_are_sent_to_the_server(db: Client, served: Any) -> None:
     """Read levels and times to live are passed on."""
     first = db.put("a", "old", ttl=600)
     assert [entry.lease is not None for entry in db.range("a")] == [True]

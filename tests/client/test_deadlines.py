@@ -35,7 +35,7 @@ def write_without_leader(urls: str, target: str, timeout: float) -> None:
 
 @pytest.mark.parametrize("urls", ["a:1", "a:1,b:1,c:1"])
 @pytest.mark.parametrize(("target", "timeouts"), [("/v1/txn", (0.2, 1, 3, 5, 10, 30)), ("/v1/locks/a", (10, 17, 30))])
-def test_a_refused_write_is_not_applied(urls, target, timeouts):
+def test_write_refused_until_its_deadline_is_not_applied(urls, target, timeouts):
     """The client hears the refusal of each attempt, the last one included."""
     assert LimitSettings().request_timeout_s == NODE_TIMEOUT_S
     for timeout in timeouts:

@@ -50,7 +50,7 @@ def test_lock_name_is_formatted_from_the_arguments(db):
         ]
 
 
-def test_skipping_hides_no_error_of_the_function(db):
+def test_skip_if_held_does_not_swallow_function_errors(db):
     """Not even Held, and the lock is released."""
 
     @db.locked("a", ttl=TTL_S, skip=True)
@@ -161,7 +161,7 @@ def test_a_locked_function_that_calls_itself_is_refused(db):
         recurse()
 
 
-def test_a_pooled_thread_waits_for_a_paused_generator(db):
+def test_pooled_thread_may_wait_for_a_lock_held_by_a_paused_generator(db):
     """FastAPI begins a dependency on any thread of its pool, and ends it on another."""
 
     def dependency():
@@ -176,7 +176,7 @@ def test_a_pooled_thread_waits_for_a_paused_generator(db):
         assert waiter.result() == "held"
 
 
-def test_a_thread_is_warned_if_another_could_release_its_lock(db, caplog):
+def test_possible_self_deadlock_logs_a_warning(db, caplog):
     """It still gets the lock afterwards."""
     first = db.lock("a", ttl=TTL_S).acquire()
     with ThreadPoolExecutor(1) as threads:

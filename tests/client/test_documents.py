@@ -89,7 +89,7 @@ def test_unions_dict_keys_and_non_init_fields_round_trip(value, kind):
 
 
 @pytest.mark.parametrize("more", ["", ', "size": [1.5, "cm"], "newer": 1'], ids=["older", "newer"])
-def test_a_union_keeps_the_fields_that_another_release_wrote(more):
+def test_union_decodes_to_the_member_with_most_matching_fields(more):
     """No member has exactly these fields, so it takes the one that knows most of them."""
     text = f'[{{"id": "{ID}", "colour": "red"{more}}}]'
     for kind in (list[Box | Item], list[Box] | list[Item]):

@@ -79,7 +79,7 @@ def test_large_versions_come_in_pages(served: Any, db: Client) -> None:
     assert [(each.revision, each.value[0]) for each in db.history("a/ b")] == [(n, 64 + n) for n in range(6, 0, -1)]
 
 
-def test_a_further_page_does_not_read_the_earlier_ones(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_paging_does_not_reread_earlier_pages(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the whole history of a counter would take quadratic time. Any revision may be `before`."""
     apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.put(b"b", b""))
     apply(served, c.txn([], [c.op_put(key, b"4") for key in (b"b", b"a", b"a")]), *[c.put(b"a", b"")] * 50)
@@ -229,7 +229,7 @@ def test_revert_fails_if_a_planned_key_gains_a_lease(
 
 @pytest.mark.parametrize("upgrade", [[], [c.format_5()]], ids=["format 4", "format 5"])
 @pytest.mark.long
-def test_a_revert_between_many_leases_fits_into_its_command(served: Any, db: Client, upgrade: Any) -> None:
+def test_revert_around_many_leased_keys_fits_one_transaction(served: Any, db: Client, upgrade: Any) -> None:
     """The longest keys alternate with keys that have a lease, so not every range can have a compare."""
     keys = [b"%0479d" % number for number in range(1_000)]
     apply(

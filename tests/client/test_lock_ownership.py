@@ -220,7 +220,7 @@ def test_lock_ownership_matches_the_model(db, served, store_url, callers, kind, 
 
 
 @pytest.mark.parametrize("through_result", [False, True])
-def test_failed_caller_has_no_fence_and_releases_nothing(db, through_result):
+def test_failed_acquire_gives_no_fence_and_releases_nothing(db, through_result):
     """That includes a program that shares the result of `acquire` as its lock object."""
     lock = db.lock("a", ttl=TTL_S)
     assert not db.txn([lock.fence]).succeeded
@@ -254,7 +254,7 @@ def test_caller_whose_subtask_was_cancelled_releases_nothing(store_url):
     asyncio.run(main())
 
 
-def test_caller_whose_helper_failed_releases_nothing(db):
+def test_failed_acquire_in_to_thread_releases_nothing(db):
     """`asyncio.to_thread` runs `acquire` in another context, and only the exception comes back."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -335,7 +335,7 @@ def in_executor(function, *arguments):
 
 @pytest.mark.parametrize("failure", ["raises", "returns false", "never starts"])
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_task_whose_thread_failed_releases_nothing(db, in_thread, failure):
+def test_failed_acquire_on_a_pooled_thread_releases_nothing(db, in_thread, failure):
     """Two tasks hand `acquire` and `release` to the same pooled thread, and only the holder's release counts."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
 
@@ -366,7 +366,7 @@ def test_task_whose_thread_failed_releases_nothing(db, in_thread, failure):
 
 
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_task_whose_function_raised_releases_nothing_on_a_thread(db, in_thread):
+def test_release_on_a_thread_does_nothing_after_the_tasks_acquire_raised(db, in_thread):
     """Only the task sees the exception. Its next attempt is unaffected."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -387,7 +387,7 @@ def test_task_whose_function_raised_releases_nothing_on_a_thread(db, in_thread):
     assert not lock.locked()
 
 
-def test_caller_that_handles_a_failure_releases_only_its_own_retry(db):
+def test_release_after_a_failed_acquire_frees_only_the_retry(db):
     """A claim made after the failure is kept, unless the task is known to have made it."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -425,7 +425,7 @@ def test_stored_release_method_frees_a_claim_acquired_by_another_caller(db):
     assert not lock.locked()
 
 
-def test_release_queued_before_a_failing_attempt_releases_nothing(db):
+def test_release_queued_before_a_failed_acquire_does_nothing(db):
     """In a busy pool, the attempt may begin after its task has given up and handed over `release`."""
     lock = db.lock("a", ttl=TTL_S)
     held = Context().run(lock.acquire)
@@ -456,7 +456,7 @@ def test_task_releases_its_claim_on_any_pooled_thread(db):
     assert not lock.locked()
 
 
-def test_methods_that_a_task_stored_serve_each_thread_separately(db):
+def test_saved_lock_methods_track_ownership_per_thread(db):
     """A module may keep a lock's methods, and uvicorn imports modules inside a task."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -485,7 +485,7 @@ def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
     assert not lock.locked()
 
 
-def test_tasks_that_share_a_stored_acquire_leave_each_others_claims_alone(db):
+def test_tasks_sharing_a_saved_acquire_cannot_release_each_other(db):
     """Neither a task that failed nor a former holder releases the holder, and the former holder's fence fails."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
 
@@ -510,7 +510,7 @@ def test_tasks_that_share_a_stored_acquire_leave_each_others_claims_alone(db):
     asyncio.run(main())
 
 
-def test_stored_methods_release_a_successful_retry(db):
+def test_saved_release_method_frees_the_lock_after_a_retried_acquire(db):
     """The failed first call of a stored `acquire` does not keep the claim of its second call."""
     lock = db.lock("a", ttl=TTL_S)
     held = Context().run(lock.acquire)
@@ -542,7 +542,7 @@ def test_block_reacquires_its_lock_on_a_thread(db):
 
 
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_task_whose_claim_another_task_released_leaves_its_successor_alone(db, in_thread):
+def test_evicted_task_cannot_release_the_next_holder(db, in_thread):
     """A release that another task runs on a thread does not count as the owner's release."""
     lock = db.lock("a", ttl=TTL_S)
 

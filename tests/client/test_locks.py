@@ -300,7 +300,7 @@ def test_lock_and_release_take_two_writes(db: Client, served: Any) -> None:
 
 
 @pytest.mark.parametrize(("waited", "renewals"), [(3.0, 0), (4.0, 1), (60.0, 1)])
-def test_a_claim_is_renewed_first_if_it_waited_long(
+def test_lock_is_renewed_on_grant_after_a_long_wait(
     monkeypatch: pytest.MonkeyPatch, waited: float, renewals: int
 ) -> None:
     """Otherwise its time counts from when it was sent."""
@@ -321,7 +321,7 @@ def test_a_claim_is_renewed_first_if_it_waited_long(
 
 
 @pytest.mark.parametrize("is_gone", [True, False])
-def test_block_starts_only_with_a_live_claim(
+def test_with_block_starts_only_with_an_unexpired_lock(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
     """A claim that ended just after its grant is made again. One of unknown state is released first, because the next
@@ -388,7 +388,7 @@ def test_lease_is_renewed_while_its_block_runs(db: Client, served: Any, monkeypa
         are_kept(again)
 
 
-def test_delayed_lease_does_not_wait_for_a_shared_renewal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nearly_expired_lease_is_renewed_separately(monkeypatch: pytest.MonkeyPatch) -> None:
     """Leases share a thread, unless its next round might come too late for one."""
     monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)

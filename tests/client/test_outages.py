@@ -208,7 +208,7 @@ def test_locks_watches_and_views_fail_over(balance, use, served, db, monkeypatch
     ],
 )
 @pytest.mark.usefixtures("short_attempts")
-def test_silent_request_that_may_not_be_repeated_gets_its_late_response(balance, use, monkeypatch, tokens, call):
+def test_non_idempotent_request_waits_for_its_late_response(balance, use, monkeypatch, tokens, call):
     """An upload, a write whose copy could undo a newer one, and a request beyond the budget are sent once."""
     balancer, take, decisions = balance("overloaded"), hedging.RepeatBudget.take, []
 
@@ -260,7 +260,7 @@ def test_latency_does_not_count_as_upload_time(balance, monkeypatch):
     assert nodes.repeats.byte_s == (DEADLINE_S - nodes.current.round_trip_s) / failover_probes.PADDING_BYTES
 
 
-def test_uwsgi_master_does_not_probe_the_uplink(monkeypatch):
+def test_no_background_thread_starts_in_a_uwsgi_master(monkeypatch):
     """A thread in the master could make its workers hang."""
     started = []
     monkeypatch.setattr(failover_probes, "is_uwsgi_master", lambda: True)
@@ -270,7 +270,7 @@ def test_uwsgi_master_does_not_probe_the_uplink(monkeypatch):
 
 
 @pytest.mark.parametrize(("status", "is_measured"), [(404, True), (403, True), (502, False)])
-def test_uplink_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status, is_measured):
+def test_upload_bandwidth_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status, is_measured):
     """Only a proxy that cannot reach its backend says nothing about the link."""
     monkeypatch.setattr(failover_probes, "start_daemon", lambda probe: probe())
     monkeypatch.setattr(failover_probes, "UPLINK_TIMEOUT_S", DEADLINE_S)
@@ -281,7 +281,7 @@ def test_uplink_is_measured_if_a_proxy_hides_livez(balance, monkeypatch, status,
 
 
 @pytest.mark.usefixtures("short_attempts")
-def test_large_write_on_a_fast_link_leaves_a_hung_member(balance, use, db, monkeypatch):
+def test_large_write_on_a_fast_link_fails_over_from_a_hung_member(balance, use, db, monkeypatch):
     """The write does not wait for as long as a slow link would need."""
     monkeypatch.setattr(hedging, "SLOW_LINK_BYTES_PER_S", 1)
     monkeypatch.setattr(hedging, "UPLOAD_SHARE_MAX", 2)
@@ -290,7 +290,7 @@ def test_large_write_on_a_fast_link_leaves_a_hung_member(balance, use, db, monke
 
 
 @pytest.mark.usefixtures("short_attempts")
-def test_successful_repeats_do_not_use_up_the_budget(balance, use, monkeypatch):
+def test_successful_hedged_requests_do_not_use_up_the_budget(balance, use, monkeypatch):
     """A client with one token leaves a hung member again and again."""
     monkeypatch.setattr(hedging, "clock", lambda: 0.0)
     monkeypatch.setattr(hedging, "TOKENS_MAX", 1)
@@ -340,14 +340,14 @@ def test_client_does_not_flap_to_a_ready_member_that_fails_requests(balance, use
     assert near.requests.count("failing") == 1
 
 
-def test_impaired_member_is_left_for_another_url(balance, use):
+def test_client_switches_url_when_a_member_is_impaired(balance, use):
     """Its response is used, and it gets no further request."""
     members = [balance("impaired"), balance("impaired"), balance("healthy")]
     use([each.url for each in members], count_to_eight)
     assert [len(each.requests) for each in members] == [1, 1, 6]
 
 
-def test_impaired_member_is_left_for_another_connection(balance, use):
+def test_client_reconnects_when_a_member_is_impaired(balance, use):
     """Behind one address, the client reconnects until it has a healthy member."""
     balancer = balance("impaired", "impaired", "healthy")
     use(balancer.url, count_to_eight)
@@ -363,7 +363,7 @@ def test_client_stays_if_all_members_are_impaired(balance, use, monkeypatch, url
     assert sum(len(each.members) for each in members) == connections
 
 
-def test_moves_back_off_until_the_impairment_is_over():
+def test_reconnects_back_off_while_members_stay_impaired():
     """A long impairment costs one move a minute, and a later one is left at once."""
     budget = address_failover.MoveBudget(2)
     moves = [now for now in (*range(200), 300, 301, 302) if budget.take(now)]
@@ -414,7 +414,7 @@ async def take_lock(client):
 
 @pytest.mark.parametrize("urls", [1, 2])
 @pytest.mark.usefixtures("short_attempts")
-def test_unlimited_wait_for_a_lock_leaves_a_hung_node(balance, use, monkeypatch, urls):
+def test_lock_wait_without_a_timeout_fails_over_from_a_hung_node(balance, use, monkeypatch, urls):
     """The claim never reaches the queue, so the client repeats it elsewhere."""
     monkeypatch.setattr(retry_loop, "PROBE_INTERVAL_S", 0.2)
     members = [balance("healthy"), balance("healthy")][:urls]

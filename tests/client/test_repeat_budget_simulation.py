@@ -105,7 +105,7 @@ def test_spent_budget_does_not_block_failover(threads, method, timeout_s):
 
 
 @pytest.mark.parametrize(("write_s", "reads_per_s"), [(8, 0), (20, 0), (8, 5), (20, 0.5), (math.inf, 5)])
-def test_overload_earns_no_extra_repeats(write_s, reads_per_s):
+def test_overload_causes_no_extra_hedged_requests(write_s, reads_per_s):
     """Slow writes cause as many requests as with the plain token bucket, even beside quick reads."""
     callers = at_rate(2, "PUT", 40) + at_rate(reads_per_s, "GET", 70)
 

@@ -31,7 +31,7 @@ def test_only_idempotent_requests_are_hedged(line, repeat):
     assert Call(Request(*line.split()), bool, timeout=None).repeat == repeat
 
 
-def test_budget_limits_repeats_except_renewals(monkeypatch):
+def test_hedging_budget_limits_all_requests_except_renewals(monkeypatch):
     """Tokens come back slowly with time, and quickly if repeats help."""
     budget, now = hedging.RepeatBudget(), 1_000
     monkeypatch.setattr(hedging, "clock", lambda: now)
@@ -53,7 +53,7 @@ def test_large_request_is_repeated_before_its_timeout():
 
 
 @pytest.mark.parametrize(("bytes_per_s", "repeated_at", "probes"), [(1e6, 6, [6]), (46_000, 20, [6, 9, 14])])
-def test_large_request_gets_the_time_that_its_link_needs(monkeypatch, bytes_per_s, repeated_at, probes):
+def test_large_upload_is_not_retried_before_it_could_have_arrived(monkeypatch, bytes_per_s, repeated_at, probes):
     """The link is probed at growing intervals, until the request must have arrived."""
     budget, now, probed_at = hedging.RepeatBudget(), 6, []
     monkeypatch.setattr(hedging, "clock", lambda: now)

@@ -150,7 +150,7 @@ def test_forked_child_releases_only_its_own_slot(db):
 
 
 @pytest.mark.parametrize("ending", ["with", "finally"])
-def test_work_that_outlives_its_task_is_fenced_off(db, store_url, ending):
+def test_thread_of_a_cancelled_task_cannot_use_the_next_fence(db, store_url, ending):
     """A cancellation does not end `to_thread`. That thread must not write with the next holder's fence."""
     left_behind = []
 
@@ -219,7 +219,7 @@ def test_helper_thread_can_reacquire_the_lock_of_a_with_block(db, helpers):
     assert not lock.locked()
 
 
-def test_a_helper_keeps_its_own_claims_of_other_objects(db):
+def test_helper_thread_keeps_its_own_semaphore_slot(db):
     """Releasing a block's lock does not give it the block's place in a semaphore."""
     lock, places = db.lock("a", ttl=TTL_S), db.semaphore("b", 2, ttl=TTL_S)
 
@@ -260,7 +260,7 @@ def test_lost_can_be_patched_on_the_class(db):
         assert held.lost
 
 
-def test_a_helper_that_takes_another_lock_keeps_its_holders_fence(db):
+def test_fence_is_unchanged_when_a_helper_thread_takes_another_lock(db):
     """It runs in the holder's context, as with `to_thread`, and must not get the fence of an older reader."""
     lock, context = db.lock("a", ttl=TTL_S, shared=True), Context()
 
@@ -288,7 +288,7 @@ def test_failed_reacquire_does_not_release_the_new_holder(db):
         successor.release()
 
 
-def test_a_blocking_lock_does_not_wait_for_a_task_of_its_own_loop(db):
+def test_blocking_lock_raises_instead_of_deadlocking_its_event_loop(db):
     """The second task gets an error, as the first could never continue."""
     lock = db.lock("a", ttl=TTL_S, wait=0.01)
 

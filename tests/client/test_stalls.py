@@ -79,7 +79,7 @@ def test_renewal_ends_with_the_loop(served, store_url, run_loop, monkeypatch):
 
 
 @pytest.mark.parametrize("moment", ["grant", "block", "release"])
-def test_a_task_that_is_cancelled_in_a_stall_leaves_no_claim(served, store_url, monkeypatch, moment):
+def test_task_cancelled_on_a_blocked_loop_releases_its_lock(served, store_url, monkeypatch, moment):
     """The task and its loop end during the stall, and the claim goes after it."""
     store_answers, exchange, async_exchange = threading.Event(), BlockingPool.exchange, AsyncPool._exchange
 

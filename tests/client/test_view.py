@@ -112,7 +112,7 @@ def test_callbacks_see_whole_transactions_and_may_fail(db: Client, caplog: pytes
     assert [record.exc_info[0] for record in caplog.records] == [SystemExit, RuntimeError] * 2
 
 
-def test_a_bad_value_keeps_the_last_good_one(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_undecodable_value_keeps_the_previous_value(db: Client, caplog: pytest.LogCaptureFixture) -> None:
     """It is logged once, without the value, and is listed in `errors` until it is corrected or removed."""
     db.put_many({"f/a": "1", "f/never": "secret"})
     with db.view("f/", decode=int) as flags:
@@ -139,7 +139,7 @@ def test_bad_values_keep_no_old_snapshots_alive(db: Client) -> None:
         assert (first(), follower.state.snapshot.errors["a"].doc) == (None, "worse")
 
 
-def test_a_list_that_keeps_being_compacted_is_reported(
+def test_repeated_compaction_during_a_view_reload_is_logged(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The view stands still meanwhile, although the store answers."""
@@ -153,7 +153,7 @@ def test_a_list_that_keeps_being_compacted_is_reported(
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_pages_are_of_one_revision(
+def test_view_loads_all_pages_at_one_revision(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, *, is_compacted: bool
 ) -> None:
     """If that revision is compacted between two pages, the view reads all of them again."""
@@ -171,7 +171,7 @@ def test_pages_are_of_one_revision(
         assert [*follower.state.snapshot.values()] == ["new" if is_compacted else "old"] * 2
 
 
-def test_catching_up_after_a_compaction_is_one_step(db: Client, served: Any) -> None:
+def test_view_catches_up_atomically_after_a_compaction(db: Client, served: Any) -> None:
     """Deletions are found, and unchanged keys do not count as changed."""
     db.put_many({"f/gone": "1", "f/same": "1", "f/set": "1"})
     with stepped(db) as (follower, advance):
@@ -183,7 +183,7 @@ def test_catching_up_after_a_compaction_is_one_step(db: Client, served: Any) -> 
 
 
 @pytest.mark.parametrize(("writes", "sign"), [(1, "none"), (3, "failure"), (3, "epoch")])
-def test_the_changes_of_another_store_are_not_mixed_in(serve: Any, writes: int, sign: str) -> None:
+def test_view_reloads_when_the_store_is_replaced(serve: Any, writes: int, sign: str) -> None:
     """That store may have fewer revisions, or more; then a failed request or its epoch gives it away."""
     old, new = serve(), serve()
     old.call(lambda: [old.store.put(b"f/old", b"1") for _ in range(2)])
@@ -225,7 +225,7 @@ def test_view_age_resets_only_when_it_reaches_the_stores_revision(
         assert follower.state.fresh_at > written_at
 
 
-def test_a_lost_store_is_logged_and_ages_the_view(
+def test_outage_is_logged_and_increases_the_views_age(
     db: Client, served: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The view keeps its values, logs the loss once, and catches up."""

@@ -78,7 +78,7 @@ def wait_until_lost(views: list[Any]) -> None:
     wait_for(are_lost, "the views report the loss", PATIENCE_S)
 
 
-def test_views_show_only_states_that_a_node_had(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_view_shows_only_consistent_states_under_faults(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """The node is killed, frozen, restored and wiped. Each state has more keys than a page, and other ones."""
     states: list[dict[str, str]] = [{}]
     shown: list[dict[str, str]] = []
@@ -125,7 +125,7 @@ def test_views_show_only_states_that_a_node_had(tmp_path: Path, caplog: pytest.L
     assert sum("is disconnected" in message for message in caplog.messages) >= 4
 
 
-def test_a_view_that_slept_notices_a_wiped_store(tmp_path: Path) -> None:
+def test_paused_view_detects_a_wiped_store(tmp_path: Path) -> None:
     """None of its requests failed, and the new store has more revisions than the old one had."""
     is_asleep, wake = threading.Event(), threading.Event()
     with Deployment(tmp_path, storage="lmdb").started() as node, client_of(node) as db, db.view("f/") as flags:

@@ -107,7 +107,7 @@ def test_lock_belongs_to_one_session(connect, consul):
 
 
 @pytest.mark.parametrize("user", ["stranger", "guesser", "blue"])
-def test_other_callers_are_refused(connect, consul, user):
+def test_unauthorized_callers_are_refused(connect, consul, user):
     """They can neither read, list, watch, write nor delete the keys of `red`."""
     kv = connect(user).kv
     for request in (

@@ -122,7 +122,7 @@ def refusals() -> Iterator[str]:
                     yield text
 
 
-def test_every_refusal_of_a_directory_is_explained() -> None:
+def test_every_data_directory_error_is_documented() -> None:
     """An operator finds a remedy for every reason why a node refuses its directory."""
     documented = messages(part(TROUBLESHOOTING, "Exit status 3: the data directory"))
     for text in refusals():

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 TOKEN = "the-token-of-the-admin"
 
 
-def test_auth_enable_fails_while_another_member_asks_for_no_login(tmp_path):
+def test_auth_enable_fails_while_another_member_is_unauthenticated(tmp_path):
     """A token file protects that member as well as `access` does; loopback does not."""
     (tmp_path / "token").write_text(TOKEN)
     options = both_transports(access="names", token_file=tmp_path / "token")

@@ -134,7 +134,7 @@ def stack() -> Iterator[ExitStack]:
         yield stack
 
 
-def test_a_go_program_keeps_its_mutex_and_its_watch(tmp_path: Path, stack: ExitStack) -> None:
+def test_go_client_keeps_its_mutex_and_watch_through_a_migration(tmp_path: Path, stack: ExitStack) -> None:
     """With 200 MB and a login. The program fails if it misses an event or loses a write, and prints its pause."""
     site = Site(tmp_path, stack, has_users=True)
     site.fill(b"data/", 100_000, 2_000)
@@ -150,7 +150,7 @@ def test_a_go_program_keeps_its_mutex_and_its_watch(tmp_path: Path, stack: ExitS
 
 
 @pytest.mark.needs("postgresql", "user_namespaces", "safe_path")
-def test_patroni_keeps_its_primary(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
+def test_patroni_keeps_its_primary_through_a_migration(tmp_path: Path, stack: ExitStack, clients: Path) -> None:
     """Nobody pauses or restarts it, and its key keeps its lease and its creation."""
     site = Site(tmp_path, stack, has_users=True)
     site.shell("etcdctl role grant-permission app readwrite /service/ --prefix")
@@ -303,7 +303,7 @@ def test_a_backlog_of_many_small_changes_is_replayed(tmp_path: Path, stack: Exit
     site.wait_equal()
 
 
-def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
+def test_only_one_store_accepts_writes_during_a_cutover(tmp_path: Path, stack: ExitStack) -> None:
     """A failed cut, and a writer that goes on, leave RaftKV read-only. A later write is reported."""
     site = Site(tmp_path, stack, has_users=False)
     assert "stays read-only" in site.move("--cut=false", status=1)
@@ -320,7 +320,7 @@ def test_only_one_store_takes_writes(tmp_path: Path, stack: ExitStack) -> None:
     assert not (tmp_path / "switched").exists()
 
 
-def test_a_client_that_only_renews_its_lease_is_found(tmp_path: Path, stack: ExitStack) -> None:
+def test_cutover_detects_a_client_that_only_renews_leases(tmp_path: Path, stack: ExitStack) -> None:
     """Before the cut with --quiet, and otherwise after it."""
     site = Site(tmp_path, stack, has_users=False)
     for lease in (0xA1, 0xB2):
@@ -352,7 +352,7 @@ def test_leases_are_migrated_as_of_the_cutover(tmp_path: Path, stack: ExitStack)
     assert sorted(each.grantedTTL for each in site.raftkv.read_leases(site.raftkv.lease_ids()).values()) == [5, 900]
 
 
-def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_stops_when_another_run_has_cut_over(tmp_path: Path, stack: ExitStack) -> None:
     """It would go on to report no lag, while the stores drift apart."""
     site = Site(tmp_path, stack, has_users=False)
     first = site.follow()
@@ -360,7 +360,7 @@ def test_a_run_stops_following_when_another_has_cut_over(tmp_path: Path, stack: 
     assert "has finished the migration" in first.stdout.read()
 
 
-def test_a_repeated_command_switches_the_clients(tmp_path: Path, stack: ExitStack) -> None:
+def test_rerun_completes_a_failed_client_switch(tmp_path: Path, stack: ExitStack) -> None:
     """The first run has ended the move, but failed to switch."""
     site = Site(tmp_path, stack, has_users=False)
     assert "send the clients there" in site.move("--cut=true", "--switch=false", status=1)
@@ -394,7 +394,7 @@ def test_cutover_skips_the_snapshot_if_users_are_unchanged(tmp_path: Path, stack
     assert (tmp_path / "old/etcd.log").read_text().count("sending database snapshot to client") == 1
 
 
-def test_only_the_metrics_of_a_member_that_has_caught_up_count(tmp_path: Path, stack: ExitStack) -> None:
+def test_metrics_of_a_lagging_etcd_member_are_ignored(tmp_path: Path, stack: ExitStack) -> None:
     """One name may lead to several members, and another one may not know of a new password yet."""
     url = stack.enter_context(real_etcd(tmp_path / "old", program=ETCD))
     etcd = stack.enter_context(closing(Server("etcd", url, Credentials())))
@@ -480,7 +480,7 @@ def test_tls_migration_survives_an_etcd_leader_change(tmp_path: Path, stack: Exi
     assert "RaftKV takes writes since" in site.move("--cut=true", "--accept")
 
 
-def test_a_learner_is_skipped(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_skips_an_etcd_learner(tmp_path: Path, stack: ExitStack) -> None:
     """The move goes on with the next member, and asks for a voter if there is none."""
     site = Site(tmp_path, stack, has_users=False)
     learner = site.add_learner()

@@ -28,7 +28,7 @@ def pair(tmp_path: Path, clients: Path, cluster: list[EtcdNode]) -> Iterator[tup
 
 
 @pytest.mark.parametrize("with_raftkvs_leader", [False, True])
-def test_the_replica_takes_over(
+def test_patroni_replica_is_promoted_when_the_primary_dies(
     pair: tuple[Postgres, Postgres], cluster: list[EtcdNode], with_raftkvs_leader: bool
 ) -> None:
     """The replica takes over when the primary dies, alone or with RaftKV's leader. The old primary rejoins as a

@@ -107,7 +107,7 @@ def test_documented_rollback_command_works(shell: Shell) -> None:
         shell(f"kill -9 {mirror}")
 
 
-def test_the_check_names_what_would_lock_clients_out(shell: Shell) -> None:
+def test_check_reports_tls_differences_that_would_lock_out_clients(shell: Shell) -> None:
     """The proxy's name, the authority and --certificates stop the move, and a remedy removes its line."""
     said = shell(f"{MOVE} --cut=true")
     for part in ("lacks proxy.example.org,", "both CAs", "pass --certificates", "nothing was changed"):

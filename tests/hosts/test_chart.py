@@ -247,7 +247,7 @@ def hold_a_failing_pod(lab: Lab) -> None:
     lab.run(f"{inside} mv /data/identity.json /data/node; {inside} rm /data/hold")
 
 
-def test_volumes_grow_and_a_failing_pod_is_held(site: Lab) -> None:
+def test_volumes_can_be_resized_and_a_failing_pod_held_for_debugging(site: Lab) -> None:
     """A writer sees no failure. The pods run as a user that the image does not know, as on OpenShift."""
     user = {"runAsUser": 1000680000, "runAsGroup": "", "fsGroup": 1000680000}
     (site.home / "small.yaml").write_text(f"{SMALL}podSecurityContext: {json.dumps(user)}\n")
@@ -334,7 +334,7 @@ def test_data_survives_uninstall_lost_majority_and_total_loss(site: Lab) -> None
         check(site, may_have_stepped_down=step is not restart_after_restore)
 
 
-def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
+def test_plain_manifests_work_with_existing_secrets(site: Lab) -> None:
     """The certificate has cert-manager's keys. A second apply, and a second Job, restart nothing."""
     site.run(
         """raftkv init store --kubernetes --namespace infra
@@ -356,7 +356,7 @@ def test_plain_manifests_with_secrets_by_reference(site: Lab) -> None:
     check(site)
 
 
-def test_the_chart_takes_over_a_cluster_from_a_folder(site: Lab) -> None:
+def test_chart_adopts_a_cluster_created_by_init(site: Lab) -> None:
     """Members and credentials stay, and a writer notices nothing. Then a sync by ArgoCD keeps all pods, and a
     lost volume needs no admin."""
     site.run("kubectl delete quota all")

@@ -107,7 +107,7 @@ def test_install_restores_once_and_starts_no_empty_cluster(lab: Lab) -> None:
 
 
 @pytest.mark.sidecar
-def test_install_takes_nothing_from_an_earlier_restore(lab: Lab) -> None:
+def test_install_ignores_files_of_an_earlier_restore(lab: Lab) -> None:
     """A drill used a copy of the folder, so its node had the same ids. scp leaves the files of an older folder."""
     lab.hosts("up 1")
     lab.copy(1, "dist/*")

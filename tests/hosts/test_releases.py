@@ -18,7 +18,7 @@ def test_equal_sources_give_equal_wheels(wheel: Path, tmp_path: Path) -> None:
     subprocess.run(["cmp", wheel, build_wheel(tmp_path, tmp_path / "dist")], check=True)
 
 
-def test_an_environment_of_another_python_is_built_again(lab: Lab) -> None:
+def test_virtualenv_is_rebuilt_after_a_python_change(lab: Lab) -> None:
     """That needs no --wheel, and the data stays."""
     lab.hosts("up 1")
     lab.run("raftkv init mycluster --hosts kv1.example.org")

@@ -162,7 +162,7 @@ def test_stopped_node_does_not_bootstrap_a_second_cluster(three: list[ClusterNod
 
 
 @pytest.mark.long
-def test_a_refused_restore_stays_refused(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_refused_restore_does_not_bootstrap_after_a_restart(three: list[ClusterNode], tmp_path: Path) -> None:
     """A restored node that has met a cluster begins none while that is down, until its mark is deleted."""
     first, restored, _ = three
     assert begin(first).returncode == 0
@@ -251,7 +251,7 @@ def test_old_volume_is_reported_as_removed_after_all_members_were_replaced(
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_nodes_with_swapped_volumes_wait_until_they_are_listed(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_nodes_with_swapped_volumes_wait_for_a_config_change(three: list[ClusterNode], tmp_path: Path) -> None:
     """Both name the remedy, and `cluster.members` carries it out without a leader."""
     first, one, other = three
     assert begin(first).returncode == 0

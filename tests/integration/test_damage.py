@@ -197,7 +197,7 @@ def test_running_member_survives_a_truncated_file_and_corruption_in_apply(nodes)
 
 @pytest.mark.long
 @on_both_engines
-def test_a_member_without_a_store_votes_and_serves_nothing(nodes):
+def test_member_without_a_store_votes_but_serves_no_request(nodes):
     """Its empty store does not say that a key is missing, and `recover` refuses it."""
     leader, other, sick = start(nodes)
     assert sick.request("GET", "/v1/kv/other?level=stale").body == b"whole"
@@ -246,7 +246,7 @@ def test_a_repair_survives_a_kill_at_each_step(nodes, tmp_path, monkeypatch):
 
 @pytest.mark.long
 @on_both_engines
-def test_two_damaged_members_are_repaired_but_three_keep_serving(nodes):
+def test_corrupt_members_are_repaired_only_from_an_intact_one(nodes):
     """Without a whole member, only the bad key and backups are refused."""
     members = start(nodes)
     for node in members[:2]:
@@ -335,7 +335,7 @@ def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_pa
 
 @pytest.mark.long
 @on_both_engines
-def test_the_scrub_notices_a_hidden_row(nodes):
+def test_scrub_detects_a_row_with_a_corrupt_key(nodes):
     """A flipped bit in a key makes it seem missing until then."""
     sick = start(nodes)[2]
     wait_for(lambda: scrub_of(sick)["passes"], "the first scrub")

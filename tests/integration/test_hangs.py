@@ -144,7 +144,7 @@ StateMachine.write_commit = write_or_hang
 
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ALL)
-def test_a_leader_with_a_stuck_store_hands_over_and_is_replaced(tmp_path, engine):
+def test_leader_with_hung_storage_steps_down_and_is_restarted(tmp_path, engine):
     """Until then it is not ready, and its reads name the storage. Its successor has the acknowledged write."""
     (tmp_path / "sitecustomize.py").write_text(STUCK_COMMIT)
     with Cluster(tmp_path, engine=engine, environ={TIMEOUT: "10", "PYTHONPATH": str(tmp_path)}).started() as cluster:

@@ -101,7 +101,7 @@ def test_voters_and_observers_swap_roles_without_data_loss(nodes: Nodes) -> None
 
 
 @pytest.mark.long
-def test_a_client_does_not_go_back_to_the_old_site(nodes: Nodes) -> None:
+def test_client_refuses_the_old_cluster_after_a_site_failover(nodes: Nodes) -> None:
     """Both clusters run side by side. Only a client that has met the new one refuses the old one."""
     (old,) = nodes.start_cluster("a")
     new = join_observer(nodes, "b", old)
@@ -127,7 +127,7 @@ def test_a_client_does_not_go_back_to_the_old_site(nodes: Nodes) -> None:
 
 
 @pytest.mark.long
-def test_another_engine_refuses_observers(tmp_path: Path) -> None:
+def test_engine_without_observer_support_refuses_them(tmp_path: Path) -> None:
     """Nothing is added as a voter instead."""
     with closing(Nodes(tmp_path, "pysyncobj")) as nodes:
         (node,) = nodes.start_cluster("a")

@@ -77,7 +77,7 @@ def test_both_transports_share_one_rate_limit(node: RatedNode) -> None:
     ]
 
 
-def test_the_watches_of_a_killed_worker_are_forgotten(node: RatedNode) -> None:
+def test_watches_of_a_killed_worker_stop_counting_towards_the_limit(node: RatedNode) -> None:
     """Until then they count for the other transport too."""
     node.run("token", "limit", "red", "--watches", "2")
     body = json.dumps({"create_request": {"key": b64encode(b"red/a").decode()}})
@@ -100,7 +100,7 @@ def test_the_watches_of_a_killed_worker_are_forgotten(node: RatedNode) -> None:
         wait_for(has_room, "room for a watch")
 
 
-def test_doctor_names_who_used_up_the_history(node: RatedNode) -> None:
+def test_doctor_names_the_user_whose_writes_shorten_the_history(node: RatedNode) -> None:
     """Its command is one that works."""
     node.run("settings", "history_bytes=4000000")
     with Client(f"http://127.0.0.1:{node.port}", token=node.red["Authorization"].split()[1]) as db:

@@ -53,7 +53,7 @@ def test_shrink_gives_the_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-def test_a_kill_at_any_step_leaves_the_whole_store(tmp_path: Path) -> None:
+def test_kill_during_shrink_leaves_an_intact_store(tmp_path: Path) -> None:
     """The next opening also removes the file that is not needed."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         bloat(node)

@@ -79,7 +79,7 @@ def test_one_team_cannot_take_all_connections(node):
 
 
 @pytest.mark.long
-def test_the_first_request_waits_for_a_sign_in(node):
+def test_first_request_waits_for_an_async_sign_in(node):
     """On both ports, without a retry, and also with a large body."""
     node.team("deploy")
     put = Request(

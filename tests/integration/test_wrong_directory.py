@@ -103,7 +103,7 @@ def test_another_node_cluster_or_engine_is_refused(data: Path, tmp_path: Path) -
         assert owner.request("GET", "/v1/kv/whose").body == b"the first's"
 
 
-def test_folders_of_two_histories_are_refused(lives: Path, data: Path, tmp_path: Path) -> None:
+def test_log_and_store_of_different_epochs_are_refused(lives: Path, data: Path, tmp_path: Path) -> None:
     """For a log and a store of different histories, or a store of another cluster, the error names both ids."""
     (first, log), (second, other_log) = ids(lives / "first"), ids(lives / "second")
     node = Deployment(tmp_path, storage="lmdb", data=data)

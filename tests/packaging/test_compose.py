@@ -222,7 +222,7 @@ def test_no_node_starts_without_the_secret(containers: Containers) -> None:
 
 
 @pytest.mark.long
-def test_a_node_whose_volume_is_lost_begins_no_second_cluster(containers: Containers) -> None:
+def test_node_with_a_lost_volume_does_not_bootstrap_a_second_cluster(containers: Containers) -> None:
     """BOOTSTRAP is still set for node1. It learns from the others that its cluster exists, refuses to start, and
     explains how to replace it. The others keep serving and keep the data.
     """

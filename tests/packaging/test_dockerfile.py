@@ -114,7 +114,7 @@ def test_every_dockerfile_instruction_is_tested() -> None:
     assert {each.name for each in instructions()} == seen
 
 
-def test_the_context_holds_the_packages_and_nothing_else() -> None:
+def test_build_context_contains_only_the_packages() -> None:
     """No tests, no data, no repository, no local environment, but every module."""
     files = set(context())
     for package in product(ROOT).packages.values():

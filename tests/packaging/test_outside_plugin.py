@@ -87,7 +87,7 @@ def test_example_storage_keeps_writes_through_kills(
         assert node.stop() == 0
 
 
-def test_a_new_project_needs_no_index_that_has_raftkv(followed: Path) -> None:
+def test_generated_plugin_project_installs_raftkv_from_the_clone(followed: Path) -> None:
     """Its tox.ini names the clone that the reader installed."""
     tox = (followed / "raftkv-change-window/tox.ini").read_text("utf-8")
     assert f"deps = raftkv[testing] @ {(followed / 'raftkv').as_uri()}\n" in tox

@@ -126,7 +126,7 @@ def test_operations_of_released_formats_are_unchanged(form: int) -> None:
 
 @pytest.mark.parametrize("turn", [b"", TURN_HEAD], ids=["plain", "in turn"])
 @pytest.mark.parametrize("author", [b"", head_of(author_of("red", 1))], ids=["anonymous", "by a name"])
-def test_an_entry_with_any_other_operation_needs_the_newest_format(author: bytes, turn: bytes) -> None:
+def test_unreleased_operation_needs_the_newest_format(author: bytes, turn: bytes) -> None:
     """That format is unreleased as soon as one operation is new. A name or a turn in front does not lower it."""
     newest = NEWEST + 1 if max(Op) > max(RELEASED[NEWEST]) else NEWEST
     for op in range(max(RELEASED[NEWEST]) + 1, 128):

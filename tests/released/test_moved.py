@@ -88,7 +88,7 @@ def test_offered_names_are_the_same_objects_under_both_paths() -> None:
     assert checked > 100
 
 
-def test_packages_that_were_split_serve_all_their_parts() -> None:
+def test_split_packages_still_export_all_their_modules() -> None:
     """By `from package import module`, and as attributes."""
     from raftkv_core.builtin import plugin
     from raftkv_core.machine import commands, state
@@ -111,7 +111,7 @@ def test_old_paths_run_as_programs(tmp_path: Path, module: str) -> None:
 
 @pytest.mark.parametrize("new_too", [False, True])
 @pytest.mark.long
-def test_pytest_loads_the_kit_by_its_old_name(pytester: pytest.Pytester, new_too: bool) -> None:
+def test_pytest_loads_the_test_kit_by_its_old_module_name(pytester: pytest.Pytester, new_too: bool) -> None:
     """Once, also beside the new name, and failures of the suites still show their values."""
     pytester.makeconftest(
         f"pytest_plugins = {['raftkv_core.testing.plugin', 'raftkv_testing.plugin'][: 1 + new_too]}"
@@ -136,12 +136,12 @@ def test_pytest_loads_the_kit_by_its_old_name(pytester: pytest.Pytester, new_too
         ("raftkv_core.serving", "failures", "told"),
     ],
 )
-def test_a_renamed_name_is_still_where_it_was_defined(package: str, module: str, name: str) -> None:
+def test_renamed_object_is_importable_from_its_original_module(package: str, module: str, name: str) -> None:
     """Pickles and the imports that editors write name that module, not the package."""
     assert getattr(import_module(f"{package}.{module}"), name) is getattr(import_module(package), name)
 
 
-def test_a_newer_client_hands_over_to_a_released_server(tmp_path: Path) -> None:
+def test_newer_client_cli_runs_commands_of_a_released_server(tmp_path: Path) -> None:
     """Upgrading only raftkv-client replaces the program `raftkv`, which must still run the server's commands."""
     (tmp_path / "raftkv_client").symlink_to(Path(raftkv_client.__file__).parent)
     (tmp_path / "raftkv_core").mkdir()

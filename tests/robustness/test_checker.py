@@ -184,7 +184,7 @@ def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Cha
     assert bool([*differences(events, EVENTS)]) == (events != EVENTS)
 
 
-def test_only_unchecked_revisions_may_be_missing() -> None:
+def test_checker_excuses_missing_events_only_in_unchecked_revisions() -> None:
     """Events and acknowledged changes after them count again."""
     events = [EVENTS[0], *EVENTS[3:]]
     assert [*event_faults(events, [Change(3, "b", 9)], 6, {3, 6})] == []
@@ -215,7 +215,7 @@ def test_unjustified_compacted_error_is_detected(gap: Gap, flaw: str | None) -> 
     assert flaw in found if flaw else not found
 
 
-def test_a_node_may_lack_the_compacted_revision_itself() -> None:
+def test_checker_allows_a_new_watch_to_miss_the_compacted_revision() -> None:
     """After a snapshot it names the next one, as docs/use/etcd.md says. That excuses one revision of a new watch."""
     excused = Gap(range(10, 11), range(9, 10), was_running=False)
     wrong = [excused._replace(was_running=True), Gap(range(11, 12), range(9, 11), was_running=False)]

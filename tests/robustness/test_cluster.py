@@ -67,7 +67,7 @@ def test_cluster_survives_killed_and_paused_engine_processes(tmp_path: Path, eng
 
 @each_engine
 @pytest.mark.long
-def test_each_kind_of_process_hangs_briefly(tmp_path: Path, engine: str, report: Report) -> None:
+def test_watches_survive_a_brief_hang_of_each_process(tmp_path: Path, engine: str, report: Report) -> None:
     """Watchers get every change all the same. Only a long run waits for the replacements."""
     outcome = run(tmp_path, each_of(HANGS), engine=engine, environ=SERVICE)
     report(outcome)
@@ -120,7 +120,7 @@ def test_networks_with_partitions_and_packet_loss(tmp_path: Path, engine: str, r
 @each_engine
 @pytest.mark.needs(*NEEDS)
 @pytest.mark.long
-def test_slow_and_half_connected_members(tmp_path: Path, engine: str, report: Report) -> None:
+def test_clients_recover_from_slow_and_half_connected_members(tmp_path: Path, engine: str, report: Report) -> None:
     """Clients of the other two members return to normal latency while each fault lasts."""
     with Network(NAMES) as network:
         outcome = run(tmp_path, each_of(GRAY), engine=engine, network=network)

@@ -17,7 +17,9 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
 
 @pytest.mark.parametrize("engine", ["pysyncobj", "sidecar"])
-def test_released_members_are_checked(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_checks_members_of_older_releases(
+    tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They are checked through their URLs, or named as unchecked; being asked does not disturb them."""
     monkeypatch.setattr("raftkv_client.health.node_checks.SYNC_S_MAX", 3_600)  # other tests share the disk
     then = released("0.1.2", tmp_path / "released", engine)

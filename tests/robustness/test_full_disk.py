@@ -206,7 +206,7 @@ def test_full_lmdb_map_accepts_deletes_and_recovers(tmp_path: Path, commit_delay
         full.growth_returns()
 
 
-def test_large_values_fit_where_small_ones_were_deleted(tmp_path: Path) -> None:
+def test_large_values_reuse_space_of_deleted_small_ones(tmp_path: Path) -> None:
     """Every second small value is deleted, so no two free pages of the map lie side by side: large values are stored
     as long as they are accepted, by the same process."""
     extra = "[limits]\nspace_low_bytes = 8388608\n" + SMALL_RESERVE + "size_max = 25165824\n"
@@ -265,7 +265,7 @@ def test_many_large_values_at_once_fill_a_small_map(
 
 
 @full_disk
-def test_without_any_room_to_replay_a_node_serves_stale_reads(tmp_path: Path, mounts: Mounts) -> None:
+def test_node_serves_stale_reads_if_it_lacks_space_to_replay(tmp_path: Path, mounts: Mounts) -> None:
     """With reserves and disk used up, the last acknowledged writes cannot be replayed into storage. The node says so,
     serves the data it has and refuses the rest. It recovers everything by itself once there is room.
     """

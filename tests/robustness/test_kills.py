@@ -134,7 +134,7 @@ def test_the_node_is_killed_again_and_again(node: Deployment) -> None:
 
 
 @on_lmdb
-def test_a_dead_master_is_replaced_beside_the_node(node: Deployment) -> None:
+def test_dead_gunicorn_master_is_replaced_without_a_node_restart(node: Deployment) -> None:
     """Its workers end with it; others serve on the same ports soon, the node is the same, and no write is lost."""
     before = whole(node)
     with Load(node) as load:

@@ -38,7 +38,9 @@ def planted(bug: str) -> dict[str, str]:
     return {"PYTHONPATH": str(PLANTED), "PLANTED": bug}
 
 
-def test_local_reads_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+def test_checker_catches_non_linearizable_local_reads(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
     """Reads served from local data are not linearizable, even without faults. The rig's comparison of the nodes
     proves nothing here, because it reads as the clients do.
     """

@@ -33,7 +33,7 @@ def test_only_a_killed_runs_folder_is_removed(tmp_path):
     assert [*tmp_path.iterdir()] == []
 
 
-def test_a_run_that_starts_leaves_an_ending_runs_folder_alone(tmp_path, monkeypatch):
+def test_concurrent_run_does_not_touch_a_directory_being_removed(tmp_path, monkeypatch):
     """It starts just before the other removes the folder. A new lock file there would make that run fail."""
     rmdir, listings = os.rmdir, []
 
@@ -65,7 +65,7 @@ def test_lock_file_is_removed_last(tmp_path, monkeypatch):
     assert [each.name for each in folder.parent.iterdir()] == [".lock"]
 
 
-def test_a_leftover_loses_its_lock_file_last(tmp_path, monkeypatch):
+def test_leftover_directorys_lock_file_is_removed_last(tmp_path, monkeypatch):
     """The run that removes it may be killed too."""
     left, rmtree = leave_folder(tmp_path), shutil.rmtree
     monkeypatch.setattr(shutil, "rmtree", lambda path: sys.exit() if path == left else rmtree(path))

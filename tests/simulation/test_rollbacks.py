@@ -86,7 +86,9 @@ async def roll_back(leader: Host, member: Host, other: Host) -> None:
 
 
 @on_three
-async def test_a_member_that_lacks_one_entry_is_refused_for_good(leader: Host, member: Host, other: Host) -> None:
+async def test_member_that_lost_an_acknowledged_entry_is_refused_permanently(
+    leader: Host, member: Host, other: Host
+) -> None:
     """The leader knows of an acknowledgement at once. Later the member refuses to start, with no peer to tell it."""
     other.kill()
     put_back = snapshot(member)
@@ -166,7 +168,7 @@ async def test_node_keeps_writes_that_the_cluster_has_lost(leader: Host, member:
 
 
 @on_three
-async def test_without_syncs_a_loss_is_only_a_finding(leader: Host, member: Host, other: Host) -> None:
+async def test_rollback_without_fsync_is_only_a_warning(leader: Host, member: Host, other: Host) -> None:
     """That also holds if the member comes back with `sync = true`."""
     synced = member.config
     member.kill()
@@ -235,7 +237,7 @@ async def test_a_clone_that_starts_first_does_not_take_over(leader: Host, member
 
 
 @on_three
-async def test_a_moved_member_yields_to_the_one_at_the_address(leader: Host, member: Host, other: Host) -> None:
+async def test_process_at_the_listed_address_wins_over_a_moved_one(leader: Host, member: Host, other: Host) -> None:
     """Peers that have never met the member take the process at the new address for it, and report that."""
     member.kill()
     await forget_meetings(leader, other)
@@ -283,7 +285,7 @@ async def test_member_rejoins_after_a_clone_took_its_place(leader: Host, member:
 
 
 @on_three
-async def test_a_real_rollback_is_refused_again(leader: Host, member: Host, other: Host) -> None:
+async def test_real_rollback_is_detected_again_after_forget_witness(leader: Host, member: Host, other: Host) -> None:
     """A node that forgot a true witness elects nobody, even after a restart, so the acknowledged write survives."""
     await roll_back(leader, member, other)
     await start(member)
@@ -323,7 +325,9 @@ async def test_node_at_an_unlisted_address_contacts_no_peer(leader: Host, member
 
 
 @on_three
-async def test_members_find_themselves_at_their_listed_addresses(leader: Host, member: Host, other: Host) -> None:
+async def test_members_recognize_their_listed_addresses_under_other_names(
+    leader: Host, member: Host, other: Host
+) -> None:
     """Nobody waits although all name other addresses, as with a host name in the list and an IP address in use."""
     for host in (leader, member, other):
         host.kill()

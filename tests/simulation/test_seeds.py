@@ -96,7 +96,7 @@ def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None
 
 @pytest.mark.long
 @pytest.mark.parametrize("seeds", [3, 30])
-def test_watchers_get_what_the_model_demands(seeds: int) -> None:
+def test_watch_events_match_the_model(seeds: int) -> None:
     """Every change comes once, progress is true and `compacted` has a reason, and the risky cases do occur."""
     seen: Counter[str] = Counter()
     for seed in range(seeds):

@@ -360,7 +360,7 @@ def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, mon
         getattr(_contract(module.SoloConsensus, ONE)(), mistake.test)()
 
 
-def test_each_real_test_runs_one_cluster() -> None:
+def test_each_real_io_test_starts_one_cluster() -> None:
     """An author's fixture can reset an external server between clusters. Simulated tests still try several seeds."""
 
     def count_clusters(claims: tuple[ConsensusCapability, ...], test: str) -> int:

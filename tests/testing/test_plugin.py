@@ -63,7 +63,7 @@ def test_quick_tests_come_first(author: pytest.Pytester) -> None:
     assert tests[-1].endswith("::test_it_agrees_with_a_dictionary")
 
 
-def test_a_run_without_contracts_says_nothing(author: pytest.Pytester) -> None:
+def test_no_summary_is_printed_without_contract_tests(author: pytest.Pytester) -> None:
     """The plugin prints nothing in a run without contract classes."""
     author.makepyfile("def test_a(): pass")
     author.runpytest_subprocess().stdout.no_fnmatch_line("*= contracts =*")
@@ -110,7 +110,7 @@ class TestMore(TestBare):
     )
 
 
-def test_unchecked_promises_are_shown(author: pytest.Pytester) -> None:
+def test_summary_lists_unchecked_guarantees(author: pytest.Pytester) -> None:
     """An engine that is not simulatable gets the tests that need no simulation, and a list of the other promises."""
     author.makepyfile("""
         from raftkv_core import ConsensusPlugin

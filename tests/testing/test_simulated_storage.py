@@ -50,7 +50,7 @@ def test_a_power_loss_leaves_a_prefix(at_risk: int | None, least: int) -> None:
     assert left == set(range(least, 5))
 
 
-def test_a_restored_store_is_there_wholly_or_not_at_all() -> None:
+def test_restore_is_atomic_across_a_crash() -> None:
     """After activation the new store survives anything; before, none of it is visible."""
     medium = StoreMedium()
     storage = SimulatedStorage(medium)

@@ -102,7 +102,7 @@ def test_partition_is_one_way_and_delivers_after_healing() -> None:
 
 
 @pytest.mark.parametrize("deliver", [True, False])
-def test_a_connection_breaks_after_delivery_or_before(deliver: bool) -> None:
+def test_connection_reset_delivers_or_drops_data_in_flight(deliver: bool) -> None:
     """Both ends see a reset; data in flight either arrived first or is lost."""
 
     async def work(pair: Pair) -> None:
@@ -221,7 +221,7 @@ def test_a_frozen_node_does_nothing_until_it_thaws() -> None:
     run_virtual(work())
 
 
-def test_a_node_keeps_what_it_synced() -> None:
+def test_simulated_node_keeps_synced_data() -> None:
     """Its log writes in simulated time, on a disk that may lose data, hang or fail at any moment."""
 
     async def work() -> None:
@@ -325,7 +325,7 @@ def test_thread_jobs_run_on_the_virtual_loop() -> None:
 
 
 @pytest.mark.long
-def test_the_virtual_loop_does_not_wait_for_ever() -> None:
+def test_virtual_loop_detects_endless_waits() -> None:
     """An endless wait, a loop that never pauses and unbounded work each fail with an explanation."""
 
     async def waits() -> None:

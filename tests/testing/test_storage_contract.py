@@ -465,7 +465,9 @@ def test_the_programs_for_other_processes_need_no_test_library(module: str) -> N
     assert done.stdout.strip() == "set()"
 
 
-def test_syncs_are_unobservable_with_a_foreign_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_power_loss_is_not_simulated_in_another_pid_namespace(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """If /proc has other process ids, as under `unshare --pid`, no power loss is simulated."""
     other_pid = os.getpid() + 1
     with monkeypatch.context() as patch:

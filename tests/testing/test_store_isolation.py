@@ -55,7 +55,7 @@ def test_without_it():
 """
 
 
-def test_clients_made_at_import_reach_the_fixture_or_fail(raftkv: LocalCluster, tmp_path: Path) -> None:
+def test_import_time_clients_are_redirected_to_the_fixture_or_fail(raftkv: LocalCluster, tmp_path: Path) -> None:
     """This test's store is the real one of another suite, whose test without the fixture still reaches it."""
     raftkv.client.put("flags/real", "1")
     (tmp_path / "test_suite.py").write_text(SUITE)

@@ -235,7 +235,9 @@ def test_a_refused_request_that_reaches_the_store_is_caught(tmp_path: Path, roun
     ],
     ids=["leaves a process behind", "opens storage", "ends with an error"],
 )
-def test_a_broken_process_is_caught(program: str, test: str, asked: str, tmp_path: Path) -> None:
+def test_contract_catches_a_misbehaving_transport_process(
+    program: str, test: str, asked: str, tmp_path: Path
+) -> None:
     """What only processes can do wrong."""
     _python, _m, module, *arguments = PROCESS.command(PROCESS.settings())
     run = f"import runpy; runpy.run_module({module!r}, run_name='__main__', alter_sys=True)"

@@ -46,7 +46,7 @@ def run(scenario):
 
 
 @pytest.mark.long
-def test_an_unknown_kid_fetches_at_most_once_in_ten_seconds(issuer, monkeypatch):
+def test_unknown_key_id_refetches_jwks_at_most_every_ten_seconds(issuer, monkeypatch):
     """A new key works on the client's retry; until that time is over, further unknown ones are refused at once."""
     now = [0.0]
     monkeypatch.setattr(key_cache, "monotonic", lambda: now[0])
@@ -132,7 +132,7 @@ def test_worker_starts_without_the_keys_file(tmp_path):
     run(scenario)
 
 
-def test_https_is_verified_and_carries_the_bearer_token(tmp_path):
+def test_jwks_fetch_verifies_tls_and_sends_the_bearer_token(tmp_path):
     """Kubernetes serves its keys under its own authority, to service accounts. `config check` asks no issuer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     issued = Authority().issue(tmp_path)

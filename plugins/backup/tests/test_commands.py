@@ -189,7 +189,7 @@ def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
     assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)
 
 
-def test_several_epochs_are_listed_and_never_guessed(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
+def test_several_epochs_require_an_explicit_choice(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
     """A second cluster at the address changes nothing of the first."""
     before = rig.objects()
     monkeypatch.setattr(in_memory_store, "_EPOCH", b"i" * 16)
@@ -245,7 +245,7 @@ def test_missing_extra_is_named_in_the_error(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.needs("age")
-def test_the_usual_tools_read_a_full_backup(play: Any, monkeypatch: Any) -> None:
+def test_full_backup_is_readable_with_standard_tools(play: Any, monkeypatch: Any) -> None:
     """With the line in the README."""
     monkeypatch.setattr(encryption, "PART_BYTES", 1_000)
 

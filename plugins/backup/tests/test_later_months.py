@@ -83,7 +83,7 @@ def test_own_earlier_backups_are_not_reported_as_divergence(play: Any) -> None:
     play(scenario)
 
 
-def test_nothing_is_deleted_while_members_disagree(play: Any, monkeypatch: Any, caplog: Any) -> None:
+def test_retention_pauses_while_members_settings_disagree(play: Any, monkeypatch: Any, caplog: Any) -> None:
     """After a day that is a finding. Once they agree, each deletion is logged. An observer has no say."""
     caplog.set_level(logging.INFO, "raftkv.backup")
     keep, now_s = "monthly for a year", time.time
@@ -149,7 +149,7 @@ def test_a_full_backup_does_not_wait_for_retention(play: Any, monkeypatch: Any) 
     play(scenario)
 
 
-def test_a_new_key_gets_a_full_backup_without_history(play: Any) -> None:
+def test_key_rotation_triggers_a_self_contained_full_backup(play: Any) -> None:
     """Even of an idle store, so that this key alone restores it."""
 
     async def scenario(rig: Rig) -> None:

@@ -43,7 +43,7 @@ def kinds(rig: Rig) -> str:
     return "".join("F" if cut.is_full else "c" for cut in rig.catalog.cuts)
 
 
-def test_changes_follow_a_full_backup_and_an_idle_store_uploads_nothing(play: Any) -> None:
+def test_increments_follow_a_full_backup_and_stop_when_idle(play: Any) -> None:
     """Not even after a restart, when a full backup is due. No object shows a key or a value."""
 
     async def scenario(rig: Rig) -> None:
@@ -82,7 +82,7 @@ def test_a_full_backup_comes_on_schedule(play: Any) -> None:
     assert [each["keys"] for each in epoch["backups"]] == [0, 3]
 
 
-def test_the_next_leader_continues_the_chain(play: Any) -> None:
+def test_new_leader_continues_the_backup_chain(play: Any) -> None:
     """A follower uploads nothing, and shows no age."""
 
     async def scenario(rig: Rig) -> None:
@@ -101,7 +101,7 @@ def test_the_next_leader_continues_the_chain(play: Any) -> None:
     assert play(scenario).answer("verify")["keys"] == 2
 
 
-def test_two_leaders_overwrite_nothing(play: Any, monkeypatch: Any) -> None:
+def test_concurrent_leaders_overwrite_no_backup_object(play: Any, monkeypatch: Any) -> None:
     """Each name is written once, and the newest moment can be restored."""
     names, put = [], Target.put
     monkeypatch.setattr(Target, "put", lambda self, name, data: (names.append(name), put(self, name, data)))
@@ -142,7 +142,7 @@ def test_a_former_leaders_full_backup_does_not_break_the_chain(play: Any) -> Non
     assert play(scenario).answer("verify")["keys"] == 2
 
 
-def test_retention_spares_an_upload_that_a_full_backup_has_overtaken(play: Any, monkeypatch: Any) -> None:
+def test_retention_keeps_an_increment_that_is_still_uploading(play: Any, monkeypatch: Any) -> None:
     """After a long outage, the parts of waiting increments are old, and yet their manifests will come."""
     release, held, put, now_s = threading.Event(), [], Target.put, time.time
 
@@ -239,7 +239,7 @@ def test_backup_gap_is_reported_and_followed_by_a_full_backup(play: Any, caplog:
     assert rig.answer("verify")["keys"] == 4
 
 
-def test_a_failed_inspection_is_soon_repeated(play: Any, monkeypatch: Any) -> None:
+def test_failed_target_inspection_is_retried_soon(play: Any, monkeypatch: Any) -> None:
     """So its warning ends with its cause, and not ten minutes later."""
 
     def refuse(*_arguments: object) -> None:
@@ -277,7 +277,7 @@ def test_unavailable_target_is_reported_and_catches_up(play: Any, monkeypatch: A
     play(scenario)
 
 
-def test_memory_is_bounded_while_the_target_refuses(play: Any, monkeypatch: Any) -> None:
+def test_memory_is_bounded_while_uploads_fail(play: Any, monkeypatch: Any) -> None:
     """The service stops reading. If the history is gone by then, a full backup follows."""
     monkeypatch.setattr(uploads, "QUEUE_BYTES_MAX", 20_000)
     monkeypatch.setattr(encryption, "PART_BYTES", 10_000)
@@ -372,7 +372,7 @@ def test_member_with_an_unshared_target_directory_is_reported(play: Any) -> None
     play(scenario)
 
 
-def test_a_change_without_a_revision_is_uploaded(play: Any) -> None:
+def test_lease_user_and_settings_changes_are_backed_up(play: Any) -> None:
     """Leases, names and settings are not keys."""
 
     async def scenario(rig: Rig) -> None:

@@ -85,7 +85,7 @@ def test_an_upload_is_read_back(port: int, tmp_path: Path) -> None:
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port)).put("a", b"1")
 
 
-def test_object_lock_gets_a_checksum_and_deletes_are_plain(port: int, tmp_path: Path) -> None:
+def test_object_lock_bucket_gets_checksums_and_single_deletes(port: int, tmp_path: Path) -> None:
     """This server has no bulk delete."""
     locked = target.Target("s3://bucket/forgetful/locked", write_credentials(tmp_path, port))
     locked.put("a", b"1")

@@ -88,7 +88,7 @@ def test_revert_restores_a_large_folder_in_batches(live: Live) -> None:
 
 
 @pytest.mark.long
-def test_verify_and_the_doctor_compare_with_the_cluster(live: Live) -> None:
+def test_verify_and_doctor_detect_backups_that_lag_the_cluster(live: Live) -> None:
     """An idle cluster's old backup is good. One that lacks a change is not, nor is a key that no member knows."""
     site, node, db = live
     db.put("a", "1")

@@ -73,7 +73,7 @@ def test_each_key_is_validated_against_its_model_field() -> None:
     assert "hunter2" not in f"{refused}{schema!r}"
 
 
-def test_validators_are_named_as_unchecked() -> None:
+def test_pydantic_validators_are_reported_as_unchecked() -> None:
     """Plain fields are not."""
     assert "Python validators in pool_name" in unchecked(Settings)
     assert "Python validators in pool" not in unchecked(Settings)

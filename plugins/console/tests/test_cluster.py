@@ -64,7 +64,7 @@ def test_overview_shows_a_healthy_cluster(open_tab: Callable[[str], Tab], cluste
         tab.inspect("cluster")
 
 
-def test_the_backup_command_has_the_nodes_own_port(tab: Tab, store: Store) -> None:
+def test_backup_command_shows_the_nodes_management_port(tab: Tab, store: Store) -> None:
     """Another address may be typed."""
     tab.shows(f"--url http://127.0.0.1:{store.node.management_port} --token-file")
     tab.field("Management listener of any node").fill("https://kv1:6000")

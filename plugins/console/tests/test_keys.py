@@ -50,7 +50,7 @@ def test_browsing_folders_shows_values_and_metadata(tab: Tab, store: Store) -> N
     tab.inspect("empty")
 
 
-def test_a_conflict_shows_both_versions_and_loses_neither(tab: Tab, store: Store) -> None:
+def test_edit_conflict_shows_both_versions(tab: Tab, store: Store) -> None:
     """Neither an edit, nor a new key, nor a delete replaces what its user has not seen."""
     key, theirs, mine = "edit/limits", '{"rate": 100, "burst": 50}', '{"rate": 250, "burst": 20}'
     tab.go("edit?prefix=edit/")
@@ -218,7 +218,7 @@ def test_history_restores_a_folder(tab: Tab, store: Store) -> None:
     assert [store.get(f"site/{name}") for name in ("theme", "gone", "extra")] == [b"dark", b"kept", None]
 
 
-def test_a_team_finds_keys_by_the_name_of_its_folder(open_tab: Callable[[str], Tab], store: Store) -> None:
+def test_search_works_with_permission_on_part_of_a_folder(open_tab: Callable[[str], Tab], store: Store) -> None:
     """All that follows the folder in view is searched, although the team may read only a part of that folder."""
     store.add_name("amber", read=["teams/amber/*"])
     store.put("teams/amber/plan", "x")

@@ -23,7 +23,7 @@ def three(server):
     server.store.members = members
 
 
-def test_members_have_the_urls_that_they_published(server, etcd, three):
+def test_member_list_returns_advertised_client_urls(server, etcd, three):
     """The status names the leader by its id in that list."""
     own = f"http://{server.host.settings.bind}"
     wait_for(lambda: server.store.urls == {"etcd": {"node1": [own]}}, "this node's URL")
@@ -84,7 +84,7 @@ def test_clients_cannot_raise_or_disarm_alarms(server, etcd):
         etcd("Maintenance/Alarm", action="ACTIVATE", alarm="NOSPACE")
 
 
-def test_the_hash_of_a_revision_stays_while_clients_write(server, etcd):
+def test_hash_of_a_revision_is_unaffected_by_later_writes(server, etcd):
     """Later writes do not change a revision's hash, so operators can compare nodes at any time."""
     server.put(b"a", b"b")
     then = etcd("Maintenance/HashKV")

@@ -43,7 +43,7 @@ def test_a_delete_of_too_many_keys_names_the_remedy(server, etcd, monkeypatch):
         etcd("KV/DeleteRange", key=b"a", range_end=b"c")
 
 
-def test_an_unwritten_store_answers_serializable_reads_without_a_majority(server, etcd, monkeypatch):
+def test_empty_store_serves_serializable_reads_without_a_quorum(server, etcd, monkeypatch):
     """Other reads still fail, as they need the first revision."""
     monkeypatch.setattr(server.store, "propose", AsyncMock(side_effect=Unavailable("no leader")))
     assert not etcd("KV/Range", key=b"a", serializable=True).kvs

@@ -269,7 +269,7 @@ def test_a_watch_ends_when_its_client_closes(server, blanks):
     wait_for(lambda: not server.call(server.in_use), "the end of the watch")
 
 
-def test_a_client_cannot_pile_up_requests(server):
+def test_too_many_pipelined_requests_close_the_connection(server):
     """The server closes the connection, and discards the queued requests."""
     server.call(server.store.hold)
     assert until_closed(server, PUT * 2_000) == b""

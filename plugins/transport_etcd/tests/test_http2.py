@@ -70,7 +70,7 @@ def test_fragmented_request_is_parsed(server, etcd):
     assert server.store.value(b"a") == b"1"
 
 
-def test_a_stream_may_send_more_than_its_window(etcd):
+def test_flow_control_window_is_replenished_as_data_is_read(etcd):
     """The server opens the windows of stream and connection again as it reads."""
     stream = etcd.stream("Watch/Watch")
     for number in range(20):

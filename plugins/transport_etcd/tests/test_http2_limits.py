@@ -293,7 +293,7 @@ def test_fast_senders_get_backpressure_instead_of_an_error(serve):
         assert all(next(stream).created for _ in range(count + 1))
 
 
-def test_a_window_that_never_opens_ends_the_stream_with_a_reason(server):
+def test_stalled_flow_control_window_closes_the_stream_with_an_error(server):
     """The client gets the reason in the trailers, which flow control does not hold back."""
     etcd = server.grpc(reads=False)
     watch = etcd.responses("Watch/Watch", create_request={"key": b"a"})
@@ -352,7 +352,7 @@ def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
 
 
 @pytest.mark.long
-def test_one_large_event_for_many_watchers_drops_none(serve):
+def test_large_event_for_many_watchers_disconnects_no_client(serve):
     """It is queued for all before any can read, and together they get ten times the limit."""
     server = serve(answers_bytes_max=4 << 20)
     watches = [server.grpc().responses("Watch/Watch", create_request={"key": b"a", "watch_id": n}) for n in range(40)]

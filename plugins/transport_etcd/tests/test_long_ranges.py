@@ -133,7 +133,7 @@ def test_failed_ranges_release_their_memory_budget(server, etcd, monkeypatch):
 
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
 @pytest.mark.parametrize("target", ["VERSION", "VALUE"])
-def test_sorting_in_several_scans_gives_the_same_order(serve, monkeypatch, target, order):
+def test_multi_pass_sort_matches_a_single_pass_sort(serve, monkeypatch, target, order):
     """Many rows are equal, and no scan can hold more than a few."""
     server, chance = serve(), random.Random(1)
     for _ in range(60):
@@ -185,7 +185,7 @@ def test_memory_does_not_grow_with_the_range(server, fields):
         {"key": b"none"},
     ],
 )
-def test_the_parts_of_a_stream_add_up_to_the_range(server, etcd, fields):
+def test_streamed_range_chunks_equal_the_full_range(server, etcd, fields):
     """Only the last has header, count and `more`, and each is within gRPC's usual limit on a message."""
     parts = [each.range_response for each in etcd.responses("KV/RangeStream", **fields)]
     whole = pb.RangeResponse()
@@ -238,7 +238,7 @@ def test_a_range_of_one_page_is_not_encoded_twice(serve, monkeypatch, limit, row
     assert ([each.key for each in found.kvs], found.more, found.count) == (KEYS[:rows], more, 3)
 
 
-def test_a_compaction_between_a_page_and_its_count_asks_for_a_retry(serve, monkeypatch):
+def test_compaction_between_page_and_count_is_a_retryable_error(serve, monkeypatch):
     """The client named no revision, so none of its own was compacted."""
     server, count_rest = serve(), paging.Pages._count_rest
     server.put(*KEYS[:3])

@@ -107,7 +107,7 @@ def test_grpc_health_follows_the_node_process(server, etcd, monkeypatch):
         etcd("Health/Check", service="other")
 
 
-def test_health_watches_leave_streams_for_callers_with_a_token(serve):
+def test_health_watches_cannot_exhaust_streams_of_authenticated_callers(serve):
     server = serve(streams_max=20)
     etcd = server.grpc()
     assert [next(etcd.responses("Health/Watch")).status for _ in range(2)] == [SERVING] * 2

@@ -35,7 +35,7 @@ def etcd():
     return connected_clients.Streams(MEMBERS, [urlsplit("http://given:2379")], Credentials())
 
 
-def test_streams_count_until_their_member_reports_none(pages, etcd):
+def test_open_streams_count_until_their_member_reports_zero(pages, etcd):
     """Watches and keep-alives count at a member that --from lacks, also while that does not answer."""
     pages["b"] = metrics("b", watches=2, renewals=1)
     assert etcd.find_open() == "3 at b"

@@ -99,7 +99,7 @@ def test_password_change_revokes_its_tokens(server, is_removed):
         log_in(server)
 
 
-def test_a_new_process_finds_the_stored_token(server):
+def test_login_token_is_reused_after_a_restart(server):
     """Restarts and further workers take no room."""
     token = log_in(server)
     with closing(passwords.Passwords(server.store, server.host._transport._access._users)) as restarted:

@@ -5,7 +5,7 @@ from raftkv_transport_etcd.connections import http2
 
 
 @pytest.mark.parametrize("pause_s", [0.001, 3_600])
-def test_the_first_ping_is_answered_at_once_and_others_after_the_pause(etcd, monkeypatch, pause_s):
+def test_repeated_pings_get_delayed_acks(etcd, monkeypatch, pause_s):
     """Requests are answered meanwhile, and no reply is lost."""
     monkeypatch.setattr(http2, "PING_REPLY_INTERVAL_S", pause_s)
     pings = [b"%8d" % number for number in range(3)]

@@ -51,7 +51,7 @@ def test_a_new_stream_waits_for_the_end_of_an_election(server, etcd, monkeypatch
 
 
 @pytest.mark.parametrize("error", [node_stopping(), Unavailable("the node did not answer in time; retry")], ids=str)
-def test_other_failures_do_not_say_no_leader(server, etcd, error):
+def test_only_leader_loss_reports_no_leader(server, etcd, error):
     """Clients resume watches and keep-alives at another node after any other text."""
     server.store.error = error
     for method, request in CALLS.items():

@@ -201,7 +201,7 @@ def test_each_method_enforces_its_permission(shared_teams, row, way):
             assert said not in (DENIED, *(each for _may, each in CALLERS.values() if each)), caller
 
 
-def test_other_spellings_of_a_route_are_not_served(teams):
+def test_alternative_path_spellings_do_not_bypass_permissions(teams):
     """No other method or spelling of a path bypasses the check of rights."""
     client = teams.client("no token")
     for path in ROUTES.values():
@@ -229,7 +229,7 @@ def test_a_login_needs_a_token_of_that_user(teams, server):
     assert [each("Auth/AuthStatus").enabled for each in (teams.client("no token"), server.grpc())] == [True, False]
 
 
-def test_only_a_failed_login_is_a_refusal_in_the_audit_log(teams):
+def test_audit_log_records_only_failed_logins_as_refusals(teams):
     """Clients list the members and log in before they have a token."""
     client, audited = teams.client("no token"), teams.server.store.audited
     client("Cluster/MemberList")

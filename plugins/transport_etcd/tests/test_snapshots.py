@@ -153,7 +153,7 @@ def test_lossy_conversion_needs_consent(tmp_path):
     assert not (tmp_path / "backup").exists()
 
 
-def test_a_members_file_is_read_with_a_warning_once_etcd_has_stopped(tmp_path, capsys):
+def test_db_file_of_a_stopped_etcd_is_read_with_a_warning(tmp_path, capsys):
     """It has no checksum, and etcd holds a lock on it."""
     with (path := unpack(tmp_path, end=-32)).open("rb") as running:
         fcntl.flock(running, fcntl.LOCK_EX)
@@ -171,7 +171,7 @@ def test_etcd_data_directory_is_accepted_as_a_snapshot(tmp_path, given):
     assert find_database(tmp_path / given) == file
 
 
-def test_a_conversion_warns_that_the_login_depends_on_the_cluster(tmp_path, capsys):
+def test_conversion_warns_that_the_new_cluster_must_enable_logins(tmp_path, capsys):
     """`raftkv up --restore` would otherwise open a store with passwords to everybody, without a word."""
     convert(unpack(tmp_path), tmp_path / "backup", remedy="", accept=True)
     assert 'only with access = "names"' in capsys.readouterr().err

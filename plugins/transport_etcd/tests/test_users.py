@@ -40,7 +40,7 @@ def log_in(server, password="earlier"):
     return server.grpc(token=server.grpc()("Auth/Authenticate", name="ann", password=password).token)
 
 
-def test_a_user_reads_only_its_own_record_and_roles(server, boss):
+def test_user_can_read_only_its_own_account_and_roles(server, boss):
     """Another name gives the same error whether it exists or not."""
     boss("Auth/RoleAdd", name="other")
     ann = log_in(server)
@@ -59,7 +59,7 @@ def test_a_user_reads_only_its_own_record_and_roles(server, boss):
             ann(f"Auth/{method}", **fields)
 
 
-def test_only_a_new_password_ends_logins(server, boss):
+def test_only_a_password_change_revokes_login_tokens(server, boss):
     """The user's other tokens stay valid."""
     ann, program = log_in(server), server.grpc(token=add_token(server, "ann"))
     boss("Auth/UserChangePassword", name="ann", password="earlier")
@@ -119,7 +119,7 @@ def test_auth_enable_requires_the_root_role(boss):
     boss("Auth/AuthEnable")
 
 
-def test_new_users_leave_room_for_all_logins(server, boss, monkeypatch):
+def test_user_table_reserves_space_for_every_users_login(server, boss, monkeypatch):
     """Once `user add` is refused, every user can still log in, also after a change of its password."""
     monkeypatch.setattr("raftkv_server.fsm.users.USERS_BYTES_MAX", 1_000)
 

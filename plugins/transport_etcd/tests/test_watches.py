@@ -97,7 +97,7 @@ def test_watch_from_a_future_revision_blocks_no_other_request(serve):
     assert [options["min_revision"] for name, options in server.store.asked if name == "get"][-1] == 1
 
 
-def test_an_event_is_read_once_for_a_range_and_encoded_once(server, stream, monkeypatch):
+def test_event_is_read_and_encoded_once_for_all_watchers(server, stream, monkeypatch):
     """However many watches there are."""
     for number in range(20):
         create(stream, **(ALL if number % 2 else {"key": b"a"}))
@@ -240,7 +240,7 @@ def test_large_revision_is_encoded_once_and_incrementally(server, stream, monkey
     assert max(most) <= 100
 
 
-def test_a_write_while_held_events_are_encoded_loses_none_of_them(server, stream, monkeypatch):
+def test_concurrent_write_loses_no_event_during_encoding(server, stream, monkeypatch):
     """A wide revision arrives during a progress request, and the next page during a pause of its encoding."""
     create(stream, **ALL)
     store, encode, keys = server.store, events.key_value, [b"%d" % number for number in range(50)]
@@ -288,7 +288,7 @@ def test_progress_notifications_are_sent_only_on_request(serve):
 
 
 @pytest.mark.parametrize("fragment", [False, True])
-def test_a_revision_is_split_only_into_fragments(server, stream, monkeypatch, fragment):
+def test_revision_is_split_only_if_the_client_allows_fragments(server, stream, monkeypatch, fragment):
     """Between revisions, a long run of events is split for every client."""
     monkeypatch.setattr(events, "RUN_BYTES", 250)
     for _ in range(2):
@@ -360,7 +360,7 @@ def await_polls(monkeypatch):
 
 
 @pytest.mark.parametrize("limit", [{"history_revisions": 20}, {"history_bytes": 200_000}], ids=str)
-def test_idle_watch_is_notified_halfway_through_the_history(server, stream, await_polls, limit):
+def test_idle_watch_gets_progress_before_its_revision_is_compacted(server, stream, await_polls, limit):
     """It gets one notification for each half. A watch with recent events, or from a future revision, gets none."""
     value = bytes(10_000)
     server.apply(commands.settings(limit))

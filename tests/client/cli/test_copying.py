@@ -64,7 +64,7 @@ def test_refused_copy_changes_nothing(
     assert (result.returncode, message in result.stderr.decode(), db.range().revision) == (code, True, revision)
 
 
-def test_a_dry_run_shows_what_is_then_overwritten(run: Run, db: Client) -> None:
+def test_dry_run_lists_the_keys_that_would_be_overwritten(run: Run, db: Client) -> None:
     """A copy that is there already needs no --overwrite, and is not written again."""
     db.put_many({"a/1": "1", "b/1": "0"})
     assert run("mv", "a/", "b/", "--overwrite", "--dry-run").stdout.decode().splitlines() == [
@@ -99,7 +99,7 @@ def test_a_move_loses_no_concurrent_write(
 
 
 @pytest.mark.long
-def test_a_move_in_parts_can_be_repeated(run: Run, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_move_can_be_repeated(run: Run, db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a failure between parts, each key is in exactly one place."""
     txn = Client.txn
 

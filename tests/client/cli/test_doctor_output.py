@@ -61,7 +61,7 @@ def test_findings_are_sorted_by_severity_and_share_remedies(served: Any) -> None
     assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "critical"
 
 
-def test_digests_count_only_at_the_same_index_and_blame_only_a_minority(served: Any) -> None:
+def test_digest_mismatch_needs_equal_indexes_and_blames_the_minority(served: Any) -> None:
     """A member that is one entry ahead is fine. Of two that differ, neither is to be replaced."""
     cluster = Cluster(served)
     cluster.statuses["node3"].update(applied_index=10, digest="later")
@@ -104,7 +104,7 @@ def test_a_full_disk_is_not_blamed_on_the_member_that_reports_it(served: Any, is
     assert cluster.findings() == [("disk_space", "critical", "node2")]
 
 
-def test_a_plugins_finding_about_disk_space_keeps_its_node(served: Any) -> None:
+def test_plugin_disk_finding_stays_attributed_to_its_node(served: Any) -> None:
     cluster = Cluster(served)
     finding = Finding("disk_space", "warning", "the archive is nearly full", "Delete old files")
     cluster.statuses["node1"].update(findings=[finding._asdict()])
@@ -124,7 +124,7 @@ def test_member_count_findings_have_the_right_severity(
     assert cluster.run("doctor")[0] == code
 
 
-def test_one_voter_with_observers_is_not_the_only_member(served: Any) -> None:
+def test_single_voter_finding_accounts_for_observers(served: Any) -> None:
     """The observers have the data too, and can be promoted."""
     cluster = Cluster(served)
     roles = {"node1": "leader", "node2": "observer", "node3": "observer"}
@@ -251,7 +251,7 @@ def test_doctor_does_not_advise_to_replace_a_member_that_has_repaired_itself(ser
     assert cluster.findings() == []
 
 
-def test_a_node_with_another_token_file_is_not_called_broken(serve: Any, tmp_path: Any) -> None:
+def test_token_file_mismatch_is_not_reported_as_a_node_failure(serve: Any, tmp_path: Any) -> None:
     """The remedy says that it may still accept a token that was replaced."""
     urls = []
     for name in ("old", "new"):

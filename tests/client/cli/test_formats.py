@@ -94,7 +94,7 @@ def test_untidy_files_parse_like_clean_ones(name: str, text: str, expected: dict
     assert read(name, text) == expected
 
 
-def test_guesses_about_a_file_are_reported() -> None:
+def test_import_warns_of_guessed_headers_and_columns() -> None:
     """Titles, other columns, stray spaces and a missing header are never passed over in silence."""
     notes = formats.read(b"Title\nkey,value,owner\na ,1,me\nkey,value,owner\n", "a.csv", None).notes
     for note, word in zip(notes, ("line 1 is above", "owner", "second header", "as in 'a '"), strict=True):
@@ -152,7 +152,7 @@ def test_guesses_about_a_file_are_reported() -> None:
     ],
     ids=lambda each: each[:24] if isinstance(each, str) else "bytes",
 )
-def test_a_refusal_names_line_and_cause(name: str, data: str | bytes, message: str) -> None:
+def test_parse_error_names_line_and_cause(name: str, data: str | bytes, message: str) -> None:
     """The user learns what the file is, or where it is wrong."""
     with pytest.raises(BadFile, match=message):
         read(name, data)

@@ -189,7 +189,7 @@ def test_process_that_ignores_sigterm_is_killed(started: Path, monkeypatch: pyte
     assert not runs(started)
 
 
-def test_jobs_in_the_background_keep_the_lock(run: Run, served: Any, tmp_path: Path, work: str) -> None:
+def test_background_processes_of_the_command_keep_the_lock(run: Run, served: Any, tmp_path: Path, work: str) -> None:
     """A successful command may only leave daemons, in their own sessions. Other processes keep the lock."""
     job, daemon = tmp_path / "job", tmp_path / "daemon"
 
@@ -207,7 +207,7 @@ def test_jobs_in_the_background_keep_the_lock(run: Run, served: Any, tmp_path: P
     wait_for(lambda: not runs(daemon), "the daemon to end")
 
 
-def test_a_command_dies_with_raftkv(served: Any, tmp_path: Path, work: str) -> None:
+def test_command_is_killed_when_raftkv_lock_is_killed(served: Any, tmp_path: Path, work: str) -> None:
     """If `raftkv lock` is killed, nothing renews the lock, so all processes of the command are killed."""
     words = ["lock", "a", "--url", f"http://127.0.0.1:{served.port}", "--", "sh", "-c", f"setsid {work}job & wait"]
     process = subprocess.Popen([*RAFTKV, *words])

@@ -58,7 +58,7 @@ def test_streamed_lines_are_written_only_where_they_differ(run: Run, db: Client)
     assert b"5 unchanged" in run("import", stdin=file.replace(b"\n", b"\r")).stdout
 
 
-def test_streamed_lines_are_one_transaction_as_long_as_they_fit(run: Run) -> None:
+def test_ndjson_import_is_one_transaction_if_it_fits(run: Run) -> None:
     """More lines are written in small parts, which delay other clients less."""
     for count, revision in ((1_024, 1), (1_025, 6)):
         file = b"".join(b'{"key":"k%d","value":"%d"}\n' % (number, count) for number in range(count))
@@ -160,7 +160,7 @@ def test_single_line_settings_are_not_parsed_as_ndjson_rows(run: Run, db: Client
     assert stored(db) == {"a": b"1", "b": b"2", "key": b"abc", "region": b"eu"}
 
 
-def test_an_export_warns_if_its_readers_would_change_a_value(run: Run, db: Client) -> None:
+def test_env_export_warns_of_variable_expansion(run: Run, db: Client) -> None:
     """No quotes keep python-dotenv from replacing a variable."""
     db.put_many({"a/PASSWORD": "pa${ss}word", "b/PRICE": "$5"})
     assert b"interpolate=False; that changes the value of 'PASSWORD'" in run("export", "a/", "--format", "env").stderr
@@ -186,7 +186,7 @@ def test_prune_needs_confirmation_and_removes_only_previewed_keys(
     assert (code, [entry.key for entry in db.range("app/")]) == (int(left == "app/old"), [left])
 
 
-def test_a_file_is_one_transaction_as_long_as_it_fits(run: Run) -> None:
+def test_import_is_one_transaction_if_it_fits(run: Run) -> None:
     """Beyond the store's limit, the import says that it writes in parts."""
     for name in ("LONG_KEY_BYTES_MAX", "LARGE_VALUE_BYTES_MAX", "TXN_OPERATIONS_MAX", "COMMAND_BYTES_MAX"):
         assert getattr(syncing, name) == getattr(limits, name)
@@ -260,7 +260,7 @@ def test_failed_export_prints_no_partial_output(run: Run, db: Client) -> None:
     assert b"--format ndjson" in result.stderr
 
 
-def test_long_values_are_shown_where_they_differ(capsys: pytest.CaptureFixture[str]) -> None:
+def test_diff_of_long_values_shows_the_differing_part(capsys: pytest.CaptureFixture[str]) -> None:
     """A difference takes one line, and cannot steer a terminal."""
     print_differences([Difference(b"a\n\xff", b"x" * 99 + b"1", b"x" * 99 + b"2\n")])
     assert capsys.readouterr().out == f"~ a\\n\\xff: ...{'x' * 20}1 -> ...{'x' * 20}2\\n\n"

@@ -523,7 +523,7 @@ def test_a_full_disk_is_not_blamed_on_the_node(run: Run, served: Any, words: tup
     assert re.fullmatch(rb"raftkv: .*No space left on device\n", done.stderr)
 
 
-def test_other_clients_text_cannot_forge_lines_or_steer_a_terminal(run: Run, served: Any) -> None:
+def test_control_characters_in_keys_and_values_are_escaped(run: Run, served: Any) -> None:
     """This holds in pipes too, which often end on a terminal, and in errors."""
     text = "a\nb\t\x1b[2J\x9b"
     shown = rb"a\nb\t\x1b[2J\x9b"
@@ -545,7 +545,7 @@ def test_invalid_header_text_in_an_option_is_refused(run: Run, option: str, text
     assert (result.returncode, option.encode() in result.stderr) == (ExitCode.CONFIGURATION, True)
 
 
-def test_each_listener_has_a_variable_for_its_token(serve: Callable[..., Any], tmp_path: Path) -> None:
+def test_client_and_management_tokens_have_separate_variables(serve: Callable[..., Any], tmp_path: Path) -> None:
     """One environment serves both groups of commands. Without the second variable, all send the first token."""
     for name in ("clients", "members"):
         (tmp_path / name).write_text(f"token-of-{name}")

@@ -57,7 +57,7 @@ def test_invalid_arguments_set_no_quota(cluster: Cluster, words: tuple[str, ...]
     assert (status, said in error, cluster.served.store.commands) == (ExitCode.CONFIGURATION, True, [])
 
 
-def test_a_quota_that_is_set_is_not_reported_as_not_applied(cluster: Cluster) -> None:
+def test_failed_usage_read_does_not_fail_quota_set(cluster: Cluster) -> None:
     """Only the read of its use fails."""
     cluster.served.store.quotas = AsyncMock(side_effect=Unavailable("no leader", retryable=False))
     status, _out, error = cluster.run("quota", "set", "red/", "--keys", "1")
@@ -84,7 +84,7 @@ def test_du_adds_up_its_pages(cluster: Cluster, monkeypatch: pytest.MonkeyPatch,
     assert "r/\\x1b\\udcff/" in cluster.run("du", "r/")[1]
 
 
-def test_the_clients_raise_a_typed_error(db: Client, served: Any) -> None:
+def test_exceeded_quota_raises_quota_exceeded(db: Client, served: Any) -> None:
     """It is not applied and not retried, and the client goes on writing. A lock that is held stays."""
 
     async def manage() -> tuple[Any, ...]:

@@ -95,7 +95,7 @@ def test_permission_error_suggests_a_working_grant_command(cluster: Cluster, wor
     assert (cluster.run("token", "can", "deploy", "admin")[0] == 0) == (words == ("settings",))
 
 
-def test_a_star_in_a_key_is_not_offered_as_a_prefix(cluster: Cluster) -> None:
+def test_permission_error_suggests_no_wildcard_for_a_key_with_a_star(cluster: Cluster) -> None:
     """The error suggests no command, because that rule would allow more than the one key."""
     cluster.add("deploy")
     assert "token add" not in cluster.run("put", "a*", "1", caller="deploy")[2]
@@ -119,7 +119,7 @@ def test_the_client_raises_forbidden_and_reads_the_writer(cluster: Cluster) -> N
 
 
 @pytest.mark.long
-def test_the_first_token_is_made_on_the_nodes_machine(tmp_path: Path) -> None:
+def test_token_commands_work_with_config_instead_of_a_token(tmp_path: Path) -> None:
     """With --config, every command works without a token."""
     with Deployment(tmp_path, storage="memory").started() as node:
         here = ("--config", node.config)

@@ -120,7 +120,7 @@ def test_stopped_scheduler_resigns_leadership(start: Start, runs: Queue[Any], le
     assert [*runs.queue] == [(second, "job")]
 
 
-def test_a_starting_process_keeps_the_next_run(start: Start) -> None:
+def test_replace_existing_keeps_the_next_run_time(start: Start) -> None:
     """`replace_existing` takes the new definition, and moves the run only if the trigger differs."""
     due = start().add_job(JOB, "interval", hours=1, id="job", next_run_time=now() - HOUR).next_run_time
     later = start()
@@ -144,7 +144,7 @@ def test_update_concurrent_with_a_run_does_not_repeat_it(
     assert ([*runs.queue], leader.get_job("job").name) == ([(leader, "job")], "new")
 
 
-def test_a_job_that_cannot_be_loaded_stays(
+def test_unloadable_job_is_kept_and_blocks_no_other_job(
     start: Start, db: Client, runs: Queue[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The others run, and the leader does not ask for it again at once."""
@@ -286,7 +286,7 @@ def test_job_runs_in_a_process_that_has_its_executor(start: Start, db: Client, r
     assert [*db.range("jobs/")] == []
 
 
-def test_jobs_without_an_id_do_not_multiply_silently(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_jobs_without_an_id_warn_of_duplicates(db: Client, caplog: pytest.LogCaptureFixture) -> None:
     """Those of the decorator are stored once. Others get a warning, unless they run once."""
     for _worker in range(2):
         scheduler = ByHand(jobstores={"default": JobStore("jobs/", db)})
@@ -331,7 +331,7 @@ def test_deleted_job_offer_is_recreated(
     assert [*runs.queue] == [(new, "job")]
 
 
-def test_nameless_jobs_for_different_dates_all_stay(db: Client) -> None:
+def test_jobs_without_an_id_for_different_dates_are_all_kept(db: Client) -> None:
     """Each start adds one, which must not replace that of the last start unless the date is the same."""
     for day in (1, 2, 2):
         scheduler = ByHand(jobstores={"default": JobStore("jobs/", db)})

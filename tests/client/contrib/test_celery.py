@@ -103,7 +103,7 @@ def test_a_former_leader_sends_nothing(hosts: Hosts) -> None:
     assert hosts.sent == [second]
 
 
-def test_a_run_that_cannot_be_recorded_waits(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_task_is_delayed_until_its_run_can_be_recorded(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beat goes on, and sends it once the store is back."""
 
     def fail(*_arguments: object) -> None:
@@ -195,7 +195,7 @@ def test_interim_leader_with_old_code_loses_and_repeats_no_run(hosts: Hosts, han
     assert read_summary(hosts.db.get(RECORD).value)
 
 
-def test_nameless_projects_keep_each_others_records(hosts: Hosts) -> None:
+def test_unnamed_apps_do_not_delete_each_others_records(hosts: Hosts) -> None:
     """A run that came due while the other project led is late, but not lost."""
     for minutes, task in ((0, "report"), (30, "other"), (61, "report")):
         hosts.tick(minutes)

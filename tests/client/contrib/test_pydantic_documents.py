@@ -24,7 +24,7 @@ def test_model_survives_a_round_trip():
         entry.json(User)
 
 
-def test_a_model_that_would_lose_its_secret_is_refused():
+def test_model_with_a_masked_secret_field_is_refused():
     """pydantic writes asterisks in its place."""
 
     class Login(BaseModel):
@@ -35,7 +35,7 @@ def test_a_model_that_would_lose_its_secret_is_refused():
 
 
 @pytest.mark.parametrize("way", ["serialization_alias", "validation_alias"])
-def test_a_field_with_a_one_way_alias_is_not_reset_in_silence(way):
+def test_field_with_a_one_way_alias_is_not_silently_reset(way):
     """pydantic would skip the stored value, and take the default."""
 
     class Stock(BaseModel):

@@ -134,7 +134,7 @@ def test_an_invalid_change_keeps_the_last_valid_settings(db: Client, caplog: pyt
         assert (live.current.pool_size, live.current.banner, live.error, seen) == (9, "new", None, [8, 9])
 
 
-def test_settings_are_of_one_revision(db: Client) -> None:
+def test_settings_are_read_at_one_revision(db: Client) -> None:
     """Also if a key changes while they are built; that change is not lost either."""
     settings, revisions = settings_of(db, "shop/"), []
 
@@ -205,7 +205,7 @@ def test_an_async_callback_runs_on_its_loop(db: Client) -> None:
 
 
 @pytest.mark.parametrize("build", [LiveSettings, lambda model: model()], ids=["live", "plain"])
-def test_a_failed_start_shows_no_values(db: Client, build: Any) -> None:
+def test_startup_validation_error_hides_values(db: Client, build: Any) -> None:
     """Its traceback ends up in logs."""
     db.put("shop/pool_size", "hunter2")
     with pytest.raises(ValidationError, match="int_parsing") as raised:

@@ -7,7 +7,7 @@ from unittest import mock
 from raftkv_ops.chart import kubernetes_client
 
 
-def test_argocd_is_told_to_keep_what_a_job_creates(tmp_path, monkeypatch):
+def test_objects_created_by_jobs_are_protected_from_argocd_pruning(tmp_path, monkeypatch):
     """The Secrets and the record have the label by which ArgoCD finds objects to prune."""
     (tmp_path / "namespace").write_text("infra")
     monkeypatch.setattr(kubernetes_client, "_ACCOUNT", tmp_path)

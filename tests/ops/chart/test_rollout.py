@@ -92,14 +92,14 @@ def run_job(monkeypatch):
 
 
 @pytest.mark.parametrize("pods", [5, 4, 3, 1])
-def test_surplus_members_leave_with_their_volumes_even_without_pods(run_job, pods):
+def test_scale_down_removes_members_and_volumes_without_pods(run_job, pods):
     """After `kubectl scale` or an uninstall, some of five members have no pod."""
     run_job(site := Site(members=5, pods=pods))
     assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
     assert site.spec == {"replicas": 3}
 
 
-def test_a_surplus_observer_leaves_before_its_pod(run_job):
+def test_scale_down_removes_an_observer_before_its_pod(run_job):
     """An admin has demoted it."""
     site = Site(members=5, pods=5)
     site.roles["c-4"] = "observer"
@@ -116,7 +116,7 @@ def test_empty_member_list_of_a_restarting_node_deletes_no_pod(run_job, monkeypa
     assert site.members == site.volumes == ["c-0", "c-1", "c-2"]
 
 
-def test_a_surplus_pod_that_is_starting_stays_until_it_has_joined(run_job):
+def test_scale_down_waits_for_a_starting_pod_to_join(run_job):
     """A rollback follows a resize at once. The pods would join while they end, and remain as dead members."""
     run_job(site := Starting(members=3, pods=5))
     assert not site.silences
@@ -148,7 +148,7 @@ def test_a_pod_with_a_missing_image_is_replaced(run_job):
     assert not site.broken
 
 
-def test_a_lost_majority_names_its_recipe(run_job):
+def test_lost_majority_error_points_to_the_recovery_recipe(run_job):
     """The Job waits only once, in simulated time. The survivor's own status names no remedy."""
     with pytest.raises(RaftkvError, match=r"not complete.*raftkv recover.*A lost majority"):
         run_job(LostMajority(members=3, pods=3))

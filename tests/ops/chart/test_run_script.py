@@ -37,7 +37,7 @@ def held(tmp_path):
             shell.terminate()
 
 
-def test_the_node_starts_after_a_hold_and_gets_sigterm(held, tmp_path):
+def test_held_container_starts_the_node_and_forwards_sigterm(held, tmp_path):
     """The container waits for the node, and ends with its status."""
     (tmp_path / "hold").rename(tmp_path / "mended")
     assert held.stdout.readline() == "serving\n"

@@ -200,7 +200,7 @@ def test_config_text_is_rendered_verbatim():
 
 
 @needs_helm
-def test_each_alert_is_for_this_cluster_alone():
+def test_alerts_are_scoped_to_their_own_cluster():
     """Otherwise another cluster's leader would hide that this one has none."""
     objects = render(EVERYTHING)
     (group,) = objects["PrometheusRule"][0]["spec"]["groups"]

@@ -56,7 +56,7 @@ def test_only_documented_config_transitions_are_allowed(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("is_recorded", [False, True])
-def test_an_edit_on_a_host_is_kept_or_stops_the_run(folder: Path, *, is_recorded: bool) -> None:
+def test_host_side_config_edit_is_merged_or_aborts_the_deploy(folder: Path, *, is_recorded: bool) -> None:
     """Without a record, nobody knows on which side a file was changed."""
     cluster, deployed = Cluster.read(folder), contents(folder / "node1")
 

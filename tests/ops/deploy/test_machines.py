@@ -94,7 +94,7 @@ def test_a_hung_host_of_a_new_node_is_not_waited_for(
 
 
 @pytest.mark.parametrize(("flags", "step"), [((), "keep node3 until"), (("--observer",), "remove node3")])
-def test_a_member_stays_while_its_successor_is_out_of_reach(
+def test_member_is_not_removed_while_its_replacement_is_unreachable(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], step: str
 ) -> None:
     """A mistyped host must not cost the cluster a voter. A new observer succeeds no voter."""
@@ -110,7 +110,7 @@ def test_a_member_stays_while_its_successor_is_out_of_reach(
 
 
 @pytest.mark.long
-def test_a_new_nodes_host_that_hangs_after_the_lock_is_left_out(
+def test_deploy_skips_a_new_host_that_hangs_after_locking(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only its data disk hangs, so the lock succeeds."""
@@ -148,7 +148,7 @@ def test_options_in_table_arrays_resolve_files_and_hide_secrets(plan: Plan, tmp_
     assert "sign_in.own.issuers holds a secret" in said
 
 
-def test_a_file_that_no_option_names_stays(plan: Plan, tmp_path: Path) -> None:
+def test_deploy_keeps_files_that_no_option_references(plan: Plan, tmp_path: Path) -> None:
     """`install.sh` alone installs all files of a node's folder, and deletes those that a later folder lacks."""
     (tmp_path / "node1/rules.json").write_text("new")
     said = plan(3, DEPLOYED | {"rules.json": b"old"})
@@ -163,7 +163,7 @@ def test_a_dry_run_finds_a_misspelt_option(plan: Plan, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("record", [b'[0,"",["of an earlier secret"]]\n', None], ids=["kept", "deleted"])
-def test_fingerprints_stay_as_they_are_while_no_host_is_reached(
+def test_secret_fingerprints_are_kept_if_no_host_is_reachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, record: bytes | None
 ) -> None:
     """The error names the connection, and no new history begins that would replace the hosts' own."""

@@ -110,7 +110,7 @@ def test_stale_certificates_are_refused_with_a_remedy_that_works(site):
     assert kubernetes.file("tls", "node.pem") == renewed
 
 
-def test_a_folder_that_lacks_a_pod_is_refused(site):
+def test_deploy_refuses_a_folder_that_lacks_a_pods_config(site):
     """It would take that pod's file away, and the pod could not start again."""
     kubernetes, first, _second = site
     files = kubernetes.objects["configmap/c-nodes"]["data"]
@@ -121,7 +121,7 @@ def test_a_folder_that_lacks_a_pod_is_refused(site):
     assert kubernetes.objects == before
 
 
-def test_the_checking_pod_states_its_resources(site):
+def test_config_check_pod_declares_its_resources(site):
     """A ResourceQuota refuses a pod that does not."""
     objects = site[0].objects
     (check,) = (each["spec"] for name, each in objects.items() if name.startswith("pod/raftkv-check"))
@@ -130,7 +130,7 @@ def test_the_checking_pod_states_its_resources(site):
     assert check["containers"][0]["resources"] == stated
 
 
-def test_a_folder_that_missed_a_replacement_is_refused(site):
+def test_deploy_refuses_a_folder_from_before_a_node_replacement(site):
     """Its admin is told to pull, not to restore the volumes of a healthy cluster."""
     kubernetes, first, second = site
     init(first, "--add", "c-1")
@@ -140,7 +140,7 @@ def test_a_folder_that_missed_a_replacement_is_refused(site):
 
 
 @pytest.mark.parametrize("resources", ["requests: {cpu: 500m, memory: 1Gi}", "# none", "limits:"])
-def test_the_checking_pod_passes_a_limit_range(site, monkeypatch, resources):
+def test_config_check_pod_satisfies_a_limit_range(site, monkeypatch, resources):
     """If the namespace has a minimum, the pod requests what a node does. A node may also state nothing."""
     kubernetes, first, _second = site
 
@@ -172,7 +172,7 @@ def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
     deploy(stale)
 
 
-def test_an_older_recipient_is_refused(site):
+def test_outdated_backup_recipient_is_refused(site):
     """As after a conflict in git, before the rotation has reached Kubernetes."""
     _kubernetes, first, _second = site
     init(first, "--backup", "s3://bucket")

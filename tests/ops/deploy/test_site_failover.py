@@ -161,7 +161,7 @@ def test_partly_recorded_choice_creates_no_third_cluster(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_the_record_of_an_earlier_disaster_is_ignored(sites: Sites) -> None:
+def test_record_of_an_earlier_failover_is_ignored(sites: Sites) -> None:
     """The zone took over once, and has given the votes back since."""
     sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"older node2")
     init(sites.folder, "--remove", "kv1")
@@ -233,7 +233,7 @@ def test_ssh_timeouts_do_not_skew_the_reported_last_write_time(
 
 
 @pytest.mark.long
-def test_the_admins_variables_follow_the_hosts(sites: Sites) -> None:
+def test_admin_env_points_to_the_new_site_after_a_failover(sites: Sites) -> None:
     """After a take-over, neither `raftkv` nor `etcdctl` writes to the old site."""
 
     def hosts(name: str) -> list[str]:
@@ -245,7 +245,7 @@ def test_the_admins_variables_follow_the_hosts(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_a_later_node_does_not_inherit_the_zone(sites: Sites) -> None:
+def test_added_node_does_not_inherit_the_failover_zone(sites: Sites) -> None:
     """All nodes are in one zone after a take-over, but the next may stand elsewhere."""
     sites.take_over()
     init(sites.folder, "--update")
@@ -254,7 +254,7 @@ def test_a_later_node_does_not_inherit_the_zone(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_a_broken_host_of_the_old_site_is_no_obstacle(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_host_at_the_old_site_does_not_block_a_failover(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes the lock, but its files cannot be read."""
 
     def inspect(host: Host, _data_dir: str) -> None:

@@ -86,6 +86,6 @@ def test_stopped_node_is_started_only_if_its_recovery_is_unknown(case):
 
 
 @pytest.mark.parametrize("nodes", [[], [node("a", epoch="new")]], ids=["unreadable", "readable"])
-def test_a_recovered_suspect_keeps_its_epoch(nodes):
+def test_already_recovered_node_is_not_recovered_again(nodes):
     """A node that starts as a cluster of one is not recovered a second time."""
     assert choose_data(Records([A, A], 3, 0), nodes, A) == (Verdict.RECOVERED_ALONE, [A])

@@ -58,7 +58,7 @@ def test_hung_host_times_out(monkeypatch):
             host.run("true")
 
 
-def test_a_hung_host_is_given_up_although_the_error_was_ignored(monkeypatch):
+def test_hung_host_stays_excluded_after_an_ignored_error(monkeypatch):
     """`Node.ask` takes any failure for a node that does not run, but the host's lock is gone by then."""
     commands = iter([["sh", "-c", "echo locked; exec tail -f /dev/null"], ["tail", "-f", "/dev/null"]])
     monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: next(commands))
@@ -88,7 +88,7 @@ def test_lock_stuck_on_a_frozen_disk_is_not_reported_as_a_deployment(tmp_path, m
 
 
 @pytest.mark.parametrize("answer", ["", "echo locked;"], ids=["before the lock", "later"])
-def test_a_hung_host_is_given_up_behind_a_control_master(tmp_path, monkeypatch, answer):
+def test_hung_host_times_out_with_an_ssh_control_master(tmp_path, monkeypatch, answer):
     """The master of a shared connection keeps the stderr of a killed ssh open until the host ends the session."""
     os.mkfifo(session := tmp_path / "session")
     script = f"cat <&3 >/dev/null & {answer} exec tail -f /dev/null"

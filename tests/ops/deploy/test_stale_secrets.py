@@ -70,7 +70,7 @@ def test_admin_can_explicitly_restore_an_older_secret(site):
     site.refuses(NEW)
 
 
-def test_the_history_outlasts_a_new_cluster_secret(site):
+def test_secret_history_survives_a_cluster_secret_rotation(site):
     """The hosts keep its key. Without them, the error names the way out."""
     site.cluster.shared["cluster.secret"] = b"another"
     site.refuses(OLD)
@@ -94,7 +94,7 @@ def test_a_file_of_comments_counts_as_empty(site):
 
 
 @pytest.mark.parametrize("kept", [NEW, b"team:p@ss word!\n"])
-def test_a_file_of_tokens_may_have_any_name(site, kept):
+def test_stale_tokens_are_detected_in_a_file_of_any_name(site, kept):
     """An admin who adds a token to a stale copy does not bring a removed one back."""
     for content in (OLD + kept, kept):
         site.deploy(content, name="clients.txt")

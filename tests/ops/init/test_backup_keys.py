@@ -29,7 +29,7 @@ def recipients(node: Path) -> list[str]:
 
 @pytest.mark.parametrize("has_second", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.long
-def test_present_added_and_restored_nodes_get_the_new_key(tmp_path: Path, has_second: bool) -> None:
+def test_key_rotation_reaches_existing_added_and_restored_nodes(tmp_path: Path, has_second: bool) -> None:
     """The old key stays in the file for as long as `keep` says, and a colleague's key stays a recipient."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [old], others = recipients(folder / "node1"), [cli_operations.make_key()[1]] * has_second
@@ -56,9 +56,7 @@ def test_pods_get_the_new_key(tmp_path: Path) -> None:
 @pytest.mark.parametrize("is_lost", [False, True])
 @pytest.mark.parametrize("place", [("--hosts", "kv1,kv2"), ("--kubernetes",)], ids=["machines", "kubernetes"])
 @pytest.mark.long
-def test_a_node_with_its_own_recipients_stops_a_change_of_the_key(
-    tmp_path: Path, place: tuple[str, ...], is_lost: bool
-) -> None:
+def test_per_node_recipients_block_a_key_rotation(tmp_path: Path, place: tuple[str, ...], is_lost: bool) -> None:
     """It would go on with another key. Nothing is changed."""
     init(folder := tmp_path / "c", *place, "--backup", "/mnt/backups")
     [key] = cli_operations.public_keys(folder / "backup.key")
@@ -91,7 +89,7 @@ def test_init_warns_if_the_key_file_lacks_the_current_key(tmp_path: Path, lack: 
 
 
 @pytest.mark.long
-def test_a_restore_keeps_the_key_that_only_the_given_file_has(tmp_path: Path) -> None:
+def test_restore_keeps_the_key_from_the_given_key_file(tmp_path: Path) -> None:
     """The folder's stale key file retires no key, and is not named as the one to keep."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "backup.key").rename(vault := tmp_path / "vault.key")
@@ -177,7 +175,7 @@ def test_the_key_may_come_through_a_pipe(tmp_path: Path, command: str) -> None:
 
 @pytest.mark.parametrize("order", ["old new", "new old", "expired new", "new old unused"])
 @pytest.mark.long
-def test_a_restore_without_the_folder_takes_no_former_key(tmp_path: Path, order: str) -> None:
+def test_restore_into_a_new_folder_selects_no_retired_key(tmp_path: Path, order: str) -> None:
     """The new nodes get the file's last key that the backups have not given up."""
     keys = {name: cli_operations.make_key() for name in ("old", "new", "expired", "unused")}
 
@@ -267,7 +265,7 @@ def test_key_stays_retired_after_the_cluster_is_renamed(
 
 
 @pytest.mark.long
-def test_a_restore_beside_a_foreign_key_file_asks_to_keep_both(tmp_path: Path) -> None:
+def test_restore_with_a_different_key_file_advises_keeping_both(tmp_path: Path) -> None:
     """A copy of the folder's file must not replace the only key of the kept backups."""
 
     async def back_up() -> Rig:
@@ -291,7 +289,7 @@ def test_dangling_key_file_symlink_is_not_replaced(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
+def test_replacing_a_lost_key_keeps_other_recipients(tmp_path: Path) -> None:
     """After the manual's steps for a lost key, the nodes encrypt for the new key and the colleague's."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [lost], other, (private_key, new) = (
@@ -306,7 +304,7 @@ def test_a_lost_key_is_replaced_beside_a_colleagues_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_lost_key_is_replaced_in_recipients_that_all_nodes_list(tmp_path: Path) -> None:
+def test_lost_key_is_replaced_in_per_node_recipients(tmp_path: Path) -> None:
     """That edit has not reached the shared file yet."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [lost], other, (private_key, new) = (
@@ -322,7 +320,7 @@ def test_a_lost_key_is_replaced_in_recipients_that_all_nodes_list(tmp_path: Path
 
 
 @pytest.mark.long
-def test_a_plugin_that_is_removed_while_a_lost_key_is_replaced_leaves_the_nodes(tmp_path: Path) -> None:
+def test_plugin_removal_takes_effect_during_a_key_replacement(tmp_path: Path) -> None:
     """The nodes' folders lose their copies of it."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "plugins/old.py").write_text("# a plugin")
@@ -334,7 +332,7 @@ def test_a_plugin_that_is_removed_while_a_lost_key_is_replaced_leaves_the_nodes(
 
 
 @pytest.mark.long
-def test_a_colleagues_key_file_retires_no_key(tmp_path: Path) -> None:
+def test_another_admins_key_file_retires_no_key(tmp_path: Path) -> None:
     """The first admin can still read later backups."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [first], (private_key, other) = recipients(folder / "node1"), cli_operations.make_key()

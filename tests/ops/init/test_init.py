@@ -81,7 +81,7 @@ def test_the_admins_environment_works_from_any_folder(cluster: Path) -> None:
     assert said == f"{urls}\nadmin:{token}{token}{root}"
 
 
-def test_an_added_node_waits_under_a_new_id(cluster: Path, tmp_path: Path) -> None:
+def test_added_node_gets_a_new_id(cluster: Path, tmp_path: Path) -> None:
     """Only admin.env changes, and no id is given twice, even if its folder was moved away."""
     before = contents(cluster)
     grown = said_here("init", cluster, "--add", "KV4.example.org")

@@ -66,7 +66,7 @@ def restore_steps(cluster: Path) -> list[str]:
     return re.findall(r"^  (kubectl .*) &&$", done.stdout, re.MULTILINE)
 
 
-def test_a_restore_keeps_the_workload(cluster: Path) -> None:
+def test_restore_keeps_the_workload_manifest(cluster: Path) -> None:
     """It may have edits, so options that it does not fit are refused. The pods get new ids and directories."""
     before = objects(cluster)
     refused = said_here("init", cluster, "--kubernetes", "--restore", BACKUP, "--nodes", "5")
@@ -151,7 +151,7 @@ def start_pod(manifests: dict[str, Any], pod: str, machine: Machine, steps: Sequ
 @pytest.mark.long
 @pytest.mark.needs("root", "packet_filters", "overlays")
 @pytest.mark.parametrize("is_restored", [False, True], ids=["empty", "restored"])
-def test_the_pods_files_make_a_cluster(cluster: Path, tmp_path: Path, *, is_restored: bool) -> None:
+def test_generated_pod_configs_form_a_cluster(cluster: Path, tmp_path: Path, *, is_restored: bool) -> None:
     """Without a kubelet: under their names in DNS the nodes find each other, and serve the admin at localhost."""
     steps = restore_steps(cluster) if is_restored else []
     manifests = objects(cluster)

@@ -72,7 +72,7 @@ def test_a_smaller_cluster_gets_a_warning(tmp_path: Path) -> None:
     assert ((data / "identity.json").exists(), (data / "unrestored").exists()) == (True, False)
 
 
-def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
+def test_pending_restore_marker_survives_a_failed_restore(tmp_path: Path) -> None:
     """Also after a failed restore. With that mark, a node that runs where it lies begins no empty cluster."""
     init(tmp_path / "c", "--restore", BACKUP, "--hosts", HOSTS)
     (tmp_path / "damaged").write_bytes(BACKUP.read_bytes()[:-1] + b"?")
@@ -80,7 +80,7 @@ def test_a_folder_that_was_not_restored_stays_marked(tmp_path: Path) -> None:
     assert (tmp_path / "c/node1/data/unrestored").exists()
 
 
-def test_a_snapshot_of_etcd_is_converted_on_the_way(tmp_path: Path) -> None:
+def test_restore_converts_an_etcd_snapshot(tmp_path: Path) -> None:
     """Where that cannot be done, the error names the command. A member's folder stands for its file."""
     packed = Path(__file__).parents[3] / "plugins/transport_etcd/tests/snapshots/etcd-3.7.db.xz"
     (snapshot := tmp_path / "snapshot.db").write_bytes(lzma.decompress(packed.read_bytes()))

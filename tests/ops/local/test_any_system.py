@@ -247,7 +247,7 @@ def test_the_fixture_runs_a_node(raftkv: Any) -> None:
 
 
 @pytest.mark.long
-def test_a_lost_lock_ends_its_command(raftkv: Any) -> None:
+def test_command_is_terminated_when_its_lock_is_lost(raftkv: Any) -> None:
     """Otherwise the command would keep its output open."""
     job = [sys.executable, "-uc", "import time; print('runs'); time.sleep(600)"]
     with started(*RAFTKV, "lock", "job", "--ttl=6", f"--url={raftkv.url}", "--", *job) as holder:

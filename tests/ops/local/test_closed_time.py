@@ -65,7 +65,7 @@ def test_leases_age_once_for_the_time_the_store_was_closed(db, pass_time):
 
 
 @pytest.mark.long
-def test_time_without_leases_does_not_age_a_later_one(db, pass_time):
+def test_earlier_closed_time_does_not_age_a_new_lease(db, pass_time):
     """An earlier lease has left its note's file."""
     db.put("a", "1", ttl=HOUR_S)
     db.delete("a")

@@ -24,7 +24,7 @@ libc.__cxa_atexit(libc.sleep, ctypes.c_void_p(1), None)
 
 @pytest.mark.long
 @pytest.mark.parametrize("address", ["memory:", "file:{}"])
-def test_a_process_that_outlives_its_interpreter_does_not_crash(tmp_path, address):
+def test_slow_c_exit_handler_does_not_crash_the_process(tmp_path, address):
     """The node's timers come due during a slow exit handler in C. Python's last handler can still use the store."""
     for attempt in "abc":
         assert python("-c", SLOW_EXIT, address.format(tmp_path / attempt)) == (0, "2\n", "")
@@ -61,7 +61,7 @@ App()
 
 @pytest.mark.long
 @pytest.mark.parametrize("address", ["memory:", "file:{}"])
-def test_an_object_that_only_an_exit_handler_holds_can_close_its_store(tmp_path, address):
+def test_finalizer_can_close_the_store_at_interpreter_exit(tmp_path, address):
     """Its finalizer runs after the last handler, and the node still answers then."""
     assert python("-c", FINALIZER, address.format(tmp_path / "store")) == (0, "1\n2\n3\n", "")
 
@@ -79,6 +79,6 @@ with Client("memory:") as db:
 
 @pytest.mark.long
 @pytest.mark.parametrize("function", ["_run_exitfuncs", "_clear"])
-def test_a_program_that_drops_its_exit_handlers_keeps_its_store(function):
+def test_store_keeps_working_after_exit_handlers_are_cleared(function):
     """The node is parked only when Python really ends."""
     assert python("-c", EARLY_HANDLERS, function) == (0, "2\n", "")

@@ -52,7 +52,7 @@ def test_an_interrupted_connect_leaves_no_mutex_taken(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("thread_name", ["raftkv-node", "raftkv-host"])
-def test_an_interrupted_opening_leaves_the_folder_free(tmp_path, monkeypatch, thread_name):
+def test_interrupted_open_releases_the_directory_lock(tmp_path, monkeypatch, thread_name):
     """Ctrl-C in `Thread.start` can leave a thread that has an id, but never runs. The next call opens the store."""
     start = threading.Thread.start
 

@@ -28,7 +28,7 @@ def test_a_folder_without_a_store_is_refused(tmp_path, monkeypatch, command):
 @pytest.mark.parametrize(
     ("command", "code"), [("get a", 1), ("ls", 0), ("top", 0), ("lock a", 1), ("delete a --dry-run", 0)]
 )
-def test_other_reads_warn_and_create_nothing(tmp_path, command, code):
+def test_reads_of_a_missing_store_warn_and_create_nothing(tmp_path, command, code):
     """They end as on an empty store."""
     status, _output, errors = python(*RAFTKV, *command.split(), "--url", f"file:{tmp_path}/stroe")
     assert (status, list(tmp_path.iterdir())) == (code, [])

@@ -59,7 +59,7 @@ def wait_for_end(server: psutil.Process) -> None:
     wait_for(has_ended, "the server's end")
 
 
-def test_writes_watches_and_waiters_outlast_the_hand_over(tmp_path: Path) -> None:
+def test_requests_survive_the_switch_to_a_background_server(tmp_path: Path) -> None:
     """Each write in flight is applied once, a watch gets each change once, and a waiter gets its lock."""
     with client(tmp_path) as db, ThreadPoolExecutor() as pool, closing(db.watch(key="sum")) as watch:
         with db.lock("job", ttl=600):
@@ -123,7 +123,7 @@ def test_hosting_process_keeps_working_after_a_fork(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("step", ["_start_node", "lay_out", "NodeThread", "threading.Thread"])
-def test_a_fork_during_the_opening_keeps_no_lock(tmp_path: Path, step: str) -> None:
+def test_fork_during_open_inherits_no_directory_lock(tmp_path: Path, step: str) -> None:
     """The child uses the store after its parent has ended without a close, however far the opening had come."""
     code = """if True:
         import os, sys, threading, types, raftkv_client
@@ -177,7 +177,7 @@ def test_calls_with_short_timeouts_start_one_server(tmp_path: Path, monkeypatch:
     launch.assert_called_once()
 
 
-def test_a_timeout_does_not_name_a_dead_server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_timeout_error_does_not_name_a_stale_server_pid(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The user would be told to end whatever process has that id now."""
     with other_program(tmp_path), client(tmp_path) as db:
         db.add("count")
@@ -308,7 +308,9 @@ def test_root_starts_the_server_as_the_owner(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.needs("root")
-def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_symlink_to_a_root_directory_does_not_run_the_server_as_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It would write its log wherever the store's owner points it."""
     (folder := tmp_path / "store").mkdir()
     (folder / "node1").symlink_to(tmp_path)
@@ -319,7 +321,7 @@ def test_a_link_to_roots_folder_gives_the_server_no_rights(tmp_path: Path, monke
 
 
 @pytest.mark.needs("root")
-def test_a_users_link_in_roots_folder_gives_the_server_no_rights(
+def test_user_symlink_in_a_root_directory_does_not_run_the_server_as_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A group may write the folder. Root would otherwise run the node with the settings and plugins of that user."""
@@ -331,7 +333,7 @@ def test_a_users_link_in_roots_folder_gives_the_server_no_rights(
 
 
 @pytest.mark.needs("root")
-def test_root_does_not_lock_a_user_out_of_a_store_behind_anothers_link(tmp_path: Path) -> None:
+def test_root_refuses_a_store_behind_another_users_symlink(tmp_path: Path) -> None:
     """A deploying user has linked `node1` to the data of the service's user. Root refuses, and creates nothing."""
     (data := tmp_path / "data").mkdir()
     os.chown(data, NOBODY, NOBODY)
@@ -343,7 +345,7 @@ def test_root_does_not_lock_a_user_out_of_a_store_behind_anothers_link(tmp_path:
 
 
 @pytest.mark.needs("root")
-def test_root_does_not_lock_a_user_out_of_data_on_roots_volume(tmp_path: Path) -> None:
+def test_sharing_directory_belongs_to_the_owner_of_the_data(tmp_path: Path) -> None:
     """If only the data belongs to a user, that user gets the folder for sharing."""
     (data := tmp_path / "node1" / "data").mkdir(parents=True)
     os.chown(data, NOBODY, NOBODY)
@@ -361,7 +363,7 @@ def test_nothing_is_created_beside_a_dangling_link(tmp_path: Path) -> None:
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize(("maker", "user"), [(NOBODY, NOBODY), (0, NOBODY - 1)])
-def test_only_roots_link_lets_the_server_run_as_a_third_user(
+def test_only_a_root_owned_symlink_selects_another_server_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, maker: int, user: int
 ) -> None:
     """The folder's owner could otherwise choose any user, and point the server's log at that user's files."""
@@ -376,7 +378,7 @@ def test_only_roots_link_lets_the_server_run_as_a_third_user(
 
 
 @pytest.mark.needs("root")
-def test_root_opens_a_store_in_its_owners_place_only_without_links(
+def test_root_follows_no_user_symlink_when_it_opens_a_store_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the owner cannot run the server, root opens the store itself, but follows none of the owner's links."""
@@ -425,7 +427,7 @@ def test_zipped_package_counts_as_accessible(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("uid", [0, NOBODY - 1])
-def test_root_does_not_lock_a_user_out_of_a_store_in_anothers_folder(tmp_path: Path, uid: int) -> None:
+def test_root_preserves_user_access_in_a_group_writable_directory(tmp_path: Path, uid: int) -> None:
     """As on a volume that a group may write. A store of 0.1.5 has no folder for sharing yet."""
     os.chown(tmp_path, uid, NOBODY)
     folder = StoreFolder(str(tmp_path))
@@ -436,7 +438,7 @@ def test_root_does_not_lock_a_user_out_of_a_store_in_anothers_folder(tmp_path: P
 
 
 @pytest.mark.needs("root")
-def test_root_does_not_lock_a_user_out_of_a_folder_that_all_may_write(tmp_path: Path) -> None:
+def test_root_preserves_user_access_in_a_world_writable_directory(tmp_path: Path) -> None:
     """As on a bind mount after `chmod 777`. The server runs as the folder's owner, also for a new store."""
     os.chown(tmp_path, NOBODY, NOBODY)
     tmp_path.chmod(0o777)
@@ -453,7 +455,9 @@ def test_private_store_folder_is_detected_as_inaccessible() -> None:
         assert launch.is_closed_to_owner("/usr/bin/env", folder)
 
 
-def test_a_copy_does_not_reach_the_originals_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copied_store_does_not_connect_to_the_originals_server(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It has the same address file, with both secrets."""
     monkeypatch.setattr(system, "unix_socket", Mock(side_effect=OSError))
     (folder := StoreFolder(str(tmp_path / "store"))).server.path.mkdir(parents=True)

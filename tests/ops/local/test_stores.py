@@ -65,7 +65,7 @@ def test_a_failed_node_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert db.add("count") == 2
 
 
-def test_directories_of_nodes_are_refused(tmp_path: Path) -> None:
+def test_data_directory_of_a_cluster_node_is_refused(tmp_path: Path) -> None:
     """A member of a cluster does not start alone, and no store is made inside a node's own directory."""
     lay_out(tmp_path / "cluster", ClusterOptions(nodes=3, http_port=free_http_port(3)), Registry.discover(), {})
     (tmp_path / "identity.json").touch()

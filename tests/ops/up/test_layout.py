@@ -143,7 +143,7 @@ def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
     }
 
 
-def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
+def test_busy_etcd_port_error_names_its_option(tmp_path: Path) -> None:
     """--http-port would not move it, and a real etcd is often there."""
     from raftkv_transport_etcd.plugin import ETCD
 
@@ -156,7 +156,7 @@ def test_a_taken_etcd_port_names_its_own_option(tmp_path: Path) -> None:
             ports.check(nodes, registry)
 
 
-def test_an_engines_own_addresses_differ_on_each_node(tmp_path: Path) -> None:
+def test_engine_specific_ports_differ_on_each_node(tmp_path: Path) -> None:
     """They differ although the defaults are adjacent, and they move with the other ports."""
     registry = registry_of(HTTP, replace(RAFT, settings=FakeNeighbours))
 
@@ -203,7 +203,7 @@ def test_a_restore_begins_a_new_cluster(tmp_path: Path, replicated: Registry) ->
         laid_out(tmp_path, replicated, restored=True)
 
 
-def test_nodes_that_joined_find_the_first_at_its_new_port(tmp_path: Path, replicated: Registry) -> None:
+def test_join_address_follows_a_port_change(tmp_path: Path, replicated: Registry) -> None:
     """An earlier release restored a backup like this: into the first node alone, which the others joined."""
     for node in laid_out(tmp_path, replicated, http_port=9080)[1:]:
         text = node.config_file.read_text()
@@ -283,7 +283,7 @@ def test_second_run_reuses_the_existing_layout(tmp_path: Path, replicated: Regis
     assert [node.config_file.read_bytes() for node in first] == texts
 
 
-def test_moving_the_ports_keeps_the_rest(tmp_path: Path, replicated: Registry) -> None:
+def test_port_change_keeps_identity_and_manual_edits(tmp_path: Path, replicated: Registry) -> None:
     """Another --http-port rewrites addresses; identity and manual edits stay."""
     first = laid_out(tmp_path, replicated)
     begun(first)
@@ -385,7 +385,7 @@ def test_environment_cannot_override_per_node_options(tmp_path: Path, replicated
     assert {node.config.limits.request_timeout_s for node in nodes} == {2.5}
 
 
-def test_a_folder_that_is_not_ours_is_not_used(tmp_path: Path, alone: Registry) -> None:
+def test_foreign_directory_is_not_used_for_a_node(tmp_path: Path, alone: Registry) -> None:
     """An unrelated folder called node1 is left alone."""
     (tmp_path / "node1").mkdir()
     (tmp_path / "node1" / "thesis.txt").write_text("years of work")
@@ -473,7 +473,7 @@ def test_a_port_in_use_leaves_nothing_behind(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_missing_file_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_input_file_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor does it take an older cluster away that `--fresh` would replace."""
 
     def check(_settings: Any) -> None:
@@ -544,7 +544,7 @@ def test_a_unix_socket_needs_no_port() -> None:
 
 
 @pytest.mark.sidecar
-def test_moving_the_ports_lists_observers_that_have_joined(tmp_path: Path) -> None:
+def test_port_change_lists_joined_observers_as_members(tmp_path: Path) -> None:
     """Until then they stay unlisted, as they would begin the cluster as voters."""
     registry = Registry.discover()
     nodes = laid_out(tmp_path, registry, nodes=1, observers=1, consensus="sidecar")

@@ -103,7 +103,7 @@ def core_alone(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPat
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_up_works_with_the_node_socket_alone(up: Callable[..., Up]) -> None:
+def test_up_works_without_a_transport(up: Callable[..., Up]) -> None:
     """Without a transport the node runs, says so, and stops cleanly at Ctrl-C; the next run finds its data."""
     first = up("--storage", "memory")
     first.said(r"^No transport is usable")

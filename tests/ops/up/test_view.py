@@ -85,7 +85,7 @@ def test_the_url_of_one_node_stays_whole_on_narrow_terminals(width: int, detail:
     assert max(map(len, lines)) <= width
 
 
-def test_eighty_columns_have_room_for_one_node() -> None:
+def test_single_node_table_fits_80_columns() -> None:
     """The second URL shrinks to its port, and the pid is still shown."""
     row = Row("node1", "ready", role="leader", urls=URLS, pid=21_228, revision=12, writes_s=3.6)
     assert [line.split() for line in table(80, row)][:2] == [

@@ -26,7 +26,7 @@ def transports(tmp_path, monkeypatch):
     return load
 
 
-def test_one_worker_has_the_limits_of_eight(transports):
+def test_single_worker_gets_the_combined_limits_of_eight(transports):
     """That holds for connections, streams and memory."""
     http, etcd = transports()
     assert (http.worker_count, http.connections_max, http.bodies_bytes_max) == (1, 12_800, 8 * 64 << 20)

@@ -24,7 +24,7 @@ def look_up_directly(lock, _name):
 
 @pytest.mark.parametrize("holder_changes", [False, True])
 @pytest.mark.parametrize("blocking", [False, True])
-def test_refused_thread_neither_writes_nor_releases(store, first, blocking, holder_changes):
+def test_thread_that_failed_to_acquire_can_neither_write_nor_release(store, first, blocking, holder_changes):
     """The program ignores that `acquire` raised or returned False."""
     lock = store.lock(wait=0)
     held = first.run(lock.acquire)
@@ -41,7 +41,7 @@ def test_refused_thread_neither_writes_nor_releases(store, first, blocking, hold
 
 
 @pytest.mark.parametrize("attribute", ["fence", "token", "lost"])
-def test_withheld_claim_logs_the_remedy_once(store, first, caplog, attribute):
+def test_ambiguous_lock_owner_logs_the_remedy_once(store, first, caplog, attribute):
     """The holder's own reads log nothing."""
     lock = store.lock()
     with lock:
@@ -97,7 +97,7 @@ async def test_task_cancelled_before_its_thread_starts_releases_nothing(store, f
     held.release()
 
 
-async def test_refused_task_does_not_release_for_its_subtask(store):
+async def test_task_that_failed_to_acquire_does_not_release_its_subtasks_lock(store):
     """Inspecting the object does not erase the refusal either."""
     lock = store.lock()
     with store.lock():

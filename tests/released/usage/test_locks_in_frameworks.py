@@ -49,7 +49,7 @@ def test_slow_reader_keeps_its_claim(store, dependency, quick):
     advance(requests[1 - quick])
 
 
-def test_wrapper_that_keeps_a_slot_logs_the_remedy(store, caplog):
+def test_unmatched_semaphore_exit_logs_the_remedy(store, caplog):
     """A direct `__exit__` in another context does not identify its slot."""
     slots = store.semaphore(2)
     requests = [wrapping(slots), wrapping(slots)]

@@ -12,7 +12,7 @@ import pytest
 from raftkv_client import Held, Lost
 
 
-async def test_tasks_acquire_on_threads(store):
+async def test_tasks_can_acquire_a_lock_through_to_thread(store):
     """Each task writes on a thread, and releases on the event loop."""
     lock = store.lock()
 
@@ -75,7 +75,7 @@ async def test_debugger_inspects_a_held_lock(store):
     await asyncio.create_task(job())
 
 
-async def test_condition_is_created_in_a_task(store, first):
+async def test_threading_condition_created_in_a_task_works(store, first):
     """uvicorn imports modules inside a task, and threads use their objects later."""
     condition = threading.Condition(store.lock())
 
@@ -87,7 +87,7 @@ async def test_condition_is_created_in_a_task(store, first):
     assert [first.run(wait), wait(), first.run(wait)] == [False] * 3
 
 
-async def test_stored_methods_serve_each_thread(store, first, second):
+async def test_saved_semaphore_methods_track_slots_per_thread(store, first, second):
     """Each thread reads and releases its own slot, beside an older holder."""
     slots = store.semaphore(3)
     acquire, release = slots.acquire, slots.release

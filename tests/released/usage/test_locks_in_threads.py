@@ -89,7 +89,7 @@ def test_condition_wakes_a_consumer(store, first):
     producer.result()
 
 
-def test_block_unlocks_for_slow_work(store, first):
+def test_lock_can_be_released_and_reacquired_inside_its_with_block(store, first):
     """Another thread holds the lock in between."""
     lock = store.lock()
     with lock:
@@ -114,7 +114,7 @@ def test_decorator_enters_the_lock_on_an_exit_stack(store):
         assert all(pool.map(guard()(store.can_write), [lock] * 4))
 
 
-def test_wrapper_stores_enter_and_exit(store, first):
+def test_saved_enter_and_exit_methods_release_only_their_own_claim(store, first):
     """One reader's exit leaves the other reader's claim."""
     lock = store.lock(shared=True)
     enter, leave = lock.__enter__, lock.__exit__
@@ -126,7 +126,7 @@ def test_wrapper_stores_enter_and_exit(store, first):
 
 
 @pytest.mark.long
-def test_signal_handler_releases(run_script):
+def test_signal_handler_can_release_the_lock(run_script):
     """The handler interrupts the block that holds the lock."""
     program = """
         import os, signal

@@ -51,7 +51,7 @@ def test_increasing_times_give_the_last_record_up_to_the_time():
             assert find(times_s, requested_s, 99 * YEAR_S) == (bisect_right(times_s, requested_s) - 1, False)
 
 
-def test_far_clock_steps_hide_no_correctly_dated_record():
+def test_large_clock_jumps_hide_no_correctly_dated_record():
     """The clock is wrong three times, in either direction, for up to four records in a row."""
     random = Random(2)
     for _ in range(150):

@@ -46,7 +46,7 @@ async def test_token_file_authenticates_admins_and_users_are_admitted_too(token_
         teams.door.enter(b"another")
 
 
-async def test_a_certificate_counts_only_without_a_token(teams):
+async def test_token_takes_precedence_over_a_client_certificate(teams):
     """A subject belongs to one name, and a wrong token is refused even with a valid certificate."""
     await teams.names.add("red", subject="red.example", token=False)
     subject = subject_of({"subject": ((("organizationName", "x"),), (("commonName", "red.example"),))})

@@ -141,7 +141,7 @@ async def test_read_only_user_never_reaches_the_log(teams):
     assert teams.store.commands == []
 
 
-async def test_revoked_writer_gets_no_false_not_applied(teams):
+async def test_revoked_writer_is_not_wrongly_told_not_applied(teams):
     """That is what the success of an empty transaction with the write's idempotency key means."""
     await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
     await teams.names.remove("red", write=["red/*", "locks/red*"])
@@ -149,7 +149,7 @@ async def test_revoked_writer_gets_no_false_not_applied(teams):
         await teams.red.propose(c.txn([], [], idempotency_key=b"once"))
 
 
-async def test_a_query_is_checked_again_before_it_returns(teams):
+async def test_permissions_are_rechecked_before_a_query_returns(teams):
     """A name that lost its rights while the query waited gets no data."""
     teams.store.hold()
     reading = asyncio.ensure_future(teams.red.query(c.txn([], [c.op_get(b"config/a")])))

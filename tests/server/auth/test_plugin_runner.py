@@ -124,7 +124,7 @@ async def test_invalid_identity_is_refused(teams, answer, error, text):
             access.door(names=True).enter(b"badge")
 
 
-async def test_node_that_cannot_confirm_its_users_refuses_sign_ins(teams, monkeypatch):
+async def test_sign_in_is_refused_while_the_user_list_may_be_stale(teams, monkeypatch):
     """The name may have been removed meanwhile."""
     async with access_with(teams, mine=Table({b"badge": later("red")})) as access:
         monkeypatch.setattr(user_cache, "boottime", lambda: float("inf"))

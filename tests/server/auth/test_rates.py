@@ -87,7 +87,7 @@ async def test_large_request_passes_and_delays_later_ones(teams):
     assert await passed(put(teams.red)) == 1
 
 
-async def test_ledger_grants_the_rate_with_a_burst_of_one_second(teams):
+async def test_token_bucket_allows_a_burst_of_one_second(teams):
     """However often workers ask, and however long they did not."""
     clock = await limit(teams, writes=1)
     granted = 0
@@ -155,7 +155,7 @@ async def test_quota_and_permission_refusals_are_counted(teams, monkeypatch):
     assert teams.red._metered.tally.take().refusals == 2
 
 
-async def test_transport_delays_the_refusal_of_a_large_put(teams, monkeypatch):
+async def test_rate_limit_error_for_a_large_put_is_delayed_by_the_transport(teams, monkeypatch):
     """Held here, it would keep its body."""
     await limit(teams, writes=1)
     await go_into_debt(teams.red)
@@ -205,7 +205,7 @@ async def test_waiting_read_does_not_block_a_rate_limited_users_other_reads(team
     assert (await waiting).rows
 
 
-async def test_a_request_that_has_begun_is_not_refused_halfway(teams):
+async def test_rate_limit_does_not_interrupt_a_started_request(teams):
     """After a write, a refusal of its later steps would wrongly say that nothing was applied."""
     await limit(teams, writes=1, reads=1)
     await teams.red.get_many([b"red/a"] * 9)
@@ -277,7 +277,7 @@ async def test_refused_watch_is_not_charged(teams):
     assert (await teams.store.draw("red", "reads", 1, 0))[1] <= 1
 
 
-async def test_a_refused_transaction_pays_for_its_ranges(teams, monkeypatch):
+async def test_refused_transaction_is_charged_for_its_range_reads(teams, monkeypatch):
     """It has examined their rows, up to the most that a transaction may."""
     for module in (range_txn, metered_store):
         monkeypatch.setattr(module, "WIDE_EXAMINED_ROWS_MAX", 30)
@@ -323,7 +323,7 @@ async def test_release_is_exempt_from_rate_limits_at_a_lagging_node(teams, monke
     assert await teams.red.claims(b"locks").release("red1", 1)
 
 
-async def test_the_retry_of_a_claim_that_was_made_is_not_refused_for_reads(teams):
+async def test_lock_retry_is_exempt_from_the_read_rate_limit(teams):
     """The caller would hold the lock without knowing it."""
     claims = teams.red.claims(b"locks")
     await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
@@ -479,7 +479,7 @@ async def test_plugin_store_need_not_accept_usage_reports(teams):
 
 
 @pytest.mark.parametrize(("rows", "gets"), [(2, 3), (10, 10), (50, 60)])
-def test_lists_between_gets_count_for_their_own_prefix(rows, gets):
+def test_top_attributes_range_reads_to_their_own_prefix(rows, gets):
     """Or `top` would blame the wrong one when a caller repeats a pattern."""
     tally = Tally("red", "", lambda *_: None)
     for _ in range(100):

@@ -48,7 +48,7 @@ async def test_revocation_reaches_every_holder_of_a_role(teams, withdraw):
     assert (await teams.red.propose(c.put(b"red/a", b""))).status == Status.OK
 
 
-async def test_a_range_from_etcd_is_kept_exactly(teams):
+async def test_etcd_range_permission_is_preserved_exactly(teams):
     """`can` and the list describe it, and `whoami` adds only what a rule can name."""
     await share(teams)
     await teams.names.change(c.permission_set("shared", Permission(b"k1", b"k35")))
@@ -87,7 +87,7 @@ async def test_widening_a_role_keeps_leases_renewable(teams):
 
 
 @pytest.mark.parametrize("read", [lambda store: store.changes(0), lambda store: anext(store.watch(0))])
-async def test_events_do_not_overtake_a_revocation(teams, read, monkeypatch):
+async def test_no_event_is_delivered_after_a_revocation(teams, read, monkeypatch):
     """The node has applied a revocation and a later write, and its answer about users has not arrived yet."""
     await teams.names.add_role("all", read=["*"])
     await teams.names.grant_role("all", "red")
@@ -111,7 +111,7 @@ READS = {
 
 
 @pytest.mark.parametrize("read", READS.values(), ids=READS)
-async def test_reads_do_not_overtake_a_revocation(teams, read, monkeypatch):
+async def test_no_read_is_served_after_a_revocation(teams, read, monkeypatch):
     """The same holds for a read, which may have waited for the node to catch up."""
     reader = await teams.add("reader", read=["*"])
     monkeypatch.setattr(teams.store._users, "complete_long_polls", lambda: None)
@@ -122,7 +122,7 @@ async def test_reads_do_not_overtake_a_revocation(teams, read, monkeypatch):
     await asyncio.sleep(0)  # the guard has left no cancellation behind
 
 
-async def test_a_new_holder_does_not_overtake_a_revocation(teams, monkeypatch):
+async def test_no_lock_holder_is_reported_after_a_revocation(teams, monkeypatch):
     """The observers of a lock share a watch and a read, which do not pass through their own stores."""
     reader = await teams.add("reader", read=["*"])
     claims = reader.claims(b"locks")
@@ -136,7 +136,7 @@ async def test_a_new_holder_does_not_overtake_a_revocation(teams, monkeypatch):
 
 
 @pytest.mark.parametrize("base", [object, Store])
-async def test_a_wrapper_need_not_count_user_changes(teams, base):
+async def test_store_wrapper_of_an_older_plugin_still_works(teams, base):
     """A plugin's wrapper that has only the methods of 0.1.6 still serves users."""
     names = {name for name in dir(teams.store) if name[0] != "_"} - {"applied_user_changes"}
     wrapper = type("Wrapper", (base,), {name: getattr(teams.store, name) for name in names})()

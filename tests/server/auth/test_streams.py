@@ -60,7 +60,7 @@ def test_transport_without_user_support_refuses_user_access():
         Settings(bind="127.0.0.1:1", access="names").tokens()
 
 
-def test_open_transport_beside_user_access_is_refused():
+def test_unauthenticated_transport_beside_an_authenticated_one_is_refused():
     """A configuration is refused if one transport requires names and another is open."""
     options = {"transport.use": ["http", "etcd"], "transport.http.access": "names"}
     with pytest.raises(ConfigError, match=r"transport\.etcd gives every client admin access"):

@@ -31,7 +31,7 @@ async def enter(door, token):
         return door.enter(token)
 
 
-async def test_the_token_outlives_the_credential_and_cannot_be_extended(teams, monkeypatch):
+async def test_exchanged_token_outlives_its_jwt_and_cannot_be_extended(teams, monkeypatch):
     """An expired credential only gets the token that it already has, as etcd's clients log in again."""
     async with access_with(teams, mine=jobs()) as access:
         door = access.door(names=True)
@@ -110,7 +110,7 @@ async def test_new_token_works_at_a_lagging_worker(teams):
     teams.store.names_unconfirmed.assert_not_called()
 
 
-async def test_additions_do_not_wait_for_a_member_that_is_down(teams, monkeypatch):
+async def test_adding_a_token_does_not_wait_for_a_down_member(teams, monkeypatch):
     """A new token, a limit, and a login beside an older release wait only for the member that is in reach."""
     monkeypatch.setattr(token_exchange, "OLDER_MEMBERS_TIMEOUT_S", 60)
     store = teams.store
@@ -157,7 +157,7 @@ async def test_exchanged_token_keeps_its_expiry_after_a_config_change(teams, mon
 
 
 @pytest.mark.parametrize("format_version", [7, 8])
-async def test_an_exchange_records_its_origin_only_in_format_8(teams, format_version):
+async def test_token_exchange_records_its_issuer_from_format_8(teams, format_version):
     """It never raises the format. The name of a sign-in without issuers stands for the issuer."""
     teams.store.apply(getattr(commands, f"format_{format_version}")())
     async with access_with(teams, mine=jobs()) as access:

@@ -192,7 +192,7 @@ async def test_unfinished_etcd_migration_is_not_backed_up(node, store):
     assert (await take_full(Follower(store)))[0].revision == 5
 
 
-async def test_after_a_restore_leases_end_and_tokens_are_new(node, store, tmp_path):
+async def test_restored_leases_expire_and_fencing_tokens_increase(node, store, tmp_path):
     """A lock from an increment gets its whole time and then ends, and no lost revision is used again."""
     do(node, c.format_5(), c.put(b"old", b"", lease=6, ttl_ms=2_000))
     follower, full = await begin(store)
@@ -248,7 +248,7 @@ async def test_merge_refuses_invalid_parts_and_writes_nothing(node, store, tmp_p
         assert [*folder.iterdir()] == []
 
 
-async def test_a_merge_checks_its_result(node, store, tmp_path):
+async def test_merge_verifies_the_resulting_digest(node, store, tmp_path):
     """A full backup with other keys, under the same epoch and revision, does not give the digest of the cut."""
     with Node(node.storages) as twin:
         twin.begin()

@@ -459,7 +459,7 @@ def test_config_check_finds_unloadable_engines(outside: Outside, engine: str | N
 
 
 @pytest.mark.long
-def test_an_engine_that_cannot_be_loaded_gets_no_directory(outside: Outside) -> None:
+def test_unloadable_engine_creates_no_data_directory(outside: Outside) -> None:
     """So a user who then chooses another engine gets no error about the directory's owner."""
     config = "[node]\nbootstrap = true\n[storage]\nuse = 'outside'\n[transport]\nuse = []\n"
     (outside.folder / "raftkv.toml").write_text(config)

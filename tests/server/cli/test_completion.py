@@ -145,7 +145,7 @@ def test_plugin_commands_and_engines_are_completed(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_long_description_stays_on_the_line_of_its_word(tmp_path: Path) -> None:
+def test_long_completion_description_stays_on_one_line(tmp_path: Path) -> None:
     """fish would offer its second line as a command."""
     asked = "_RAFTKV_COMPLETE=complete_fish", "_TYPER_COMPLETE_FISH_ACTION=get-args"
     lines = run(tmp_path, "env", *asked, "_TYPER_COMPLETE_ARGS=raftkv config ", "COLUMNS=30", "raftkv").splitlines()

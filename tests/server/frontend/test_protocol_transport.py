@@ -55,7 +55,7 @@ class TestWrapped(SecurityContract):
             expected = {"connections": 0, "connections_refused_total": 0, "requests_total": 1}
             wait_for(lambda: served.store.metrics.get("reference") == expected, "the metrics")
 
-    def test_request_that_waited_to_be_accepted_is_refused(self, tmp_path, monkeypatch):
+    def test_request_is_refused_after_a_long_accept_delay(self, tmp_path, monkeypatch):
         """Its client may have given up, and written a newer value elsewhere."""
         monkeypatch.setattr("raftkv_server.frontend.accepting.silent_s", lambda _socket: 10**9)
         monkeypatch.setattr("raftkv_server.frontend.accepting.PAUSE_MIN_S", 5)
@@ -69,7 +69,7 @@ class TestWrapped(SecurityContract):
     ("name", "is_protected", "is_reported"),
     [("Undeclared", True, True), ("Undeclared", False, False), ("Wrapped", True, False)],
 )
-def test_unverified_protection_is_reported(tmp_path, name, is_protected, is_reported):
+def test_unverified_transport_security_is_reported(tmp_path, name, is_protected, is_reported):
     """The warning and the note name the declaration, and appear only if there is something to enforce."""
     plugin = in_workers(ReferenceSettings, load=f"{MODULE}:{name}")
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()

@@ -162,7 +162,7 @@ async def test_lock_claim_cannot_smuggle_an_unchecked_value() -> None:
 
 @pytest.mark.parametrize("lease", [{}, {"lease": 0x99, "ttl_ms": 60_000}])
 @on_a_loop
-async def test_a_claim_over_an_ordinary_key_is_checked(lease: dict[str, Any]) -> None:
+async def test_lock_claim_that_overwrites_an_ordinary_key_is_checked(lease: dict[str, Any]) -> None:
     """A client that chooses its lease's id cannot empty a key whose name ends with that number."""
     worker, key = Worker(), b"flags/%x" % LEASE
     worker.store.put(b"rules/flags/", b"")
@@ -206,7 +206,7 @@ async def test_crashing_check_rejects_the_write(value: bytes, caplog: pytest.Log
 
 
 @on_a_loop
-async def test_without_its_rules_a_worker_writes_nothing() -> None:
+async def test_worker_refuses_writes_until_its_rules_are_loaded() -> None:
     """It cannot know which keys they concern."""
     worker = Worker()
     worker.store.error = Unavailable("no leader")
@@ -247,7 +247,7 @@ async def test_a_check_can_see_deletes() -> None:
 
 
 @on_a_loop
-async def test_wrong_prefixes_are_named_at_the_start() -> None:
+async def test_invalid_check_prefixes_are_reported_at_start() -> None:
     """Bytes in place of a tuple are an easy mistake."""
     store = MachineStore()
     check = Words(store, None)
@@ -355,7 +355,7 @@ class TestRules:
         await worker.applies(as_root(commands.delete(b"rules/flags/")))
 
     @on_a_loop
-    async def test_a_rule_has_no_lease(self) -> None:
+    async def test_rule_cannot_be_attached_to_a_lease(self) -> None:
         """Its end would remove the rule, and a claim would pass unchecked."""
         error = await Worker().refusal(put(b"rules/x/%x" % LEASE, b"x", lease=LEASE))
         assert "without a lease" in str(error)
@@ -390,7 +390,7 @@ class TestRules:
         assert "node2." in str(await worker.refusal(put(b"rules/y", b"y")))
 
     @on_a_loop
-    async def test_a_node_that_knows_no_members_changes_no_rule(self) -> None:
+    async def test_rule_change_is_refused_while_members_are_unknown(self) -> None:
         """It cannot tell whether they run the check."""
         worker = Worker()
         statuses = {"node1": {**await worker.store.status(), "members": []}}
@@ -426,7 +426,7 @@ class TestContract(WriteCheckContract):
     accepted = ((b"flags/a", b"good"),)
     refused = ((b"flags/a", b"bad"),)
 
-    def test_the_suite_finds_a_wrong_verdict_and_an_exception(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_contract_suite_catches_a_faulty_write_check(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """This check decodes values without care, and refuses none."""
 
         async def check(_self: Any, _caller: str, _key: bytes, value: bytes) -> str:

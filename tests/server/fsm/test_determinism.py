@@ -149,7 +149,7 @@ def test_state_is_independent_of_batching_restarts_and_storage_engine(
 
 @given(small_settings, steps, schedules)
 @examples(40)
-def test_trimming_catches_up_and_leaves_nothing_behind(
+def test_trimming_eventually_removes_all_compacted_rows(
     storages: Storages, first: dict[str, int], plan: list, schedule: list
 ) -> None:
     """After a node has been idle for long enough, its tables hold exactly the rows above C, and stubs for C."""
@@ -206,7 +206,7 @@ def test_transaction_puts_match_individual_puts(storages: Storages, sent: list[b
         assert together.machine.pending_bytes == alone.machine.pending_bytes
 
 
-def test_compare_and_sets_in_a_run_of_puts_get_their_own_outcomes(storages: Storages) -> None:
+def test_batched_compare_and_sets_get_individual_outcomes(storages: Storages) -> None:
     """One that holds, one that fails and one that a quota refuses end as they do when applied alone."""
     sent = [
         commands.put(b"b", b""),

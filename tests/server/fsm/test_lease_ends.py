@@ -18,7 +18,7 @@ RED = encode_principal("red", 1)
 
 @pytest.mark.parametrize("is_revoked", [True, False])
 @pytest.mark.parametrize(("first", "removed"), [([], 1_024), ([c.format_5()], 3_000)])
-def test_a_large_lease_ends_in_one_revision_from_format_5_on(
+def test_large_lease_is_revoked_in_one_revision_from_format_5(
     begun: Node, first: list[bytes], removed: int, is_revoked: bool
 ) -> None:
     """Apply pauses meanwhile. Below format 5 the result is that of release 0.1.2."""

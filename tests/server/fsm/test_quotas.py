@@ -36,7 +36,7 @@ def test_refusal_names_the_quota_and_its_usage(begun: Node) -> None:
     assert listed(begun) == [Quota(b"red/", 1, 12, None, 20, False), Quota(b"red/a/", 1, 12, 1, None, False)]
 
 
-def test_a_put_counts_for_exactly_the_prefixes_of_its_key(begun: Node) -> None:
+def test_put_counts_towards_every_matching_quota_prefix(begun: Node) -> None:
     """Folders of any depth, and other prefixes in and around them."""
     keys = [bytes(each) for length in range(1, 5) for each in product(b"a/\xff", repeat=length)]
     folders, choice = [b"", *(key for key in keys if key.endswith(b"/"))], random.Random(1)
@@ -69,7 +69,7 @@ def test_a_refused_put_does_not_use_up_its_sequence_number(begun: Node) -> None:
     assert (retried.status, retried.replayed, retried.revision) == (OK, False, 3)
 
 
-def test_a_claim_stays_under_a_full_quota_but_cannot_grow(begun: Node) -> None:
+def test_full_quota_keeps_a_lock_but_refuses_its_growth(begun: Node) -> None:
     """Otherwise a transaction could shrink it again, and spend those bytes on other keys."""
     begun.do(c.put(b"locks/a/7", b"me", lease=7, ttl_ms=1_000), c.quota_set(b"locks/", 0, 0))
     again, longer = (c.put(b"locks/a/7", value, lease=7) for value in (b"us", b"all"))
@@ -80,7 +80,7 @@ def test_a_claim_stays_under_a_full_quota_but_cannot_grow(begun: Node) -> None:
     assert listed(begun) == [Quota(b"locks/", 0, 0, 0, 0, False)]
 
 
-def test_a_new_quota_counts_in_steps_and_refuses_nothing_meanwhile(begun: Node) -> None:
+def test_new_quota_is_not_enforced_until_its_usage_is_counted(begun: Node) -> None:
     """Writes before and behind its place, a restart and a snapshot in between leave the count exact."""
     begun.do(*(c.put(b"r/%d" % number, b"v") for number in range(1, 8)))
     with mock.patch.object(quotas, "STEP_KEYS", 3):

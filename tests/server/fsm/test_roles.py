@@ -46,7 +46,7 @@ def test_migration_keeps_locally_created_users_and_roles(moving):
     assert [*roles] == ["mine", "new"]
 
 
-def test_only_a_new_user_without_a_password_gets_a_subject(begun):
+def test_only_a_new_passwordless_user_gets_a_certificate_subject(begun):
     """A subject that is taken stays with its user, and such a user never gains a password."""
     begun.do(c.name_add("old", subject="taken"), c.user_create("taken", "", 1), c.user_create("svc", "", 1))
     begun.do(c.user_create("ann", HASH, 1), c.password_set("ann", "", 1), c.password_set("svc", HASH, 1))
@@ -63,7 +63,7 @@ def test_last_admin_with_credentials_cannot_be_removed(begun, command):
     assert statuses(begun, command, c.role_grant("root", "root"), command) == [Status.LAST_ADMIN, 0, 0]
 
 
-def test_the_limit_on_rules_counts_those_of_roles(begun):
+def test_permission_limit_includes_role_permissions(begun):
     """Every way to pass it is refused."""
     many = [Permission(b"%d" % number) for number in range(RULES_MAX - 1)]
     begun.do(
@@ -75,7 +75,7 @@ def test_the_limit_on_rules_counts_those_of_roles(begun):
     assert stored(begun) == before
 
 
-def test_changes_by_token_commands_keep_roles_and_password(begun):
+def test_changing_a_users_tokens_keeps_its_roles_and_password(begun):
     """The password also stays marked as made here."""
     begun.do(c.user_create("ann", HASH, 1), c.role_create("app"), c.role_grant("app", "ann"))
     begun.do(c.name_add("ann", ["a"]), c.name_remove("ann", ["a"]), c.name_limit("ann", {"reads": 5}))

@@ -27,7 +27,7 @@ def one(node: Node, command: bytes) -> Outcome:
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_retry_is_answered_and_a_late_copy_refused(begun: Node, restarted: bool) -> None:
+def test_sequenced_write_is_applied_once_despite_retries_and_late_copies(begun: Node, restarted: bool) -> None:
     """Each of a client's consecutive writes is applied once, whenever its copies arrive."""
     for turn in (1, 2, 3):
         first = one(begun, add(turn))

@@ -105,7 +105,9 @@ class _UsualRead(_MemoryRead):
     [(LONG_KEYS, WITH_KEY, KEY_BYTES_MAX, LONG), (LARGE_VALUES, WITH_VALUE, VALUE_BYTES_MAX, LARGE)],
     ids=["keys", "values"],
 )
-def test_one_byte_more_needs_raised_limits(begun: Node, sizes: int, makers: Any, usual: int, most: bytes) -> None:
+def test_size_one_byte_above_the_default_needs_raised_limits(
+    begun: Node, sizes: int, makers: Any, usual: int, most: bytes
+) -> None:
     """Raising the other limit does not help."""
 
     def statuses(length: int) -> set[Status]:
@@ -131,7 +133,7 @@ def test_released_member_agrees_until_limits_are_raised(tmp_path: Path) -> None:
     assert entries_of([[c.raise_limits(LONG_KEYS)]])[-1][0] == 5
 
 
-def test_every_row_with_a_key_survives_a_restart_and_a_snapshot(begun: Node, storages: Storages) -> None:
+def test_largest_rows_survive_restart_and_snapshot(begun: Node, storages: Storages) -> None:
     """The largest of them is the change of a user who deletes a large value with attributes."""
     name = "n" * 64
     by_user = principal_head(encode_principal(name, 1))
@@ -177,7 +179,7 @@ def test_a_missing_long_key_is_no_error_on_any_storage(storages: Storages) -> No
             assert (outcome.status, outcome.payload[0], outcome.payload[1][0]) == (Status.OK, True, [])
 
 
-def test_a_storage_that_cannot_hold_the_store_stops_its_node(begun: Node, storages: Storages) -> None:
+def test_node_stops_if_its_storage_cannot_hold_the_raised_limits(begun: Node, storages: Storages) -> None:
     """At the entry that raises the limits, at a snapshot of the store, and at a start with another storage."""
     begun.do(c.raise_limits(LONG_KEYS))
     refusal = "the cluster allows keys of more than 480 bytes, which this node's storage cannot hold"

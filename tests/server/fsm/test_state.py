@@ -254,7 +254,7 @@ def test_the_engines_state_is_stored_with_its_entry(begun: Node) -> None:
     assert begun.machine.engine_state == b"three members"
 
 
-def test_the_engines_state_follows_an_advance(begun: Node) -> None:
+def test_engine_metadata_is_stored_when_the_index_advances(begun: Node) -> None:
     """Advancing past its entry stores the state too."""
     begun.machine.set_engine_state(b"new", position(4))
     begun.machine.advance(6, 1)
@@ -278,7 +278,7 @@ def test_each_change_of_the_engines_state_is_stored_with_its_own_entry(begun: No
             assert read_meta(txn).engine_state == expected
 
 
-def test_replaying_an_old_change_of_the_engines_state_does_not_bring_it_back(begun: Node) -> None:
+def test_replayed_engine_metadata_does_not_replace_newer_metadata(begun: Node) -> None:
     """An engine that replays its log announces old changes again. They are already stored, and must not replace a
     newer one.
     """
@@ -296,7 +296,7 @@ def test_replaying_an_old_change_of_the_engines_state_does_not_bring_it_back(beg
     assert begun.machine.engine_state == b"new"
 
 
-def test_an_announced_change_that_is_replaced_in_the_log_is_forgotten(begun: Node) -> None:
+def test_engine_metadata_of_an_overwritten_entry_is_discarded(begun: Node) -> None:
     """A leader's entry that was never committed is overwritten by another term's at the same index."""
     begun.machine.set_engine_state(b"three", position(begun.next_index + 3))
     begun.machine.set_engine_state(b"two", position(begun.next_index, 2))
@@ -304,7 +304,7 @@ def test_an_announced_change_that_is_replaced_in_the_log_is_forgotten(begun: Nod
     assert begun.machine.engine_state == b"two"
 
 
-def test_the_engines_state_is_lost_with_its_entry(begun: Node) -> None:
+def test_uncommitted_engine_metadata_is_lost_in_a_crash(begun: Node) -> None:
     """A crash loses an uncommitted state together with its entry."""
     begun.commit()
     begun.machine.set_engine_state(b"lost", position(begun.next_index))
@@ -490,7 +490,7 @@ def test_compacted_values_are_never_written_to_storage(storages: Storages) -> No
             assert [key for key, _row in txn.scan("tombstones")] == [table_key(b"b")]
 
 
-def test_commits_of_trimming_alone_do_not_move_positions_back(storages: Storages) -> None:
+def test_trim_only_commit_keeps_the_durable_index(storages: Storages) -> None:
     """Visible and durable stay at the newest entry while history is being removed."""
     with small_bounds(trim_rows=2), Node(storages) as node:
         node.begin()
@@ -607,7 +607,7 @@ def test_a_store_of_an_unreleased_build_is_refused_by_name(begun: Node) -> None:
 @pytest.mark.parametrize(
     ("error", "raised"), [(StorageError("the disk is gone"), StorageError), (KeyError("x"), MachineFault)]
 )
-def test_half_an_entry_never_reaches_storage(
+def test_partly_applied_entry_is_never_committed(
     begun: Node, monkeypatch: pytest.MonkeyPatch, error: Exception, raised: type[Exception]
 ) -> None:
     """Otherwise a commit would store the effects of the entry's first commands at a position before the entry, and

@@ -34,7 +34,7 @@ _COMMANDS = st.one_of(
 
 
 @given(st.lists(st.tuples(st.sampled_from([b"", RED, RED, BLUE, GONE]), _COMMANDS), min_size=1, max_size=25))
-def test_fast_paths_and_restarts_give_identical_rows(storages, sent):
+def test_user_state_is_the_same_with_batching_and_after_a_restart(storages, sent):
     """Runs of puts give the rows of single commands, and a member that restarts counts idempotency keys alike."""
     settings = {"dedupe_keys": 4, "dedupe_ttl_ms": 1_000}
     sent = [head + command for head, command in sent]
@@ -64,7 +64,7 @@ def test_format_is_raised_only_when_a_user_is_created(begun):
     assert begun.machine.state.format_version == 5
 
 
-def test_limits_need_format_6_and_outlast_other_changes(begun):
+def test_user_limits_need_format_6_and_survive_permission_changes(begun):
     """Only the named limits change, and a change of rights keeps them. An admin's do not count."""
     begun.do(
         *TEAMS, c.name_limit("red", {"reads": 9, "writes": 5}), c.name_limit("red", {"reads": None, "leases": 0})
@@ -194,7 +194,7 @@ def test_ownerless_lease_needs_permission_on_all_keys_and_at_least_one(orphaned)
     assert statuses(orphaned, BLUE + c.lease_revoke(7)) == [Status.OK]
 
 
-def test_takeover_respects_the_limit_on_leases(orphaned):
+def test_adopting_an_ownerless_lease_respects_the_lease_limit(orphaned):
     """The user's own leases in the same renewal are still renewed."""
     orphaned.do(c.format_10(), c.name_limit("red", {"leases": 1}), RED + c.lease_grant(1, 900))
     alone, together = orphaned.do(RED + c.lease_keepalive([7]), RED + c.lease_keepalive([7, 1]))
@@ -202,7 +202,7 @@ def test_takeover_respects_the_limit_on_leases(orphaned):
     assert statuses(orphaned, BLUE + c.lease_keepalive([7])) == [Status.OK]
 
 
-def test_taken_over_lease_does_not_keep_a_foreign_key_alive(orphaned):
+def test_adopted_lease_cannot_keep_a_forbidden_key_alive(orphaned):
     """The program that granted the lease attaches a key that the new owner may not write."""
     renew = RED + c.lease_keepalive([7])
     orphaned.do(c.format_10())

@@ -105,7 +105,7 @@ def test_abandoned_claim_is_removed() -> None:
     on_a_store(work)
 
 
-def test_a_request_that_is_sent_again_finds_its_claim() -> None:
+def test_retried_lock_request_reuses_its_claim() -> None:
     """After a lost answer, the retry neither sees its own claim as another holder nor waits behind it."""
 
     async def work(store: MachineStore, claims: Claims) -> None:

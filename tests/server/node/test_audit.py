@@ -156,7 +156,7 @@ def test_a_full_disk_leaves_no_half_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("root")
-def test_root_leaves_a_new_file_to_the_folders_owner(tmp_path: Path, logger: Any) -> None:
+def test_audit_file_created_by_root_gets_the_directorys_owner(tmp_path: Path, logger: Any) -> None:
     """The node's user could otherwise not start after `sudo raftkv recover`."""
     (folder := tmp_path / "logs").mkdir(mode=0o700)
     shutil.chown(folder, 65_534)

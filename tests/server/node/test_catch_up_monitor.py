@@ -79,7 +79,7 @@ HALF = "node2 replicates at 50% of the rate at which clients write, so it cannot
         pytest.param(lambda now: min(1_000 * now, max(9_000, 3_000 * (now - 35))), None, set(), id="was away"),
     ],
 )
-def test_a_member_that_is_slower_than_the_writes_is_named(run: Run, match: Any, copied: Any, found: set[str]) -> None:
+def test_member_that_falls_further_behind_is_reported(run: Run, match: Any, copied: Any, found: set[str]) -> None:
     """One that gains on them is not, however far behind it is."""
     assert run(Leader(match, copied).findings(90)) == found
 

@@ -57,7 +57,7 @@ def test_versions_and_the_cores_options_are_compared() -> None:
     assert judged(usual, status(other)).startswith("note [security]")
 
 
-def test_rules_without_their_check_are_found(tmp_path: Path) -> None:
+def test_stored_rules_without_their_write_check_are_reported(tmp_path: Path) -> None:
     """As after a restore without the cluster's folder."""
     registry = registry_of(WriteCheckPlugin("ours", "ours:Ours", rules_prefix=b"rules/"))
     with Node(Storages("memory", tmp_path)) as node:

@@ -112,7 +112,7 @@ def test_corrupt_member_stops_serving_only_if_another_is_intact(virtual, tmp_pat
     assert virtual(work()) == expected
 
 
-def test_repair_waits_for_other_repairs_and_is_undone_without_a_source(virtual, tmp_path):
+def test_repair_waits_for_other_repairs_and_reverts_without_a_healthy_peer(virtual, tmp_path):
     """It asks for a copy only after the other repair has ended."""
 
     async def work():
@@ -157,7 +157,7 @@ def test_restore_is_advised_only_if_no_member_may_be_intact(virtual, tmp_path, i
 
 
 @pytest.mark.parametrize("cause", ["bug", "snapshot", "scrub"])
-def test_rows_count_as_hidden_only_while_the_store_is_corrupt(virtual, tmp_path, cause):
+def test_missing_rows_are_assumed_only_while_the_store_is_corrupt(virtual, tmp_path, cause):
     """Not if another member has the same wrong counts, a snapshot has replaced the store, or a later scrub passes."""
 
     async def work():

@@ -19,7 +19,7 @@ from raftkv_server.process.datadir import Layout
         ("reads.py", True),
     ],
 )
-def test_two_crashes_quarantine_the_store_unless_the_reader_is_optional(tmp_path, reader, is_quarantined):
+def test_two_storage_crashes_quarantine_the_store(tmp_path, reader, is_quarantined):
     data = Layout(tmp_path)
     data.crashes_file.parent.mkdir()
     frames = "".join(f'  File "{file}", line 1 in read\n' for file in ("/storage/store.py", f"/server/{reader}"))

@@ -33,7 +33,7 @@ def test_responses_carry_term_history_and_compacted_revision(run: Run, connected
     run(work())
 
 
-def test_client_urls_raise_the_format_only_when_advertised(run: Run, connected: Any) -> None:
+def test_advertising_client_urls_raises_the_data_format(run: Run, connected: Any) -> None:
     """Until then an upgrade can be undone. Reports about space leave the URLs alone."""
 
     async def work() -> None:

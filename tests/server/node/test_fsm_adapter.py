@@ -62,7 +62,7 @@ def test_history_is_recorded_before_its_first_commit(run: Run, tmp_path: Path, t
     run(work())
 
 
-def test_without_a_history_in_the_log_nothing_is_committed(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_nothing_is_committed_if_the_epoch_cannot_be_logged(run: Run, tmp_path: Path, tape: Any) -> None:
     """A disk failure at that moment would leave a store without a matching log, and the node could not start."""
 
     async def work() -> None:
@@ -146,7 +146,7 @@ def test_node_checks_run_only_after_relevant_entries(run: Run, tmp_path: Path, t
     run(work())
 
 
-def test_advance_moves_the_position_and_what_storage_shows(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_no_op_entry_advances_the_applied_and_visible_index(run: Run, tmp_path: Path, tape: Any) -> None:
     """A read after an election waits for the no-op's index, which is never handed over."""
 
     async def work() -> None:
@@ -175,7 +175,7 @@ def test_role_is_reported_only_on_change(run: Run, tmp_path: Path) -> None:
     run(work())
 
 
-def test_a_snapshot_is_durable_and_no_older_than_its_call(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_is_durable_and_includes_all_applied_entries(run: Run, tmp_path: Path, tape: Any) -> None:
     """The snapshot's position survives a power loss here, so the log below it may be trimmed."""
 
     async def work() -> None:

@@ -175,7 +175,7 @@ def caller_with(**rights):
 
 
 @pytest.mark.parametrize("kind", TYPES.values())
-def test_users_need_the_described_rights(kind):
+def test_each_operation_requires_its_declared_permissions(kind):
     """Reading a key is not enough to write it, and no right on keys allows what admins and nodes send."""
     command = Command(encode(example_of(kind)))
     is_for_users = kind.sender not in (Sender.ADMIN, Sender.NODE)
@@ -200,7 +200,7 @@ def test_every_command_counts_towards_rate_limits(kind):
 
 
 @pytest.mark.parametrize("kind", TYPES.values())
-def test_every_record_counts_for_the_size_of_an_entry(kind):
+def test_command_weight_is_at_least_its_number_of_keys(kind):
     """A command weighs at least one for each key that it names."""
     operation = example_of(kind)
     assert operation.weight() >= max(1, len(operation.key_operations()))
@@ -323,7 +323,7 @@ def test_a_wrapped_store_sees_every_command(run, prepared):
     run(scenario())
 
 
-def test_a_check_may_keep_propose_in_its_constructor(run, prepared, layout):
+def test_write_check_can_propose_its_own_unchecked_writes(run, prepared, layout):
     """Its own writes then pass no check, in a worker and in a node that is its own worker."""
     kept = []
 
@@ -363,7 +363,7 @@ def test_a_check_is_closed_once(run):
     run(scenario())
 
 
-def test_a_full_disk_refuses_exactly_what_grows(run, prepared, monkeypatch):
+def test_full_disk_refuses_only_operations_that_grow_the_store(run, prepared, monkeypatch):
     """Deletes and the commands of admins still pass."""
 
     async def scenario():

@@ -84,7 +84,7 @@ def test_slow_disk_is_tolerated_just_after_a_backup(tmp_path):
     assert first_move_s(tmp_path, Facts(fsyncs_s=(0.4,) * 3), lambda _: [BUSY, BUSY], backup_s=10) == 14
 
 
-def test_brief_contact_with_the_leader_counts():
+def test_brief_leader_contact_counts_as_reachable():
     """Behind a link that drops large packets, a follower hears its leader only for a moment after each reconnect."""
 
     async def scenario():
@@ -132,7 +132,7 @@ def test_missing_status_is_explained_by_relayed_reports(reports, report_s, failu
     assert [finding["check"] for finding in statuses["a"]["findings"]] == checks
 
 
-def test_member_without_entries_is_not_asked_for_its_status():
+def test_member_that_receives_no_entries_is_not_asked_for_its_status():
     """A status would block the last connection on which its reports arrive."""
     engine = Mock(members=lambda: [Member("b", "host:1")], observers=tuple)
     report = AsyncMock(side_effect=lambda member, _via: STARVED if member == "b" else HealthReport())
@@ -142,7 +142,7 @@ def test_member_without_entries_is_not_asked_for_its_status():
 
 
 @pytest.mark.parametrize("is_starved", [False, True])
-def test_starved_member_does_not_check_for_its_removal(is_starved):
+def test_member_that_receives_no_entries_skips_the_removal_check(is_starved):
     """The statuses that it would request could block the connections on which it is asked for its report."""
 
     async def scenario():

@@ -194,7 +194,7 @@ def test_an_emptied_token_file_lets_no_admin_in(examine: Examine, tmp_path: Path
     assert list(examine(lines, move_to_names)) == [("admin_token", "warning")]
 
 
-def test_other_warnings_and_alarms_are_passed_on(examine: Examine) -> None:
+def test_node_warnings_and_alarms_become_findings(examine: Examine) -> None:
     """A log that is not synced, and a sealed store."""
     found = examine("log.sync = false", lambda parts: parts.writes.sealing.seal(60))
     assert list(found) == [("alarm", "warning"), ("configuration", "warning")]
@@ -260,7 +260,7 @@ def test_fsync_average_uses_only_recent_samples() -> None:
     assert [buckets[bound] - 1_000_000 for bound in ("0.001", "0.256", "0.512", "+Inf")] == [0, 3, 23, 23]
 
 
-def test_a_failing_status_does_not_reach_the_engine(logger: Any) -> None:
+def test_status_exception_does_not_stop_the_engine(logger: Any) -> None:
     """An engine stops its node for an exception, so the error is logged and the other member gets no status."""
     assert describe(lambda: {}["bug"], logger) == b""
     assert logger.said("failed to build the")

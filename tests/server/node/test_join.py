@@ -77,7 +77,7 @@ def joining(config: Config, address: str) -> Config:
     return config
 
 
-def test_an_older_member_cannot_give_an_observer_a_vote(
+def test_older_member_cannot_admit_an_observer_as_a_voter(
     run: Run, config_of: Any, logger: Any, tmp_path: Path
 ) -> None:
     """Release 0.1.5 admits every request that has a `peerID`. Its refusal of the others is explained."""
@@ -203,7 +203,7 @@ def test_join_does_not_wait_for_a_member_that_died_mid_response(
     run(work())
 
 
-def test_a_proxy_that_hangs_up_is_asked_again(
+def test_join_is_retried_after_a_proxy_closes_the_connection(
     config_of: Any, logger: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A proxy hangs up at once while the member behind it is down. The test uses the nodes' event loop, which treats
@@ -245,7 +245,7 @@ def test_a_proxy_that_hangs_up_is_asked_again(
     uvloop.run(asyncio.wait_for(work(), 60.0))
 
 
-def test_a_node_whose_admission_was_lost_asks_again(
+def test_join_is_retried_if_the_membership_entry_was_lost(
     run: Run,
     config_of: Any,
     logger: Any,
@@ -284,7 +284,7 @@ def test_a_node_whose_admission_was_lost_asks_again(
     run(work())
 
 
-def test_a_listener_without_its_node_may_be_a_member(
+def test_restarting_peer_is_not_mistaken_for_an_empty_node(
     run: Run, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that restarts or hangs is asked again, and never taken for absent. A proxy without nodes is."""

@@ -81,7 +81,7 @@ def test_preferred_member_requests_leadership_when_eligible(changes, tries, tmp_
     assert tries_of(changes, tmp_path / "transferred") == tries
 
 
-def test_an_operators_choice_outlasts_a_restart(tmp_path):
+def test_manual_leader_choice_survives_a_restart(tmp_path):
     """The operator may have asked the preferred member itself, so that no other member knows of the choice."""
     file = tmp_path / "transferred"
     leadership = Leadership(NodeSettings(), AsyncMock(), Mock(monotonic=lambda: 0), Mock(), file, now_s=1_000)

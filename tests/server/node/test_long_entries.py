@@ -48,7 +48,7 @@ def test_long_entry_yields_and_keeps_later_entries_in_order(run: Run, tmp_path: 
     run(work())
 
 
-def test_a_snapshot_includes_the_backlog(run: Run, tmp_path: Path, tape: Tape) -> None:
+def test_snapshot_includes_entries_queued_behind_a_long_entry(run: Run, tmp_path: Path, tape: Tape) -> None:
     """Engines rely on a label at or above the applied position that they have seen."""
 
     async def work() -> None:
@@ -96,7 +96,7 @@ def test_snapshot_can_arrive_while_a_long_entry_is_paused(
     run(work())
 
 
-def test_a_fault_after_a_pause_stops_the_node(
+def test_fault_inside_a_long_entry_commits_nothing_and_stops_the_node(
     run: Run, tmp_path: Path, tape: Tape, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No part of the entry is committed."""
@@ -140,7 +140,7 @@ def test_long_entry_is_atomic_for_clients(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_changes_are_listed_for_watches_in_steps(run, connected, monkeypatch):
+def test_listing_many_watch_events_yields_to_the_event_loop(run, connected, monkeypatch):
     """Listing 50,000 at once blocks the event loop, which also sends the heartbeats of `pysyncobj`."""
     monkeypatch.setattr("raftkv_server.node.fsm_adapter.LISTED_PER_STEP", 100)
 
@@ -186,7 +186,7 @@ def test_long_entry_survives_a_restart(run: Run, start_node: Any, crash: bool) -
     run(work())
 
 
-def test_an_entry_of_many_ordinary_transactions_pauses_too(run: Run, tmp_path: Path, tape: Tape) -> None:
+def test_entry_of_many_transactions_yields_to_the_event_loop(run: Run, tmp_path: Path, tape: Tape) -> None:
     """It pauses between them, and so does a long row of entries."""
 
     async def work() -> None:

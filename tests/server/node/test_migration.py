@@ -148,7 +148,7 @@ CRASHES = {
 @pytest.mark.parametrize("crash", CRASHES)
 @pytest.mark.parametrize("to", ["solo", "pysyncobj"])
 @pytest.mark.long
-def test_a_crash_leaves_a_node_that_starts_or_one_that_can_be_finished(
+def test_crashed_migration_can_be_resumed(
     config: Config, monkeypatch: pytest.MonkeyPatch, to: str, crash: str, storage: str
 ) -> None:
     """A crash before the migration begins leaves a sealed node of the old engine. After that, a start fails with

@@ -127,7 +127,7 @@ def test_an_engine_without_its_methods_is_refused(
         ("consensus", "NoLead", "ZeroDivisionError: no members", "start (journal_engines.py:{})"),
     ],
 )
-def test_an_engine_that_breaks_at_the_start_is_refused_by_name(
+def test_engine_exception_at_start_names_the_plugin(
     run: Any,
     tmp_path: Path,
     config_of: Any,
@@ -283,7 +283,9 @@ def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config
         ("journal.engine", ["journal.rows", "raftkv_consensus_solo.solo_consensus"], False),
     ],
 )
-def test_a_plugin_is_not_blamed_for_our_code_that_it_calls(load: str, frames: list[str], is_at_fault: bool) -> None:
+def test_error_in_core_code_is_not_blamed_on_the_calling_plugin(
+    load: str, frames: list[str], is_at_fault: bool
+) -> None:
     """It answers for its whole package and its libraries. `frames` names the modules in the traceback."""
     plugin = StoragePlugin(name="journal", load=f"{load}:Engine", capabilities=lambda _settings: frozenset())
     call = {}.popitem

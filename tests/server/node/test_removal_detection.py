@@ -23,7 +23,7 @@ LAST_INDEX = 10
         (LAST_INDEX + 1, "a b c", []),
     ],
 )
-def test_only_a_peer_that_is_not_behind_shows_a_removal(applied_index: int, members: str, said: list[str]) -> None:
+def test_removal_is_concluded_only_from_an_up_to_date_peer(applied_index: int, members: str, said: list[str]) -> None:
     """A peer that lacks entries of this node may lack the one that added it."""
     peer = {"applied_index": applied_index, "members": [{"node_id": each} for each in members.split()]}
     own = [Member("a", "a:1"), Member("b", "b:1")]

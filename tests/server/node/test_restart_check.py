@@ -83,7 +83,7 @@ def test_changed_file_is_rechecked_at_once(on_a_node: Any, tmp_path: Path) -> No
         ('transport.http.bind = "192.0.2.1:8080"', "does not have: 192.0.2.1:8080"),
     ],
 )
-def test_the_configuration_is_read_again(on_a_node: Any, tmp_path: Path, line: str, summary: str) -> None:
+def test_restart_check_rereads_the_configuration(on_a_node: Any, tmp_path: Path, line: str, summary: str) -> None:
     """An edit that the next start would refuse, or that would leave the data behind, is reported until undone."""
 
     async def test(look: Look) -> None:
@@ -95,7 +95,9 @@ def test_the_configuration_is_read_again(on_a_node: Any, tmp_path: Path, line: s
     on_a_node(test)
 
 
-def test_a_newer_installation_is_no_fault(on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_check_accepts_a_newer_installed_release(
+    on_a_node: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Between an upgrade and the restart, the check answers with options that the running node does not know."""
     answer = '{"config": {"a_new_section": {}}, "refusal": ""}'
     monkeypatch.setattr(restart_check, "without_current_folder", lambda _command: ["printf", answer])

@@ -180,7 +180,7 @@ def test_reads_honour_their_consistency_level(run: Run, start_node: Any) -> None
     run(work())
 
 
-def test_a_read_waits_for_the_revision_it_names(run: Run, start_node: Any) -> None:
+def test_read_waits_for_its_min_revision(run: Run, start_node: Any) -> None:
     """`min_revision` makes even a stale read wait until this node shows that revision, or until its timeout."""
 
     async def work() -> None:
@@ -497,7 +497,7 @@ def test_a_log_of_another_node_is_refused(run: Run, start_node: Any, tmp_path: P
     run(work())
 
 
-def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_log_is_trimmed_up_to_the_snapshot_file(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """A storage that is not durable is written to a file after a certain amount of log, which is then trimmed."""
 
     async def work() -> None:
@@ -520,7 +520,7 @@ def test_the_log_is_trimmed_behind_the_stream_file(run: Run, start_node: Any, mo
 
 
 @pytest.mark.long
-def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_log_retention_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """10,000 entries may take 40 GB. So large entries are trimmed once the rest takes `keep_bytes`, and small ones
     when there are more than `keep_entries`.
     """
@@ -549,7 +549,7 @@ def test_the_tail_for_slow_followers_is_bounded_in_bytes(run: Run, start_node: A
     run(work())
 
 
-def test_a_log_that_the_engine_opens_at_its_start_is_closed(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_shutdown_closes_a_log_that_the_engine_left_open(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """The node closes the core's log after an engine that did not, whenever that engine opened it."""
     construct, bootstrap = SoloConsensus.__init__, SoloConsensus.bootstrap
 

@@ -355,7 +355,7 @@ def test_connection_without_a_handshake_times_out(
     run(work())
 
 
-def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_disconnect_after_sending_gives_an_unknown_outcome(run: Run, connected: Any, monkeypatch: Any) -> None:
     """The node may have proposed the command; only one that was never sent is certainly not applied."""
 
     async def work() -> None:
@@ -371,7 +371,7 @@ def test_sent_and_then_disconnected_is_unknown(run: Run, connected: Any, monkeyp
     run(work())
 
 
-def test_not_sent_is_not_applied(run: Run, connected: Any) -> None:
+def test_disconnect_before_sending_gives_not_applied(run: Run, connected: Any) -> None:
     """A command that was still in this process when the connection broke is safe to send again."""
 
     async def work() -> None:
@@ -423,7 +423,7 @@ def test_caller_with_other_nodes_fails_fast_when_this_one_is_down(run: Run, conn
     run(work())
 
 
-def test_the_nodes_deadline_decides_the_outcome(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_command_in_flight_at_its_deadline_is_unknown(run: Run, connected: Any, monkeypatch: Any) -> None:
     """The node reports a command in flight at its deadline as unknown. Its late outcome does no harm."""
 
     async def work() -> None:
@@ -465,7 +465,7 @@ def test_a_command_is_not_written_to_a_node_that_has_ended(run: Run, connected: 
     run(work())
 
 
-def test_a_change_that_was_never_sent_was_not_made(run: Run, connected: Any) -> None:
+def test_unsent_membership_change_is_not_applied(run: Run, connected: Any) -> None:
     """A change requested on a connection that had ended unnoticed can be requested again."""
 
     async def work() -> None:
@@ -477,7 +477,7 @@ def test_a_change_that_was_never_sent_was_not_made(run: Run, connected: Any) -> 
     run(work())
 
 
-def test_a_silent_node_is_not_waited_for_for_ever(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_request_to_a_silent_node_times_out(run: Run, connected: Any, monkeypatch: Any) -> None:
     """If no answer comes at all, the worker ends the wait a little after the deadline."""
 
     async def work() -> None:
@@ -620,7 +620,7 @@ def test_a_page_too_large_for_the_socket_is_refused(run: Run, connected: Any, mo
     run(work())
 
 
-def test_the_end_of_the_largest_lease_fits_into_a_frame() -> None:
+def test_revoke_events_of_the_largest_lease_fit_one_frame() -> None:
     """A page of changes cannot end within a revision, so no watch would get past a longer one."""
     number = (1 << 63) - 1
     record = Record(number, number, number, number, bytes(limits.WIDE_BYTES_MAX // limits.WIDE_KEYS_MAX), None)
@@ -647,7 +647,7 @@ def test_invalid_calls_are_the_callers_error(run: Run, connected: Any, method: s
 
 
 @pytest.mark.parametrize("fault", [StorageError("the disk is gone"), KeyError("n2")])
-def test_a_change_that_failed_in_the_middle_is_unknown(
+def test_interrupted_membership_change_has_an_unknown_outcome(
     run: Run, connected: Any, monkeypatch: Any, fault: Exception
 ) -> None:
     """The engine may have started the change. A read that fails this way can be repeated."""
@@ -714,7 +714,7 @@ def test_slow_backup_receiver_causes_backpressure(run: Run, connected: Any) -> N
     run(work())
 
 
-def test_writes_that_may_be_old_are_refused(run: Run, connected: Any) -> None:
+def test_writes_are_refused_after_a_worker_pause(run: Run, connected: Any) -> None:
     """Writes are refused briefly after the worker was paused, and whenever the node reads them after
     their deadline."""
 
@@ -757,7 +757,9 @@ def test_stalled_worker_gets_only_the_newest_update(run: Run, connected: Any) ->
     run(work())
 
 
-def test_after_a_fault_clients_are_told_at_once(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
+def test_node_fault_fails_pending_requests_at_once(
+    run: Run, start_node: Any, layout: Layout, monkeypatch: Any
+) -> None:
     """This happens before anything is closed, which may take long on a hung disk."""
 
     async def work() -> None:

@@ -156,7 +156,7 @@ def test_admission_checks_the_command_inside_a_user_wrapper(run, start_node):
     run(work())
 
 
-def test_the_leader_ends_expired_tokens_through_the_log(run, start_node, tmp_path, monkeypatch):
+def test_leader_removes_expired_tokens(run, start_node, tmp_path, monkeypatch):
     """It ends only those, the earliest first, and a follower ends none."""
     monkeypatch.setattr("raftkv_server.node.writes.token_expiry.GRACE_S", 0)
     file = tmp_path / "audit"
@@ -257,7 +257,7 @@ def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(run, start_node, tmp_path, monkeypatch):
+def test_audit_log_uses_the_configured_admin_name(run, start_node, tmp_path, monkeypatch):
     """It is still no user. Before format 6, the node that was asked knows the name."""
     file, tokens = tmp_path / "audit", tmp_path / "tokens"
     tokens.write_text("secret")
@@ -282,7 +282,7 @@ def test_the_admin_of_a_token_file_can_have_a_name_in_the_audit_log(run, start_n
     assert [each["name"] for each in events if each["event"] != "format_raise"] == ["admin", "admin", "admin", ""] * 2
 
 
-def test_the_audit_log_names_the_person_behind_a_shared_name(run, start_node, tmp_path):
+def test_audit_log_records_the_person_behind_a_shared_user(run, start_node, tmp_path):
     """Before format 7, the person stays out of the replicated log, as older members would refuse the command."""
     file, entries = tmp_path / "audit", []
 
@@ -342,7 +342,7 @@ def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, tmp_path)
     assert [each["event"] for each in events if each.get("backup")] == ["name_add", "name_remove"]
 
 
-def test_answers_bring_the_count_of_user_changes(run, connected):
+def test_responses_carry_the_user_change_counter(run, connected):
     """A worker learns that users have changed with any answer, without asking for them."""
 
     async def work():

@@ -26,7 +26,7 @@ from raftkv_testing.simulation.virtual import run_virtual
         pytest.param([(0, 150), (50, 200)], b"bbbb", id="gradual expiry behind a token that waits"),
     ],
 )
-def test_token_removal_waits_after_a_jump_or_a_start(run, start_node, monkeypatch, readings, removed):
+def test_token_expiry_is_delayed_after_a_clock_jump_or_start(run, start_node, monkeypatch, readings, removed):
     """Tokens expire at 100 and 200. Each reading is a monotonic and a wall-clock time."""
     proposals = Mock(in_flight=False)
     clock = SimpleNamespace(reading=readings[0])
@@ -53,7 +53,7 @@ def test_token_removal_waits_after_a_jump_or_a_start(run, start_node, monkeypatc
     assert [call.args[0] for call in proposals.send.call_args_list] == expected
 
 
-def test_survey_bounds_a_members_clock_by_the_round_trip():
+def test_clock_offset_estimate_is_bounded_by_the_round_trip():
     """A member of an older release sends no time, and gets no bounds."""
 
     async def describe(member, _timeout_s):

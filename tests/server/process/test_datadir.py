@@ -153,7 +153,7 @@ def test_the_cluster_id_is_adopted_once(config: Config) -> None:
         DataDirectory.open(config)
 
 
-def test_a_later_format_is_refused(config: Config) -> None:
+def test_newer_data_format_is_refused(config: Config) -> None:
     """An older release does not touch a newer release's directory."""
     DataDirectory.open(config).close()
     file = Layout(config.node.data_dir).identity_file
@@ -190,7 +190,7 @@ def test_an_id_with_a_flipped_bit_is_refused(config: Config) -> None:
 
 
 @pytest.mark.parametrize("recorded", [b"/gone/raftkv-\xe1/node.sock", b"/gone/raftkv-\0/node.sock", bytes(30)])
-def test_a_damaged_record_of_the_socket_is_harmless(config: Config, recorded: bytes) -> None:
+def test_corrupt_socket_path_file_is_ignored(config: Config, recorded: bytes) -> None:
     """The node takes a new path."""
     with DataDirectory.open(config) as data:
         data.socket_file.write_bytes(recorded)
@@ -284,9 +284,7 @@ def test_cleanup_failure_does_not_hide_the_original_error(config: Config) -> Non
 
 
 @pytest.mark.parametrize("fault", ["gone", "open to others", "foreign name"])
-def test_a_recorded_socket_directory_that_is_not_ours_is_left_alone(
-    config: Config, tmp_path: Path, fault: str
-) -> None:
+def test_foreign_socket_directory_is_not_reused(config: Config, tmp_path: Path, fault: str) -> None:
     """A path that another user could have made is neither used nor removed; the node makes a new one."""
     with DataDirectory.open(config) as data:
         recorded = data.prepare_socket()

@@ -38,7 +38,7 @@ def pipe() -> Iterator[IncidentPipe]:
         yield made
 
 
-def test_marked_lines_and_tracebacks_are_reported(pipe: IncidentPipe) -> None:
+def test_flagged_log_lines_and_tracebacks_are_forwarded_to_the_node(pipe: IncidentPipe) -> None:
     """That holds for both kinds of loggers, and for a line that the configured level hides."""
     environ = {**os.environ, **pipe.environ}
     ended = subprocess.run(
@@ -52,7 +52,7 @@ def test_marked_lines_and_tracebacks_are_reported(pipe: IncidentPipe) -> None:
     ]
 
 
-def test_a_process_without_the_pipe_writes_nowhere(pipe: IncidentPipe) -> None:
+def test_errors_are_not_forwarded_without_an_inherited_pipe(pipe: IncidentPipe) -> None:
     """A grandchild may have the variable, and a file of its own under that number."""
     environ = {**os.environ, INCIDENTS_FD: f"0,1,{os.fstat(pipe.ends[1]).st_ino}"}
     assert subprocess.run([sys.executable, "-c", LOGS], env=environ, capture_output=True, check=True).stdout == b""

@@ -26,7 +26,7 @@ for number in own:
 """
 
 
-def test_the_parents_garbage_closes_no_descriptor_of_a_fork(tmp_path: Path) -> None:
+def test_garbage_inherited_by_a_fork_closes_no_descriptor(tmp_path: Path) -> None:
     """`raftkv up` may hold such a socket after a node has died, and then forks the next one."""
     (tmp_path / "child").mkdir()
     (tmp_path / "child" / "__main__.py").write_text(CHILD)
@@ -50,7 +50,7 @@ def test_fork_joins_threads_and_runs_its_exit_handlers(tmp_path: Path) -> None:
     assert said.splitlines() == ["the child's thread", "the child's handler", "the parent"]
 
 
-def test_an_unknown_python_starts_new_interpreters(monkeypatch) -> None:
+def test_unknown_python_version_spawns_instead_of_forking(monkeypatch) -> None:
     """Its private calls may have changed."""
     monkeypatch.setattr(forks, "is_fork_unsafe", lambda _own: False)
     monkeypatch.setattr(forks, "NEWEST_KNOWN_PYTHON", (3, sys.version_info.minor - 1))

@@ -53,7 +53,7 @@ def test_lines_that_nobody_reads_are_dropped_and_counted() -> None:
         assert read + int(dropped) == lines
 
 
-def test_the_last_lines_are_written() -> None:
+def test_buffered_log_lines_are_flushed_at_exit() -> None:
     """A process writes its last lines before it exits, also if it was forked."""
     program = "say('info', 'one')\nif not os.fork(): sys.exit(say('info', 'two'))\nos.wait()\nsay('info', 'three')"
     with running(program) as process:

@@ -150,7 +150,7 @@ def test_node_is_forked_unless_a_plugin_is_fork_unsafe(
 
 
 @pytest.mark.long
-def test_a_service_can_use_a_file_that_its_check_has_opened(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_service_can_use_a_file_opened_by_its_config_check(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a fork, that descriptor would be closed, or belong to something else."""
     file = serve.file.with_name("keeps_a_file.py")
     file.write_text(KEEPS_A_FILE)
@@ -237,7 +237,7 @@ def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
 
 @pytest.mark.needs("root", "namespaces")
 @pytest.mark.long
-def test_an_address_that_comes_later_is_waited_for(serve: Serve) -> None:
+def test_start_waits_for_an_unassigned_bind_address(serve: Serve) -> None:
     """After a boot, the network may come up later than the service manager expects."""
     http = 'http = { bind = "10.77.0.1:8080", insecure = true }'
     serve.file.write_text(serve.file.read_text().replace("use = []", http))
@@ -288,7 +288,7 @@ def test_missing_file_is_reported_before_any_write(serve: Serve) -> None:
     assert (checked.returncode, checked.stderr) == (2, serve.said)
 
 
-def test_an_empty_directory_stays_empty_unless_a_cluster_begins(serve: Serve) -> None:
+def test_empty_directory_stays_untouched_without_bootstrap(serve: Serve) -> None:
     """The disk may not be mounted. Also, a user who then chooses another engine must not get an ownership error."""
     serve.file.write_text(serve.file.read_text().replace("bootstrap = true", ""))
     assert serve.start().wait(timeout=60) == 2

@@ -57,7 +57,7 @@ def test_console_log_has_one_line_per_event() -> None:
     assert "[warning] bad\\nkey \\x1b[31m node=node1 key='a b' path='x\\ny' logger=raftkv.node" in line
 
 
-def test_below_the_level_nothing_is_written() -> None:
+def test_events_below_the_log_level_are_dropped() -> None:
     """The level applies to our own events and to those of libraries."""
     stream = configured(level="warning")
     get_logger("raftkv").info("quiet")
@@ -67,7 +67,7 @@ def test_below_the_level_nothing_is_written() -> None:
     assert "loud" in stream.getvalue()
 
 
-def test_libraries_log_the_same_way() -> None:
+def test_stdlib_logging_uses_the_same_format() -> None:
     """gunicorn and others use `logging`; their lines look like ours."""
     stream = configured(format="json")
     logging.getLogger("gunicorn.error").warning("worker %d died", 7)
@@ -121,7 +121,7 @@ def test_logging_does_not_import_rich() -> None:
 @pytest.mark.parametrize(
     "error", [Unavailable("no leader"), OutcomeUnknown("no answer"), KeyError("a bug")], ids=repr
 )
-def test_an_abandoned_request_may_fail_quietly(error: Exception) -> None:
+def test_failure_of_a_cancelled_request_is_not_logged(error: Exception) -> None:
     """Python 3.14 logs each failure behind a cancelled `shield`. Only a bug may reach the log, and so the doctor."""
 
     async def abandon() -> None:

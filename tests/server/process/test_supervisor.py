@@ -197,7 +197,7 @@ def test_early_transport_failure_is_reported_once_the_node_is_ready(fakes: Fakes
     assert supervised.exit_code == 2
 
 
-def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
+def test_shutdown_stops_a_transport_that_has_not_started_serving(fakes: Fakes) -> None:
     """The transport never served, so the stop does not release it first."""
     supervised = fakes.start("slow", "imports")
     wait_for(lambda: sorted(fakes.notes()) == ["node start", "t0 import"])
@@ -207,7 +207,7 @@ def test_a_stop_ends_a_transport_that_waits(fakes: Fakes) -> None:
     assert fakes.notes("start", "term") == ["node start", "node term"]
 
 
-def test_a_node_that_was_ready_for_a_moment_is_replaced(fakes: Fakes) -> None:
+def test_node_that_crashes_right_after_readiness_is_restarted(fakes: Fakes) -> None:
     """The node was ready, so its death is a crash to recover from, although both are seen at once."""
     supervised = fakes.start("brief", "good")
     node = psutil.Process(supervised.node_pid)
@@ -247,7 +247,7 @@ def test_transports_stop_before_the_node(fakes: Fakes) -> None:
     assert supervised.pids == []
 
 
-def test_what_does_not_stop_in_time_is_killed(fakes: Fakes) -> None:
+def test_process_that_exceeds_the_stop_timeout_is_killed(fakes: Fakes) -> None:
     """A hung transport delays the stop, but the node still stops cleanly. A hung node is reported separately."""
     supervised = fakes.start("deaf", "deaf")
     fakes.reach(supervised, Phase.RUNNING)
@@ -352,7 +352,7 @@ def test_failed_first_start_stops_the_supervisor(fakes: Fakes, behaviour: str, c
     assert fakes.notes("start", "term") == ["node start"]
 
 
-def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
+def test_dead_node_stays_down_with_restarts_disabled(fakes: Fakes) -> None:
     """`raftkv up` shows a dead node as down: its transports end too, with a status that says so."""
     supervised = fakes.start("good", "good", restart=False)
     fakes.reach(supervised, Phase.RUNNING)
@@ -363,7 +363,7 @@ def test_a_node_that_is_not_to_be_restarted_stays_down(fakes: Fakes) -> None:
     assert fakes.notes("term") == ["t0 term"]
 
 
-def test_a_dead_transport_is_replaced_beside_the_node(fakes: Fakes) -> None:
+def test_dead_transport_is_restarted_without_the_node(fakes: Fakes) -> None:
     """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -439,7 +439,7 @@ def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
     assert len(fakes.pids("t0")) == 1
 
 
-def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fakes) -> None:
+def test_dead_transport_stops_the_supervisor_with_restarts_disabled(fakes: Fakes) -> None:
     """The other transport and the node stop in order, and the status is not zero."""
     supervised = fakes.start("good", "good", "good", restart=False)
     fakes.reach(supervised, Phase.RUNNING)
@@ -451,7 +451,7 @@ def test_a_dead_transport_that_is_not_to_be_restarted_ends_everything(fakes: Fak
     assert "error transport exited, stopping the node transport=t0 ended=SIGKILL" in fakes.said
 
 
-def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> None:
+def test_failed_node_spawn_is_retried(fakes: Fakes) -> None:
     """A machine without memory or processes to spare may have them later."""
     supervised = fakes.start("good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -468,7 +468,7 @@ def test_a_node_that_cannot_be_started_for_now_is_tried_again(fakes: Fakes) -> N
 
 
 @pytest.mark.parametrize("who", ["node", "t0"])
-def test_no_process_is_restarted_from_the_files_of_an_upgrade(
+def test_no_process_is_restarted_after_an_in_place_upgrade(
     fakes: Fakes, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, who: str
 ) -> None:
     """The node runs on until one dies; then all end, so that a service manager starts the new release as a whole."""
@@ -493,7 +493,7 @@ def test_transport_config_error_sets_the_exit_status(fakes: Fakes) -> None:
     assert supervised.exit_code == 2
 
 
-def test_a_transport_that_cannot_be_started_ends_everything(fakes: Fakes) -> None:
+def test_missing_transport_command_stops_the_supervisor(fakes: Fakes) -> None:
     """A command that does not exist is named, and the node stops."""
     supervised = fakes.start("good", "good")
     supervised._transports[0].command = ["/no/such/command"]

@@ -91,7 +91,7 @@ def test_a_process_that_makes_progress_is_spared(rig):
     assert rig.checks_until_kill(computed_s=1.0, moved_bytes=100) == TIMEOUT_S + 1
 
 
-def test_overload_and_suspension_do_not_count(rig):
+def test_cpu_starvation_and_suspension_are_not_hangs(rig):
     """Neither waiting for a processor nor a pause of the whole machine brings a process near its timeout."""
     rig.start()
     assert rig.checks_until_kill(1, step_s=86_400) is None
@@ -123,7 +123,7 @@ def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig):
 
 @pytest.mark.long
 @pytest.mark.parametrize("then", ["pass", "task.cancel(); loop.run_until_complete(asyncio.wait([task]))"])
-def test_a_plugin_may_stop_its_loop_or_close_its_store(rig, then):
+def test_plugin_with_a_stopped_event_loop_is_not_killed(rig, then):
     """A plugin's own program is not killed while its event loop does not run."""
     rig.start("loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())")
     rig.tell("loop.run_until_complete(asyncio.sleep(0))")
@@ -162,7 +162,7 @@ def test_freed_memory_does_not_hide_progress(rig):
         rig.tell(f"kept = zeros.read({PROGRESS_BYTES})")
 
 
-def test_a_plugin_may_stop_its_loop_in_another_thread(rig):
+def test_idle_threaded_plugin_is_not_killed(rig):
     """A threaded program that runs its event loop only during requests is not killed while it is idle."""
     rig.start("import threading; loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())")
     rig.tell("request = threading.Thread(target=loop.run_until_complete, args=[asyncio.sleep(0)])")
@@ -171,7 +171,7 @@ def test_a_plugin_may_stop_its_loop_in_another_thread(rig):
     assert rig.checks_until_kill() is None
 
 
-def test_a_worker_that_loops_is_killed_although_it_moves_data(rig):
+def test_busy_looping_worker_is_killed_despite_io(rig):
     """A worker may wait for a slow disk, but not compute for its whole timeout while it logs or fills memory."""
     rig.start("start_heartbeat('worker', is_worker=True); beat()")
     assert rig.checks_until_kill(moved_bytes=PROGRESS_BYTES) is None
@@ -186,7 +186,7 @@ def test_reloading_a_store_counts_as_progress(rig):
     assert rig.checks_until_kill() is None
 
 
-def test_a_process_with_a_stuck_thread_is_killed_although_it_moves_data(rig):
+def test_process_with_a_stuck_thread_is_killed_despite_io(rig):
     """Its successor gets twice the time, as after any hang."""
     for factor in (1, 2):
         rig.start(f"{WATCHED}; from raftkv_server.process.heartbeat import set_stuck; set_stuck(True); beat()")

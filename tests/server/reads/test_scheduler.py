@@ -103,7 +103,7 @@ async def ticks() -> None:
         await asyncio.sleep(0)
 
 
-def test_readers_of_a_tick_share_a_barrier_and_a_transaction(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_concurrent_reads_share_a_barrier_and_a_transaction(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Any number of readers cost one request to the node and one snapshot."""
 
     async def work() -> None:
@@ -158,7 +158,7 @@ def test_stale_read_needs_no_barrier(run: Run, bench_of: Callable[[], Bench]) ->
     run(work())
 
 
-def test_a_reader_that_is_behind_opens_the_newer_store_once(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_reader_reopens_the_store_after_a_snapshot_install(run: Run, bench_of: Callable[[], Bench]) -> None:
     """A stream was installed: the old store never reaches the index, the new one has."""
 
     async def work() -> None:
@@ -416,7 +416,7 @@ def test_solo_read_needs_no_request_to_the_node(run: Run, bench_of: Callable[[],
     run(work())
 
 
-def test_a_snapshot_serves_no_read_that_came_after_a_newer_write(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_shared_snapshot_is_not_reused_after_a_newer_write(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Reads of one tick share it, and a write may be acknowledged between them."""
 
     async def work() -> None:
@@ -530,7 +530,7 @@ class Endless:
             self.ended.set()
 
 
-def test_a_long_read_ends_when_nobody_waits_for_it(
+def test_long_read_is_cancelled_when_its_caller_leaves(
     run: Run, bench_of: Callable[[], Bench], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The read ends when its caller is gone, or at its deadline with an error. A read that never started reports
@@ -669,7 +669,7 @@ def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
     run(work())
 
 
-def test_a_member_that_has_caught_up_once_answers_without_a_leader(run: Run, start_node: Any) -> None:
+def test_caught_up_member_serves_stale_reads_without_a_leader(run: Run, start_node: Any) -> None:
     """Also if nobody has read there before."""
 
     async def work() -> None:
@@ -714,7 +714,7 @@ def test_a_query_writes_no_entry(run: Run, start_node: Any, config_of: Any, tmp_
     run(work())
 
 
-def test_the_node_stops_reading_for_a_worker_that_does_not_wait(
+def test_node_cancels_the_read_of_a_worker_that_gave_up(
     run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node that reads for its workers learns when a caller is gone."""

@@ -32,7 +32,7 @@ def test_undeclared_status_field_is_visible_only_to_admins(audience, rest):
     assert visible_to(audience, STATUS) == {"role": "leader", **rest}
 
 
-def test_a_field_without_an_audience_is_refused():
+def test_status_field_without_a_permission_level_is_refused():
     """The import fails, and names the field."""
 
     class More(TypedDict):

@@ -288,7 +288,7 @@ def test_busy_watch_resumes_reading_from_the_write_buffer(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("compacted", [3, 4])
-def test_a_snapshot_ends_a_quiet_watch_only_if_it_skips_compacted_revisions(compacted: int) -> None:
+def test_snapshot_cancels_an_idle_watch_only_if_it_misses_revisions(compacted: int) -> None:
     """The watch's own last page is older than the snapshot's history, but the feed knows that it lacks nothing."""
 
     async def run() -> None:
@@ -310,7 +310,7 @@ def test_a_snapshot_ends_a_quiet_watch_only_if_it_skips_compacted_revisions(comp
     run_virtual(run())
 
 
-def test_a_wide_revision_is_read_once_and_distributed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_revision_is_read_once_and_delivered_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is larger than what a slow watch may hold, but prompt ones all take it, a few in each turn of the loop."""
     monkeypatch.setattr(watch_feed, "HELD_BYTES", 100 * watch_feed.CHANGE_BYTES)
 

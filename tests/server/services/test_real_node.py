@@ -44,7 +44,7 @@ def summaries(node):
 
 
 @pytest.mark.long
-def test_a_service_publishes_and_comes_back_after_a_kill(tmp_path):
+def test_service_reports_status_and_restarts_after_a_kill(tmp_path):
     """Status and metrics show what it tells, and how its last process ended."""
     with node_with(tmp_path, "counts").started() as node:
         wait_for(lambda: node.request("GET", "/v1/kv/runs").body == b"1", "the first run")

@@ -132,7 +132,7 @@ def test_expiry_of_an_unused_ca_is_ignored(tmp_path: Path, monitor: Any) -> None
     assert "consensus.pysyncobj.tls_authority_file expires on" in alarm
 
 
-def test_half_replaced_files_raise_an_alarm_without_paths(tmp_path: Path, monitor: Any) -> None:
+def test_mismatched_certificate_and_key_raise_an_alarm(tmp_path: Path, monitor: Any) -> None:
     """The metric stays with the certificate that listeners still show, and the log has the cause."""
     node, logger = monitor(None, AUTHORITY.issue(tmp_path, days=20)), CapturingLogger()
     key = (tmp_path / "key.pem").read_bytes()
@@ -166,7 +166,7 @@ def test_half_replaced_files_raise_an_alarm_without_paths(tmp_path: Path, monito
         ),
     ],
 )
-def test_a_listeners_certificate_should_have_a_name_of_the_node(
+def test_certificate_without_the_nodes_host_name_is_reported(
     tmp_path: Path, monitor: Any, hosts: list[str], settings: str, lacks: bool
 ) -> None:
     """Nothing is said if the configuration does not tell the name."""

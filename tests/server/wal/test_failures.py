@@ -152,7 +152,7 @@ def test_log_needs_free_space_only_without_a_spare_segment() -> None:
     assert sim.log.wanted_bytes == 0
 
 
-def test_trimming_waits_for_room() -> None:
+def test_trim_is_deferred_on_a_full_disk() -> None:
     """A disk too full to record a trim is not a failure; the next trim removes those segments too."""
     sim = SimulatedLog()
     for _ in range(12):
@@ -245,7 +245,7 @@ def test_a_slow_disk_that_answers_is_no_failure() -> None:
     assert sim.log.synced_index == 19
 
 
-def test_a_history_that_cannot_be_written_is_a_failure() -> None:
+def test_failed_epoch_write_raises() -> None:
     """`set_history` promises durability when it returns, so it raises instead."""
     sim = SimulatedLog()
     sim.executor.run()
@@ -324,7 +324,7 @@ def test_close_returns_despite_a_disk_failure() -> None:
     assert sim.failures == []
 
 
-def test_the_simulated_crash_is_not_caught() -> None:
+def test_writer_does_not_swallow_a_simulated_crash() -> None:
     """The writer's error handling does not swallow a simulated crash."""
     sim = SimulatedLog()
     sim.append(1)

@@ -69,7 +69,7 @@ def test_every_flipped_bit_of_a_frame_is_noticed() -> None:
             assert decode_content(SEED, found, payload) is None
 
 
-def test_a_frame_belongs_to_one_segment_of_one_log() -> None:
+def test_frame_is_invalid_in_another_segment_or_log() -> None:
     """The same bytes are invalid under another log id or segment number, and zeros are never valid."""
     frame = bytes(encode_frame(SEED, 5, 1, entries(1, 1)))
     assert decode_header(SEED, frame) is not None

@@ -153,7 +153,7 @@ def test_a_truncation_alone_is_durable() -> None:
     assert sim.all_entries() == kept
 
 
-def test_an_entry_that_was_replaced_while_it_was_synced_is_not_called_synced() -> None:
+def test_entry_overwritten_during_a_sync_is_not_reported_as_synced() -> None:
     """`synced_index` refers to the entries that are in the log now."""
     sim = SimulatedLog()
     sim.append(1, 1, 1)
@@ -281,7 +281,7 @@ def test_every_segment_repeats_term_and_vote() -> None:
         assert (sim.log.term, sim.log.vote) == (5, "a")
 
 
-def test_a_segment_whose_base_was_truncated_is_not_where_the_log_begins() -> None:
+def test_log_never_starts_after_a_truncated_entry() -> None:
     """The log never begins after an entry that is no longer in it."""
     for restart in (False, True):
         sim = SimulatedLog()
@@ -303,7 +303,7 @@ def test_a_segment_whose_base_was_truncated_is_not_where_the_log_begins() -> Non
         assert sim.log.term_at(begins) == 2
 
 
-def test_a_segment_that_is_truncated_while_it_is_opened_is_not_where_the_log_begins() -> None:
+def test_truncation_during_segment_creation_keeps_the_log_start_valid() -> None:
     """This also holds if the truncation comes while the segment's first frame is being written."""
     sim = SimulatedLog()
     new = sim.append_synced(*[1] * 3, size=3000)
@@ -324,7 +324,7 @@ def test_a_segment_that_is_truncated_while_it_is_opened_is_not_where_the_log_beg
     assert base.term == ([0] + [entry.term for entry in new])[base.index]
 
 
-def test_a_reset_to_where_an_old_entry_was_does_not_bring_it_back() -> None:
+def test_reset_does_not_resurrect_old_entries() -> None:
     """Frames of the log before a reset are never read as frames of the log after it."""
     sim = SimulatedLog()
     sim.append_synced(*[1] * 10, size=3000)
@@ -349,7 +349,7 @@ def test_history_id_is_durable() -> None:
         sim.log.set_history(b"short")
 
 
-def test_a_history_is_not_set_in_the_middle_of_a_reset() -> None:
+def test_epoch_cannot_be_set_during_a_reset() -> None:
     """During a reset it would be unclear which log the history belongs to."""
     sim = SimulatedLog()
     sim.log.reset(Position(5, 1), b"h" * 16)
@@ -362,7 +362,7 @@ def test_a_history_is_not_set_in_the_middle_of_a_reset() -> None:
     assert (sim.log.base.index, sim.log.history_id) == (5, b"i" * 16)
 
 
-def test_term_and_vote_are_durable_when_the_barrier_says_so() -> None:
+def test_term_and_vote_are_durable_after_the_sync_barrier() -> None:
     """An engine holds its votes until they survive power loss."""
     sim = SimulatedLog()
     sent: list[str] = []

@@ -205,7 +205,7 @@ def test_frame_that_leaves_a_gap_is_refused() -> None:
             sim.kill()
 
 
-def test_an_entry_that_looks_like_a_frame_is_not_one() -> None:
+def test_entry_data_that_resembles_a_frame_is_not_parsed_as_one() -> None:
     """Data that holds a copy of the log's own frames is data."""
     sim = filled_log(2, segment_bytes=64 << 10)
     copy = sim.disk.content(sim.segment_paths()[0])[: 4 * FRAME_ALIGN]
@@ -236,7 +236,7 @@ def test_an_entry_is_checked_again_when_it_is_read() -> None:
     assert sim.log.read(2, 1)[0].index == 2
 
 
-def test_leftovers_of_an_unfinished_trim_are_no_part_of_the_log() -> None:
+def test_open_removes_segments_of_an_unfinished_trim() -> None:
     """Opening removes any segments that a crash left below the first one that the pointer names."""
     for seed in range(20):
         sim = filled_log(16)

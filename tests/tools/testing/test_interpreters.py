@@ -29,7 +29,7 @@ def test_pyenv_interpreters_are_found_off_the_path(tmp_path: Path) -> None:
     assert (found.version, found.release, found.path) == ((3, 12), "3.12.9", path)
 
 
-def test_shim_that_fails_is_passed_over(tmp_path: Path) -> None:
+def test_failing_pyenv_shim_is_skipped(tmp_path: Path) -> None:
     """A shim of an inactive version does not hide the real interpreter behind it."""
     fake_python(tmp_path / "shims/python3.12", "echo 'command not found' >&2; exit 127")
     path = tmp_path / "home/.pyenv/versions/3.12.9/bin/python3.12"
@@ -65,7 +65,7 @@ def test_a_missing_version_is_fetched_once(tmp_path: Path) -> None:
     assert find_interpreters(environ) == []
 
 
-def test_folder_that_cannot_be_read_is_passed_over(tmp_path: Path) -> None:
+def test_unreadable_directory_is_skipped(tmp_path: Path) -> None:
     """A folder such as root's after `su` raises no error. Here its name is too long, which stops root too."""
     closed = str(tmp_path / ("x" * 300))
     assert find_interpreters({"PATH": closed, "HOME": closed}) == []

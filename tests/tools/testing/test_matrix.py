@@ -25,7 +25,7 @@ def test_the_gate_runs_everything_once() -> None:
     assert plan(PYTHONS[:1], "rest") == ["py310-rest", "py310-protocol", "go", "types", "lint"]
 
 
-def test_both_suites_share_one_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_and_rest_suites_share_one_tox_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is made once, and each run names its suite. A check without the project makes its own environment."""
     monkeypatch.setattr(test_matrix, "WORK", tmp_path)
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
@@ -184,13 +184,13 @@ def test_empty_run_fails(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(("code", "failed"), [(0, 0), (1, 1)])
-def test_environment_without_report_counts_as_one(tmp_path: Path, code: int, failed: int) -> None:
+def test_environment_without_a_report_counts_as_one_test(tmp_path: Path, code: int, failed: int) -> None:
     """A check such as lint, or an environment that could not start, is one passed or one failed."""
     result = read_result("lint", tmp_path / "none.json", code, 1.0)
     assert (result.passed, result.failed, result.ok) == (1 - failed, failed, not failed)
 
 
-def test_bad_status_is_a_failure_whatever_was_reported(tmp_path: Path) -> None:
+def test_nonzero_exit_status_fails_despite_passed_tests(tmp_path: Path) -> None:
     """A session that reported only passes and then crashed has not passed."""
     report = tmp_path / "report.json"
     values = {"passed": 4, "failed": 0, "skipped": 0, "skips": {}, "ran": [], "deselected": []}

@@ -59,7 +59,7 @@ def test_a_compare_of_a_range_holds_for_every_key(
     assert outcome.payload == [expected, []]
 
 
-def test_a_put_keeps_value_or_lease(filled: Node) -> None:
+def test_put_can_keep_the_existing_value_or_lease(filled: Node) -> None:
     """A put keeps the old value or lease. If the key is missing, the whole transaction is refused."""
     filled.do(commands.lease_grant(7, 10_000))
     keep = commands.op_put_keeping
@@ -72,7 +72,7 @@ def test_a_put_keeps_value_or_lease(filled: Node) -> None:
     assert (refused.status, filled.machine.digest) == (Status.KEY_NOT_FOUND, digest)
 
 
-def test_a_large_delete_is_one_revision_and_pauses_often(filled: Node) -> None:
+def test_large_delete_is_one_revision_and_yields_often(filled: Node) -> None:
     """Meanwhile nothing is committed, and the machine reports the state before the entry."""
     load(filled, 5_000)
     machine = filled.machine
@@ -115,7 +115,7 @@ def test_range_delete_key_limit_is_exact(filled: Node) -> None:
     assert done.payload == [True, [[100_000, None]]]
 
 
-def test_only_wide_transactions_need_format_4(filled: Node) -> None:
+def test_only_range_transactions_need_format_4(filled: Node) -> None:
     """Other transactions stay readable for older members and keep the store's format, with or without a turn."""
     for key in (None, b"me;turn=1"):
         plain, wide = (txn([], [each(b"a")], idempotency_key=key) for each in (commands.op_get, op_range))

@@ -46,7 +46,7 @@ queries = st.builds(txn, compares(st.none()), plain, plain) | st.builds(txn, com
 
 @given(st.lists(writes, min_size=4, max_size=12), st.integers(0, 3), st.lists(queries, min_size=3, max_size=6))
 @examples(100)
-def test_a_query_agrees_with_apply(
+def test_read_only_transaction_matches_the_applied_result(
     storages: Storages, before: list[bytes], compacted: int, asked: list[bytes]
 ) -> None:
     """Results and refusals are equal, for plain and wide transactions, also at old and compacted revisions."""

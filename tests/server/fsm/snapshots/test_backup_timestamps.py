@@ -31,7 +31,7 @@ def test_labelled_backup_restores(begun: Node, piece: int) -> None:
     assert (read_label(again), len(again)) == (Label(2_000, 1_999), len(backup) + 2)
 
 
-def test_the_label_of_an_older_backup_is_not_taken_for_a_new_one(begun: Node) -> None:
+def test_new_backup_does_not_inherit_a_restored_timestamp(begun: Node) -> None:
     """A release without labels restores the label into the store, where it stays during the new history."""
     backup = labelled(begun.stream(), Label(1_000, 1_000))
     other = backup.replace(HISTORY, b"another history!", 1)

@@ -35,7 +35,7 @@ def test_genesis_initializes_cluster_history_and_settings(node: Node) -> None:
     assert node.machine.settings == {**DEFAULTS, "tick_ms": 500}
 
 
-def test_commands_beside_a_bad_genesis_are_refused(node: Node) -> None:
+def test_commands_in_the_entry_of_a_malformed_genesis_are_refused(node: Node) -> None:
     """If an entry's genesis is malformed, its other commands find a store without a history."""
     bad = genesis()[:-1] + b"\xc0"
     assert [o.status for o in node.do(bad, commands.put(b"a", b"1"))] == [Status.INVALID, Status.NO_GENESIS]
@@ -105,7 +105,7 @@ def restored(storages: Storages, history_bytes: int = 1 << 30, *, copied: bool =
 
 
 @pytest.mark.parametrize("copied", [False, True])
-def test_a_new_history_begins_on_restored_data(storages: Storages, copied: bool) -> None:
+def test_genesis_on_restored_data_starts_a_new_epoch(storages: Storages, copied: bool) -> None:
     """Data and remembered keys stay; names, members and the engine's state go; old revisions are compacted, and a
     backup's never written."""
     node, model = restored(storages, copied=copied)
@@ -132,7 +132,7 @@ def test_a_new_history_begins_on_restored_data(storages: Storages, copied: bool)
             assert len(list(txn.scan("changes"))) == 3
 
 
-def test_a_restored_store_streams_and_installs_at_every_step(storages: Storages) -> None:
+def test_restored_store_can_be_snapshotted_before_and_after_genesis(storages: Storages) -> None:
     """Before its genesis and after it, a store on restored data can be copied."""
     node, model = restored(storages)
     with node, Node(storages) as copy:
@@ -178,7 +178,7 @@ def test_genesis_is_refused_on_different_restored_data(storages: Storages, field
         assert node.machine.applied == (0, 0)
 
 
-def test_backups_with_equal_keys_and_other_idempotency_keys_do_not_mix(storages: Storages) -> None:
+def test_backups_with_different_idempotency_keys_have_different_bases(storages: Storages) -> None:
     """The same write with and without an idempotency key gives equal records, but a different base."""
     bases = []
     for key in (None, b"i", b"j"):

@@ -147,7 +147,7 @@ class Watched(Storage):
         return self.inner.generation
 
 
-def test_the_committing_generation_is_dropped_only_when_a_newer_snapshot_is_open(storages: Storages) -> None:
+def test_committed_buffer_is_kept_until_a_newer_snapshot_is_open(storages: Storages) -> None:
     """Apply never sees an older row than it wrote, and a failure to open a snapshot loses nothing."""
     storage = Watched(storages.new())
     buffer = WriteBuffer(storage)
@@ -177,7 +177,7 @@ def test_the_committing_generation_is_dropped_only_when_a_newer_snapshot_is_open
     storage.close()
 
 
-def test_a_transaction_reads_what_the_same_entry_wrote_before_and_after_a_commit(begun: Node) -> None:
+def test_transaction_sees_pending_writes_in_every_commit_phase(begun: Node) -> None:
     """Ranges inside a transaction see pending puts and deletions in every phase of a commit."""
     reader = commands.txn([], [commands.op_get(b"", b"")])
 

@@ -23,7 +23,7 @@ def test_columnar_result_supports_iteration_index_and_slice():
 
 
 @pytest.mark.parametrize(("keys_only", "bytes_max", "count"), [(False, 1, 1), (False, 14, 2), (True, 3, 3)])
-def test_a_page_ends_with_the_row_that_fills_it(keys_only, bytes_max, count):
+def test_page_stops_at_the_row_that_reaches_its_size_limit(keys_only, bytes_max, count):
     """The next row stays unread, so the caller learns that there are more."""
     rows = iter(STORED)
     assert len(Columns.from_stored(rows, keys_only, bytes_max)) == count

@@ -61,7 +61,7 @@ class Measured(Pending):
             yield row
 
 
-def test_later_pages_do_not_count_again(begun: Node) -> None:
+def test_later_pages_reuse_the_cached_count(begun: Node) -> None:
     """After the first page of a list, a page and its count cost about two pages, even while others write."""
     keys = [b"a%04d" % number for number in range(2_000)]
     for part in (keys[:1_000], keys[1_000:]):

@@ -174,7 +174,7 @@ def test_the_compacted_revision_keeps_its_changes_without_old_values(storages: S
             reads.changes(Pending(other.machine), 1, from_compacted=True)
 
 
-def test_a_compacted_revision_that_an_older_release_began_to_trim_is_refused(begun: Node) -> None:
+def test_partly_trimmed_compacted_revision_is_not_readable(begun: Node) -> None:
     """Its remaining deletes would look like all of them."""
     begun.do(commands.txn([], commands.op_puts([b"a", b"b"], [b"", b""])))
     begun.do(commands.txn([], [commands.op_delete(b"a"), commands.op_delete(b"b")]), commands.compact(2))
@@ -186,7 +186,7 @@ def test_a_compacted_revision_that_an_older_release_began_to_trim_is_refused(beg
         reads.changes(txn, 1, from_compacted=True)
 
 
-def test_trimming_finishes_what_an_older_release_left_of_the_compacted_revision(begun: Node) -> None:
+def test_trimming_resumes_where_an_older_release_stopped(begun: Node) -> None:
     """More rows are left than one commit removes."""
     keys = [b"%d" % number for number in range(9)]
     begun.do(commands.txn([], commands.op_puts(keys, keys)))
@@ -204,7 +204,7 @@ def test_large_revision_is_classified_as_a_slow_read(begun: Node) -> None:
     assert [reads.has_few_changes(Pending(begun.machine), after, 5) for after in range(3)] == [False, True, True]
 
 
-def test_a_page_ends_with_the_row_that_reaches_its_bytes(begun: Node) -> None:
+def test_range_page_stops_at_its_byte_limit(begun: Node) -> None:
     """Keys and returned values count, and the count of the range is not affected."""
     begun.do(*(commands.put(key, bytes(9)) for key in (b"a", b"b", b"c")))
     for options, length in (

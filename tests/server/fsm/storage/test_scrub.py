@@ -155,7 +155,7 @@ def test_corrupt_value_at_the_compacted_revision_does_not_stop_the_commit(storag
 
 
 @pytest.mark.parametrize("raising", [c.format_6, c.format_7])
-def test_no_reader_of_the_history_skips_a_missing_change(storages, raising):
+def test_missing_history_row_fails_every_history_reader(storages, raising):
     """Watches, counts, versions and backups fail, wherever in a revision or in the history the gap is."""
     with filled(storages, raising) as node:
         keys, epoch = [b"x", b"y", b"z"], node.machine.history_id.hex()
@@ -179,7 +179,7 @@ def test_no_reader_of_the_history_skips_a_missing_change(storages, raising):
             reads.changes(txn, last - 1, from_compacted=True)
 
 
-def test_revisions_that_an_import_skips_are_no_gap(storages):
+def test_revisions_skipped_by_an_import_are_not_corruption(storages):
     """A watch from the new base gets the changes after it."""
     with filled(storages, c.format_7) as node:
         node.do(c.delete(b"a"), c.delete(b"leased"), c.skip_revisions(500), c.put(b"a", b""))
@@ -188,7 +188,7 @@ def test_revisions_that_an_import_skips_are_no_gap(storages):
             assert [change.revision for change in reads.changes(txn, 500).changes] == [501]
 
 
-def test_census_distinguishes_hidden_rows_from_corrupt_rows(storages):
+def test_scrub_distinguishes_corrupt_keys_from_corrupt_values(storages):
     """A flipped bit in a key hides its row, as a loss does. One in the value does not."""
 
     def census_with(*change):

@@ -42,7 +42,7 @@ async def ticks() -> None:
         await asyncio.sleep(0)
 
 
-def test_readers_share_only_a_round_that_began_after_them(virtual: Virtual) -> None:
+def test_read_never_joins_a_barrier_round_that_started_earlier(virtual: Virtual) -> None:
     """Readers of one tick share a round. Those that arrive during it share the next."""
 
     async def work() -> None:
@@ -191,7 +191,7 @@ def test_a_stale_read_has_no_barrier(virtual: Virtual) -> None:
 
 
 @pytest.mark.parametrize(("quickest_s", "at_once"), [(0.0009, 1), (0.0011, 4), (0.007, 4), (0.1, 4)])
-def test_rounds_overlap_only_if_all_are_slow(virtual: Virtual, quickest_s: float, at_once: int) -> None:
+def test_barrier_rounds_overlap_only_when_slow(virtual: Virtual, quickest_s: float, at_once: int) -> None:
     """Each reader still gets the index of a round that began after it, in whatever order they end."""
 
     async def work() -> None:

@@ -70,7 +70,7 @@ def test_reads_are_never_older_than_a_delivered_event(run, connected, question):
     run(work())
 
 
-def test_a_serializable_read_sees_what_another_worker_answered(run, connected):
+def test_serializable_read_sees_writes_made_through_another_worker(run, connected):
     """A client with several connections reads its own writes, and the changes that its watch has reported."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.kv_writes import Keys
@@ -129,7 +129,7 @@ def test_progress_needs_no_quorum_and_no_history(run, connected):
     run(work())
 
 
-def test_a_compaction_holds_for_watches_and_stale_reads_once_it_is_answered(run, connected):
+def test_acknowledged_compaction_applies_to_watches_and_stale_reads(run, connected):
     """A member of a cluster commits the compaction first, although its gets need no commit."""
     from raftkv_transport_etcd.generated import etcd_pb2 as pb
     from raftkv_transport_etcd.services.kv_writes import Keys

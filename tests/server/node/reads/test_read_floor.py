@@ -134,7 +134,7 @@ def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, mon
     run(work())
 
 
-def test_a_stale_read_fails_rather_than_go_back_while_the_node_is_away(run: Any, bench: Any) -> None:
+def test_stale_read_fails_instead_of_going_back_in_time(run: Any, bench: Any) -> None:
     """It goes on if storage shows all events, or the revision that it asks for."""
 
     async def work() -> None:
@@ -227,7 +227,7 @@ def test_many_watches_wake_once_for_a_batch_of_changes(run: Any, bench: Any) -> 
     run(work())
 
 
-def test_a_lock_and_a_hand_over_need_no_commit(run: Any, bench: Any) -> None:
+def test_lock_acquisition_and_release_need_no_storage_commit(run: Any, bench: Any) -> None:
     """The winner's stale reads see what the last holder wrote, through another worker too."""
 
     async def take(claims: Claims) -> Any:
@@ -335,7 +335,7 @@ def test_slow_read_of_a_changed_range_costs_one_commit(run, member, kind, read):
     run(work())
 
 
-def test_deleted_keys_count_towards_the_size_of_an_overlay(run, member, monkeypatch):
+def test_deleted_keys_count_towards_the_buffered_read_size_limit(run, member, monkeypatch):
     """Many ranges of long deleted keys would otherwise make a message of megabytes."""
     monkeypatch.setattr(buffered_reads, "OVERLAY_BYTES_MAX", len(b"first") - 1)
 
@@ -414,7 +414,7 @@ def test_a_get_needs_no_commit_if_only_the_node_reads_storage(run, member):
     run(work())
 
 
-def test_a_stale_get_sees_a_moved_key_that_a_get_has_seen(run, bench):
+def test_stale_get_sees_a_migrated_key_after_a_linearizable_get(run, bench):
     """A move copies older keys without a new revision, so the read floor cannot stand for them."""
 
     async def work():
@@ -563,7 +563,7 @@ def test_stale_read_with_a_short_timeout_leaves_time_for_an_overlay(run, member,
     run(work())
 
 
-def test_node_announces_an_awaited_revision_without_a_subscription(run, bench):
+def test_worker_is_notified_once_of_an_awaited_revision(run, bench):
     """The worker learns of that commit, also if it has already happened, and of no later one."""
 
     async def work():
@@ -582,7 +582,7 @@ def test_node_announces_an_awaited_revision_without_a_subscription(run, bench):
     run(work())
 
 
-def test_slow_commit_does_not_make_a_stale_read_subscribe(run, member, monkeypatch):
+def test_slow_stale_read_causes_only_one_commit(run, member, monkeypatch):
     """A long list that outlasts `COMMIT_WAIT_S` still needs only one commit."""
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.0)
 

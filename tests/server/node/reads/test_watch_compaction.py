@@ -100,7 +100,7 @@ def test_a_fault_in_delivery_is_logged_and_loses_nothing(
 
 
 @pytest.mark.parametrize("width", [1, 1_500], ids=["few", "many"])
-def test_a_compaction_with_the_change_ends_only_watches_that_miss_it(
+def test_compaction_cancels_only_watches_that_miss_a_change(
     run: Any, connected: Any, monkeypatch: Any, width: int
 ) -> None:
     """Ranges beside and between the changed keys go on, and so does one that changes only after the compaction."""

@@ -188,7 +188,7 @@ def test_a_watch_needs_no_commit(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_a_new_subscription_does_not_overtake_changes_held_back(run: Run, connected: Any) -> None:
+def test_subscription_ack_does_not_overtake_queued_events(run: Run, connected: Any) -> None:
     """A worker that was slow to read its socket must not take the confirmation for "nothing has changed"."""
 
     async def work() -> None:

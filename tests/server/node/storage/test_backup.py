@@ -95,7 +95,7 @@ def test_concurrent_backups_to_one_path_leave_a_valid_file(tmp_path: Path, repla
     ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
-def test_a_member_that_is_cut_off_gives_no_backup_unless_asked(
+def test_partitioned_member_refuses_a_backup_unless_stale_is_allowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
     """A cut-off node may lack acknowledged writes. On request it makes a backup that says since when. While it
@@ -170,7 +170,7 @@ def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None
     ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
-def test_short_revisions_stay_short_and_rise(tmp_path: Path, engine: str) -> None:
+def test_short_revisions_increase_across_restore_and_recovery(tmp_path: Path, engine: str) -> None:
     """They follow the clock through a restore, a restart and a recovery. Without the option they become long, and
     then cannot be made short again."""
     config, began_s = make_config(tmp_path / "data", engine), int(time.time())

@@ -132,7 +132,7 @@ def test_history_trimming_skips_the_commit_delay(run: Run, tape: Any, monkeypatc
     run(work())
 
 
-def test_one_commit_takes_all_that_is_pending(run: Run, tape: Any) -> None:
+def test_one_commit_includes_all_pending_entries(run: Run, tape: Any) -> None:
     """Runs applied before a commit begins share it, and the wait for the last covers the first."""
 
     async def work() -> None:
@@ -162,9 +162,7 @@ def test_while_watched_every_revision_is_committed_at_once(run: Run, tape: Any) 
     run(work())
 
 
-def test_while_watched_changes_that_follow_closely_share_a_commit(
-    run: Run, tape: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closely_spaced_watched_changes_share_a_commit(run: Run, tape: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise commits would follow each other without a pause, and slow down the writers."""
     monkeypatch.setattr(committer, "WATCHED_PAUSE_S", 3600.0)
 
@@ -350,7 +348,7 @@ def test_cancelled_pause_does_not_block_commits(run: Run, tape: Any, monkeypatch
     run(work())
 
 
-def test_work_in_the_writer_runs_between_commits(run: Run, tape: Any) -> None:
+def test_maintenance_runs_between_commits(run: Run, tape: Any) -> None:
     """Maintenance never meets an open write transaction."""
 
     async def work() -> None:

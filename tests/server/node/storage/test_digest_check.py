@@ -172,7 +172,7 @@ def test_member_that_differs_from_the_majority_stays_faulty(bench: Bench) -> Non
     assert again.metrics() == {"agreed_index": 0, "differing": 0, "faulty": 1}
 
 
-def test_the_others_raise_an_alarm_until_all_agree(bench: Bench) -> None:
+def test_digest_alarm_lasts_until_all_members_agree(bench: Bench) -> None:
     """The alarm also ends when another node replaces the faulty one."""
     bench.collect_digests(1_024, SOUND, SOUND, THIRD)
     assert summaries(bench.check.findings(), "alarms") == ["the data of node3 differs at index 1024"]
@@ -258,7 +258,7 @@ def test_digest_check_encoding_is_stable(bench: Bench) -> None:
     assert msgpack.unpackb(commands.check("node1", 1, SOUND)) == [10, None, "node1", 1, [1, 2]]
 
 
-def test_idle_members_compare_without_a_write(virtual: Virtual, bench: Bench) -> None:
+def test_idle_members_compare_digests_without_a_write(virtual: Virtual, bench: Bench) -> None:
     """The alarm ends when the member agrees, also while another is away. Members that agree are left alone."""
     said: dict[str, tuple[int, int] | None] = {"node2": SOUND, "node3": OTHER}
     asked = []

@@ -77,9 +77,7 @@ async def failed_write(start_node: Any, disk: Disk) -> None:
         await fill_up(start_node, disk)
 
 
-def test_a_commit_without_room_stops_the_node_and_the_reserve_replays_it(
-    run: Run, start_node: Any, disk: Disk
-) -> None:
+def test_write_is_replayed_after_a_commit_on_a_full_disk(run: Run, start_node: Any, disk: Disk) -> None:
     """The acknowledged write is in the log. The next start releases the reserve and recovers it."""
 
     async def work() -> None:

@@ -13,7 +13,7 @@ from raftkv_testing.simulation.clock import SimulatedClock
 from raftkv_testing.simulation.virtual import run_virtual
 
 
-def test_only_one_write_that_outlasts_the_timeout_is_a_hang() -> None:
+def test_only_a_single_write_beyond_the_timeout_counts_as_a_hang() -> None:
     """Slow writes in a row change nothing. A hang refuses reads until the write ends."""
 
     async def work() -> None:

@@ -56,7 +56,7 @@ def test_log_that_continues_the_store_is_consistent() -> None:
     assert check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 5)
 
 
-def test_an_empty_store_is_filled_from_a_whole_log() -> None:
+def test_empty_store_is_consistent_with_a_complete_log() -> None:
     """Before its first commit a store knows no history."""
     assert check(Log(last_index=9, history_id=OURS), 0, b"")
 
@@ -75,13 +75,13 @@ def test_a_lost_log_is_refused(tmp_path: Path) -> None:
         check_log_exists(RealDisk(), tmp_path, Position(7, 1))
 
 
-def test_another_history_is_refused() -> None:
+def test_log_of_another_epoch_is_refused() -> None:
     """A log of another history is refused, even if the indexes fit."""
     with pytest.raises(IdentityMismatch, match=OTHER.hex()):
         check(Log(last_index=9, history_id=OTHER), 5)
 
 
-def test_a_store_below_the_logs_beginning_is_refused() -> None:
+def test_store_older_than_the_first_log_entry_is_refused() -> None:
     """Entries in between are gone: the store was lost or is an old copy."""
     with pytest.raises(DataDirectoryError, match="begins after 5"):
         check(Log(base=Position(5, 1), last_index=9, history_id=OURS), 3)
@@ -94,7 +94,7 @@ def test_snapshot_may_supersede_entries_of_an_older_term() -> None:
     assert not check(Log(last_index=9, history_id=OURS), 5, term=3)
 
 
-def test_a_store_of_an_older_term_at_that_index_is_refused() -> None:
+def test_store_with_a_conflicting_term_is_refused() -> None:
     """This means that folders of two nodes were mixed, because no leader replaces committed entries."""
     with pytest.raises(DataDirectoryError, match="from different nodes"):
         check(Log(last_index=9, history_id=OURS, term=2), 5, term=1)

@@ -9,7 +9,7 @@ from raftkv_server.node.storage.log_retention import log_budget, tail
 GIB = 1 << 30
 
 
-def test_the_log_grows_with_the_store_within_the_disk() -> None:
+def test_log_retention_scales_with_store_size_up_to_free_space() -> None:
     """It never takes more than half of the space that writes do not need."""
     settings = LogSettings()
     assert tail(settings) == (10_000, 256 << 20)

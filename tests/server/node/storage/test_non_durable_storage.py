@@ -62,7 +62,7 @@ def test_start_without_a_snapshot_file_is_empty(storage: MemoryStorage, tmp_path
     assert not unfinished.exists()
 
 
-def test_a_file_counts_only_once_its_name_is_synced(
+def test_snapshot_file_counts_only_after_its_directory_is_synced(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a kill after the rename, a trim and a power cut would bring back a file older than the log."""

@@ -145,7 +145,7 @@ def test_limited_new_locks_are_allowed_while_space_is_low(virtual: Virtual, tape
     virtual(work())
 
 
-def test_a_node_that_starts_full_takes_locks_after_its_replay(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_replayed_leases_do_not_count_towards_the_low_space_limit(virtual: Virtual, tape: Any, logger: Any) -> None:
     """The leases and keys in its log are not additional ones."""
 
     async def work() -> None:
@@ -226,7 +226,7 @@ def test_a_report_that_failed_is_made_again(virtual: Virtual, tape: Any, logger:
     virtual(work())
 
 
-def test_the_logs_file_system_counts_too(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_free_space_includes_the_logs_file_system(virtual: Virtual, tape: Any, logger: Any) -> None:
     """The smaller amount of free space counts."""
 
     async def work() -> None:
@@ -291,7 +291,7 @@ def test_absent_full_member_stops_blocking_writes(virtual: Virtual, tape: Any, l
     virtual(work())
 
 
-def test_the_leader_deletes_the_reports_of_former_members(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_leader_deletes_space_reports_of_removed_members(virtual: Virtual, tape: Any, logger: Any) -> None:
     """So a backup names the members of its moment. A node that is being added keeps its report."""
 
     async def work() -> None:
@@ -341,9 +341,7 @@ async def full_leader(tape: Any, logger: Any, *keys: bytes) -> Bench:
     return bench
 
 
-def test_a_full_store_keeps_its_deletes_for_the_watches_and_then_compacts(
-    virtual: Virtual, tape: Any, logger: Any
-) -> None:
+def test_full_store_delays_compaction_until_watches_see_deletes(virtual: Virtual, tape: Any, logger: Any) -> None:
     """Watches read a delete and its previous value from the history, and only a compaction frees their space."""
 
     async def work() -> None:
@@ -407,7 +405,7 @@ def test_a_history_that_outgrows_the_room_raises_an_alarm(
 
 
 @pytest.mark.parametrize(("is_durable", "is_raised"), [(True, False), (False, True)], ids=["log", "snapshot file"])
-def test_the_alarm_counts_only_disks_that_hold_the_history(
+def test_history_alarm_ignores_the_logs_disk(
     virtual: Virtual, tape: Any, logger: Any, is_durable: bool, is_raised: bool
 ) -> None:
     """No compaction makes room for the log. A snapshot file needs room twice, for itself and for the next one."""
@@ -491,7 +489,7 @@ def test_disk_without_free_inodes_has_no_free_bytes(
     ],
     ids=["defaults", "little room", "small buffer", "hardly any", "no threshold"],
 )
-def test_commits_fit_in_the_room_that_is_left(buffer_bytes: int, space_low_bytes: int, expected: int) -> None:
+def test_commit_size_is_limited_by_free_space(buffer_bytes: int, space_low_bytes: int, expected: int) -> None:
     """Writes admitted while space is short take extra room until they are committed. The buffer never
     shrinks to 0.
     """

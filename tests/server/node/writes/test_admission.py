@@ -117,7 +117,7 @@ def test_a_faulty_node_admits_nothing() -> None:
     assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "faulty", 101: "faulty"}
 
 
-def test_commands_are_weighed_by_what_they_may_replace() -> None:
+def test_command_weight_is_the_data_it_may_replace() -> None:
     """A range may replace as much as the format allows, a transaction as many records as it has operations."""
     bench = Bench()
     bench.propose(

@@ -62,7 +62,7 @@ async def check_recovery(node):
     return node.parts.state.storage.space().file_bytes
 
 
-def test_only_removals_that_cannot_fit_are_refused(run, full_node):
+def test_only_deletes_that_exceed_free_space_are_refused(run, full_node):
     """Concurrent removals that each fit, but not together, all succeed within the size limit."""
 
     async def work():
@@ -109,7 +109,7 @@ def test_range_of_small_keys_waits_for_no_commit_in_a_mostly_empty_store(run, st
     run(work())
 
 
-def test_expired_lease_ends_in_parts(run, full_node):
+def test_expired_lease_is_deleted_in_batches_on_a_full_store(run, full_node):
     """A small lease that expires after it does not wait for its last part."""
 
     async def work():
@@ -189,7 +189,7 @@ def test_fullest_member_limits_removals(run, start_node, monkeypatch):
     run(work())
 
 
-def test_exhausted_member_trims_before_it_applies_more(run, full_node, monkeypatch):
+def test_full_member_trims_history_before_applying_more(run, full_node, monkeypatch):
     """These entries skip the gate, like those that a follower gets from a faster leader."""
 
     async def work():

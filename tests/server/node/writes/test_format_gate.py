@@ -54,7 +54,7 @@ def test_format_5_waits_for_every_member(machine: StateMachine, tape: Any) -> No
     assert (can_raise(), machine.state.format_version) == (False, 5)
 
 
-def test_format_6_waits_for_the_end_of_the_upgrade(machine: StateMachine, tape: Any) -> None:
+def test_format_6_requires_finish_upgrade(machine: StateMachine, tape: Any) -> None:
     """Although all members read it, only the command that finishes the upgrade passes."""
     check = partial(check_format, machine, lambda: ["a"], 6)
     machine.apply(tape.index, [tape.entry(commands.report("a", [1, 3, 4, 5], low_space=False))])

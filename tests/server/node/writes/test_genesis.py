@@ -81,7 +81,7 @@ def test_initialized_store_gets_no_second_genesis(virtual: Virtual, machine: Sta
     virtual(work())
 
 
-def test_a_lost_proposal_is_made_again(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
+def test_lost_genesis_proposal_is_retried(virtual: Virtual, storage: MemoryStorage, logger: Any) -> None:
     """Nothing works without a history, so the leader retries until there is one."""
 
     async def work() -> None:

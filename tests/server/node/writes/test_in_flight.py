@@ -17,7 +17,7 @@ def test_late_unknown_outcome_does_not_enlarge_the_window():
     assert (in_flight.entries_in_doubt, in_flight.commands_in_doubt) == (0, 0)
 
 
-def test_entry_in_doubt_frees_its_slot_only_until_it_is_removed():
+def test_entry_with_unknown_outcome_frees_its_slot_only_once():
     """The window returns to its size once an entry in doubt is applied or has failed."""
     in_flight, proposal = InFlight(), Proposal([], [b"a", b"b"], 2)
     in_flight.add(proposal)

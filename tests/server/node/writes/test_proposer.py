@@ -162,7 +162,7 @@ def test_a_full_queue_refuses_at_once(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_entry_of_an_earlier_incarnation_resolves_no_command(virtual: Virtual) -> None:
+def test_entry_from_before_a_restart_resolves_no_command(virtual: Virtual) -> None:
     """Sequence numbers begin again at each start, so an outcome counts only for its own incarnation."""
 
     async def work() -> None:
@@ -292,7 +292,7 @@ async def assert_proposed_again(bench: Bench, *commands: bytes) -> None:
     assert bench.engine.commands[-1] == [*commands]
 
 
-def test_another_entry_at_its_index_means_not_applied(virtual: Virtual) -> None:
+def test_entry_overwritten_at_its_index_is_not_applied(virtual: Virtual) -> None:
     """If another entry, or none, is applied at the entry's index, the entry will never be applied."""
 
     async def work() -> None:
@@ -327,7 +327,7 @@ def test_later_term_resolves_entries_of_an_earlier_term(virtual: Virtual) -> Non
     virtual(work())
 
 
-def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) -> None:
+def test_entry_whose_index_was_already_used_is_not_applied(virtual: Virtual) -> None:
     """The engine may report an entry's position only after another entry was applied there."""
 
     async def work() -> None:
@@ -341,7 +341,7 @@ def test_an_index_that_was_passed_already_means_not_applied(virtual: Virtual) ->
     virtual(work())
 
 
-def test_apply_resolves_an_outcome_that_the_engine_lost(virtual: Virtual) -> None:
+def test_apply_resolves_an_outcome_that_the_engine_reported_as_unknown(virtual: Virtual) -> None:
     """The engine lost track of the entry, but apply sees it before the deadline, so the outcome is known."""
 
     async def work() -> None:
@@ -403,7 +403,7 @@ def test_many_different_timeouts_do_not_fill_the_window(virtual: Virtual) -> Non
     virtual(work())
 
 
-def test_a_long_timeout_keeps_no_other_command_waiting_for_a_leader(virtual: Virtual) -> None:
+def test_expired_command_is_not_sent_with_a_longer_lived_one(virtual: Virtual) -> None:
     """The engine would send both when it finds one, long after the first client gave up and wrote a newer value."""
 
     async def work() -> None:
@@ -554,7 +554,7 @@ class TestNobodyAnswered:
 
         virtual(work())
 
-    def test_entry_does_not_block_the_window(self, virtual: Virtual) -> None:
+    def test_entry_with_unknown_outcome_does_not_block_new_proposals(self, virtual: Virtual) -> None:
         """The window is free for others at once."""
 
         async def work() -> None:
@@ -569,7 +569,7 @@ class TestNobodyAnswered:
         virtual(work())
 
 
-def test_a_new_term_frees_the_window(virtual: Virtual) -> None:
+def test_new_term_frees_in_flight_slots(virtual: Virtual) -> None:
     """Entries of a term that ended may never come; new commands do not wait behind them."""
 
     async def work() -> None:

@@ -178,7 +178,7 @@ def test_a_cluster_that_had_an_older_member_waits_for_the_admin(new: Leader) -> 
         new.revision_at(1_003_000)
 
 
-def test_an_idle_cluster_writes_nothing_and_a_busy_one_once_a_second(leader: Leader) -> None:
+def test_timestamps_are_written_at_most_once_a_second(leader: Leader) -> None:
     """No time uses up a revision, and each is less than a second after its change."""
     leader.wait(98)
     assert leader.proposed == []
@@ -240,7 +240,7 @@ def test_new_leader_records_when_it_first_saw_a_change(leader: Leader) -> None:
     assert leader.times() == [1_002_125]
 
 
-def test_a_crash_leaves_a_change_without_a_time_instead_of_a_wrong_one(leader: Leader) -> None:
+def test_replayed_change_gets_no_wrong_timestamp(leader: Leader) -> None:
     """The log is replayed a day later, after the new process has begun to poll."""
     leader.put()
     leader.wall_s += 86_400
@@ -258,7 +258,7 @@ def test_stopping_leader_records_the_last_timestamp(leader: Leader) -> None:
     assert leader.times() == [1_002_125, 1_002_250]
 
 
-def test_times_survive_a_restore_and_end_with_the_history(leader: Leader) -> None:
+def test_timestamps_survive_a_restore_until_compaction(leader: Leader) -> None:
     """A restored key keeps its time until the new epoch compacts. No older time resolves."""
     leader.put()
     node = leader.node

@@ -87,7 +87,7 @@ def test_one_incapable_member_blocks_raising_the_limits(
     run(work())
 
 
-def test_a_command_is_not_applied_if_the_limits_are_in_doubt(machine: StateMachine, run: Run) -> None:
+def test_command_is_not_applied_if_raising_limits_has_an_unknown_outcome(machine: StateMachine, run: Run) -> None:
     """It was never proposed, so its outcome is certain."""
 
     async def work() -> None:
@@ -103,7 +103,7 @@ def test_a_command_is_not_applied_if_the_limits_are_in_doubt(machine: StateMachi
     run(work())
 
 
-def test_the_head_of_a_put_tells_whether_its_key_is_short() -> None:
+def test_key_length_is_read_from_the_encoded_put_prefix() -> None:
     """Also behind a user, a sequence number and an idempotency key."""
     heads = (b"", principal_head(encode_principal("red", 1)))
     names = (None, b"\xc5" * 128, b"client;turn=7")

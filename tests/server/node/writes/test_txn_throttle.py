@@ -157,7 +157,7 @@ def machine_with(rows: Iterable[tuple[bytes, bytes, int]], keys: int = 1_000_000
     return SimpleNamespace(state=State(keys=keys), pending_bytes=0, scan_sizes=lambda _start, _end: rows)
 
 
-def test_a_small_range_costs_the_same_in_any_store() -> None:
+def test_cost_of_a_small_range_is_independent_of_store_size() -> None:
     """Until it may have grown: then it waits for all others in flight."""
     machine = machine_with([SMALL_ROW] * 2)
     cost = (pricing := CostEstimator(machine, logger=None)).cost_of(LOCK)
