@@ -18,7 +18,7 @@ from raftkv_core.commands.typed.cluster import Genesis
 from raftkv_core.errors import ConfigError, StorageDamaged, StorageFull, StreamInvalid
 from raftkv_core.interfaces.consensus import EntryKind, SurvivingLog
 from raftkv_core.interfaces.storage import Storage
-from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader
+from raftkv_server.fsm.snapshots.snapshot import SnapshotHeader, SnapshotSource
 from raftkv_server.fsm.storage.meta import Meta, read_meta
 from raftkv_server.node.assembly.consensus import inspecting_log
 from raftkv_server.node.assembly.dependencies import NodeEnvironment
@@ -65,7 +65,7 @@ def _retire_file(
 ) -> None:
     """Remove the file of a storage that has become durable. Load it first if that loses no write."""
     with suppress(StorageDamaged, StorageFull):  # the store is used as it is
-        if reach == "complete" or (reach == "unknown" and is_covered):
+        if reach == "complete" or (reach != "gap" and is_covered):
             env.logger.info(_REBUILDING, log=reach)
             file.load()
             file.remove()
@@ -81,7 +81,8 @@ def _keep_or_rebuild(
     has_data = bool(header.history_id or header.revision)
     if reach == "gap" and header.history_id:
         raise _refusal(env)
-    if reach != "complete" and stored and _save_store(env, file, has_data=has_data):
+    if reach != "complete" and stored and _unless_corrupt(env, lambda: _read_all(storage)):
+        _save_store(file, has_data=has_data)
         return
     if reach == "gap":  # the store is corrupt, but nothing else has its writes
         if has_data:
@@ -100,15 +101,14 @@ def _ensure_file(storage: Storage, file: SnapshotFile) -> None:
             file.write()
 
 
-def _save_store(env: NodeEnvironment, file: SnapshotFile, *, has_data: bool) -> bool:
-    """Write a store that may be the only copy to the file. Returns False if the store is torn or corrupt."""
+def _save_store(file: SnapshotFile, *, has_data: bool) -> None:
+    """Write a store that may be the only copy to the file."""
     try:
-        return _unless_corrupt(env, file.write) is not None
+        file.write()
     except StorageFull:
         if has_data:
             raise
         file.remove()  # the store is used as it is
-        return True
 
 
 def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
@@ -128,6 +128,12 @@ def _unless_corrupt(env: NodeEnvironment, read: Callable[[], _T]) -> _T | None:
 def _read_meta(storage: Storage) -> Meta:
     with storage.read() as txn:
         return read_meta(txn)
+
+
+def _read_all(storage: Storage) -> int:
+    """Verify the store by reading a snapshot of it. Returns the snapshot's length, which is never 0."""
+    with storage.read() as txn:
+        return sum(map(len, SnapshotSource(txn).chunks()))
 
 
 async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:

@@ -7,6 +7,7 @@ import sqlite3
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 from msgspec import structs
@@ -23,6 +24,7 @@ from raftkv_server.cli.offline.recovery import recover
 from raftkv_server.fsm.storage.meta import IDENTITY_KEY
 from raftkv_server.node.runtime import NodeRuntime
 from raftkv_server.node.storage.backup import restore
+from raftkv_server.node.storage.non_durable_storage import SnapshotFile
 from raftkv_server.process.datadir import DataDirectory
 from raftkv_testing.ports import free_ports
 from raftkv_testing.registry import entry_point
@@ -309,6 +311,30 @@ def test_transient_read_error_does_not_discard_the_only_copy(node, monkeypatch, 
             node.run(OFF)
     node.run(OFF)
     assert not node.logger.said("discarding the store")
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+def test_failed_write_of_the_snapshot_file_does_not_discard_the_only_copy(node):
+    """A torn store can cause the same error number, but only in a read."""
+    node.run(ON)
+    with node.losing_changes("log"):
+        node.run(ON)
+    error = OSError(errno.EINVAL, "cannot preallocate")
+    with patch.object(SnapshotFile, "write", side_effect=error), pytest.raises(OSError, match="preallocate"):
+        node.run(OFF)
+    node.run(ON)
+
+
+@pytest.mark.parametrize("engine", ["solo"])
+def test_durable_start_loads_a_snapshot_file_that_is_ahead_of_the_log(node):
+    """A power loss tore the store and truncated the unsynced log, so only the file has all writes."""
+    node.disable_log_sync()
+    node.run(OFF)
+    with node.losing_changes("log"):
+        node.run(OFF)
+    node.tear()
+    node.run(ON)
+    assert not node.file.exists()
 
 
 @pytest.mark.parametrize("engine", ["hidden"])
