@@ -90,7 +90,7 @@ def test_a_new_client_tries_every_node_before_it_gives_up(served: Any, monkeypat
     assert served.store.asked
 
 
-def test_the_error_says_that_an_address_was_silent(silent: int, resolve: Callable[..., None]) -> None:
+def test_connect_timeout_is_named_in_the_error(silent: int, resolve: Callable[..., None]) -> None:
     """The write was certainly not applied."""
     resolve(silent, REFUSING)
     with pytest.raises(Unavailable, match="timed out"):

@@ -73,7 +73,7 @@ def test_request_with_unknown_outcome_is_retried(failure: Any) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_a_late_answer_of_the_old_site_is_dropped(method: str) -> None:
+def test_late_response_from_a_superseded_cluster_is_dropped(method: str) -> None:
     """A watch or a lock waits at the old site while another call meets the new one."""
     nodes = Nodes("http://old:1,http://new:2", None, None, None)
     steps = attempts(nodes, Call(Request(method, "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -92,7 +92,7 @@ def answer_of_successor(epoch: str) -> Response:
 
 
 @pytest.mark.parametrize(("first", "late"), [("e2", "e1"), ("e1", "e2")])
-def test_a_late_answer_is_dropped_if_the_old_site_was_recovered_too(first: str, late: str) -> None:
+def test_late_response_is_dropped_if_both_clusters_were_recovered(first: str, late: str) -> None:
     """Both sites name a predecessor. In either order of their answers, the retry refuses both predecessors."""
     nodes = Nodes("http://a:1,http://b:2", None, None, None)
     steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -102,7 +102,7 @@ def test_a_late_answer_is_dropped_if_the_old_site_was_recovered_too(first: str, 
     assert f"raftkv-refused-epochs: {first},{late}".encode() in request
 
 
-def test_a_late_answer_of_the_new_site_is_kept() -> None:
+def test_late_response_from_the_recovered_cluster_is_kept() -> None:
     """Two calls meet the recovered cluster at the same time."""
     nodes = Nodes("http://a:1", None, None, None)
     steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -320,7 +320,7 @@ def test_client_fails_over_only_on_server_errors() -> None:
     assert execute([DONE], nodes=nodes) == (204, ["b"])
 
 
-def test_a_retry_waits_only_for_the_rest_of_the_time() -> None:
+def test_retry_uses_only_the_remaining_timeout() -> None:
     """Otherwise the call's timeout would end it at a healthy node, with an unknown outcome."""
     waits: list[float] = []
 

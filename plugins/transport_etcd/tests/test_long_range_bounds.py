@@ -35,7 +35,7 @@ def within(stored, key, end):
 
 
 @pytest.mark.parametrize("stored", [SHORT, SHORT + LONG], ids=["short keys", "long keys"])
-def test_long_bounds_choose_exactly_their_keys(server, etcd, needs, stored):
+def test_long_range_bounds_select_exactly_their_keys(server, etcd, needs, stored):
     server.put(*stored)
     for key, end in SPANS:
         span, wanted = {"key": key, "range_end": end}, within(stored, key, end)
@@ -60,7 +60,7 @@ def test_long_bounds_choose_exactly_their_keys(server, etcd, needs, stored):
     assert any(needs) == (stored != SHORT)
 
 
-def test_a_long_key_that_is_put_or_was_deleted_is_not_missed(server, etcd):
+def test_long_range_bounds_include_new_and_deleted_long_keys(server, etcd):
     server.put(b"a")
     key = STEM + b"m"
     read = {"request_range": {"key": key}}

@@ -144,7 +144,7 @@ def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
 def test_restart_brings_a_dead_node_back(
-    up: Callable[..., Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    up: Callable[..., Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """With --restart a killed node is ready again, as another process. Both are forks, which import nothing anew."""
     plugin = tmp_path / "notes_imports.py"
@@ -155,7 +155,7 @@ def test_restart_brings_a_dead_node_back(
     killed = running.kill_node()
     ready = running.said(r"(?s)node1: restarting.*node1: ready .*pid (\d+)$")
     assert int(ready[1]) != killed
-    assert "imported" in running.text
+    assert "imported" in capfd.readouterr().err
     assert "imported" not in (running.root / "node1" / "node.log").read_text()
     assert running.end() == 0
 
