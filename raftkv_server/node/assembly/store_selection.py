@@ -29,7 +29,7 @@ __all__ = ["select_store"]
 
 _T = TypeVar("_T")
 _Reach = Literal["complete", "short", "gap", "unknown"]
-"""The log leads from the file to the store, ends before the store, does not reach the file, or cannot be read."""
+"""The log leads from the file to the store, ends before the store, does not reach the file, or gives no answer."""
 _TORN_ERRNOS: Final = (None, ENOENT, EINVAL)
 """A torn store can cause these, by a missing file or a wrong offset."""
 _REBUILDING: Final = "discarding the store, to rebuild it from the snapshot file and the log"
@@ -138,9 +138,9 @@ def _read_all(storage: Storage) -> int:
 
 async def _log_reach(env: NodeEnvironment, header: SnapshotHeader, stored: Meta | None) -> _Reach:
     async with inspecting_log(env) as log:
-        if log is None:
+        if log is None or (continues := await _continues(log, header, stored)) is None:
             return "unknown"
-        if not await _continues(log, header, stored):
+        if not continues:
             return "gap"
         return "short" if stored and stored.state.index > log.last.index else "complete"
 
@@ -156,8 +156,11 @@ def _covers(header: SnapshotHeader, stored: Meta) -> bool:
     return state.revision <= header.revision if is_next_epoch or is_unused else state.revision < header.revision
 
 
-async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool:
-    """Return whether the log can be replayed on the snapshot: it reaches back to it, and is of the same epoch."""
+async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | None) -> bool | None:
+    """Return whether the log can be replayed on the snapshot: it reaches back to it, and is of the same epoch.
+
+    Returns None if neither has an epoch yet, as after a recovery.
+    """
     base_index = max(log.first_index - 1, log.base.index if log.base else 0)
     if header.position.index < base_index:
         return False
@@ -172,7 +175,9 @@ async def _continues(log: SurvivingLog, header: SnapshotHeader, stored: Meta | N
                 assert isinstance(genesis, Genesis)
                 base = Base(*genesis.base)
                 return base.revision == header.revision if header.revision else base == NO_BASE
-    return bool(header.history_id) and (stored is None or stored.identity.history_id == header.history_id)
+    if not header.history_id:
+        return None
+    return stored is None or stored.identity.history_id == header.history_id
 
 
 def _refusal(env: NodeEnvironment) -> ConfigError:

@@ -355,6 +355,18 @@ def test_power_loss_after_a_recovery_keeps_the_new_epoch(node):
     node.run(OFF)
 
 
+@pytest.mark.parametrize("engine", REPLICATED)
+@pytest.mark.parametrize(
+    ("offered", "statement"), [(OFF, "UPDATE rows SET value = x'ff'"), (ON, "DELETE FROM rows WHERE tab = 'kv'")]
+)
+def test_torn_store_is_rebuilt_after_a_recovery(node, offered, statement):
+    """The new log has no command yet that could show whether it belongs to the snapshot file."""
+    node.run(OFF)
+    recover(node.config, node.registry(OFF), node.logger, lambda _survivor: None)
+    node.tear(statement)
+    node.run(offered)
+
+
 @pytest.mark.parametrize("engine", ENGINES)
 def test_power_loss_after_a_migration_keeps_the_new_epoch(node, engine):
     """The store falls back to the sealed epoch, at the same revision as the snapshot file."""
