@@ -42,7 +42,7 @@ def test_doctor_checks_members_of_older_releases(
 
         upgrade(first)
         summary = findings_of(["releases", "not_checked"], environ=everybody)["releases"]["summary"]
-        assert summary.endswith(f"{__version__} on node1; {THEN} on node2 and node3")
+        assert summary.endswith(f"{THEN} on node2 and node3; {__version__} on node1")
         found = findings_of(["releases", "not_checked"], "--config", str(first.config), environ={})
         assert "0.1.2 or older on node2 and node3" in found["releases"]["summary"]
         assert not any("a peer connection was ended" in node.output() for node in others)

@@ -32,7 +32,7 @@ def test_summary_lists_unclaimed_capabilities(author: pytest.Pytester, options: 
     result.stdout.fnmatch_lines(
         [
             "*= contracts =*",
-            "TestMine (test_what_is_not_claimed_is_shown.py): storage 'mine'",
+            "TestMine (test_summary_lists_unclaimed_capabilities.py): storage 'mine'",
             "  not claimed  durable: * tests do not apply",
             "  not claimed  shared_readers: * tests do not apply",
         ]
