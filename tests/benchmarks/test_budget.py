@@ -9,7 +9,7 @@ from benchmarks.budget import Cost, describe_changes, measure_costs, read_budget
 
 @pytest.mark.needs("budget_python")
 @pytest.mark.parametrize("engine", ["solo", pytest.param("pysyncobj", marks=pytest.mark.long)])
-def test_requests_keep_their_budget(engine: str) -> None:
+def test_put_and_get_stay_within_their_call_and_bytecode_budgets(engine: str) -> None:
     """A put and a get run within 2 % of the recorded calls and bytecodes; a saving must be recorded too."""
     budget, costs = read_budget(), measure_costs(engine)
     assert costs.keys() >= {title for title in budget if title.startswith(engine)}
@@ -25,7 +25,7 @@ def test_requests_keep_their_budget(engine: str) -> None:
 @pytest.mark.parametrize(
     ("calls", "bytecodes", "exceeds"), [(102, 1020, False), (103, 1000, True), (100, 1021, True)]
 )
-def test_budget_allows_two_per_cent(calls: int, bytecodes: int, exceeds: bool) -> None:
+def test_budget_tolerates_up_to_two_percent_growth(calls: int, bytecodes: int, exceeds: bool) -> None:
     """More than 2 % of growth in either calls or bytecodes exceeds the budget."""
     assert Cost(calls, {"put": bytecodes}).exceeds(Cost(100, {"put": 1000})) is exceeds
 

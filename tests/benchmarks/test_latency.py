@@ -16,7 +16,7 @@ from benchmarks.latency import parse_arguments
         ("", "root and /dev/fuse; or use --directories"),
     ],
 )
-def test_bad_input_is_refused_before_anything_starts(words, message, tmp_path, monkeypatch, capsys):
+def test_invalid_arguments_are_rejected_by_the_parser(words, message, tmp_path, monkeypatch, capsys):
     """A rate of 0 would otherwise measure one client at full speed."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("os.geteuid", lambda: 1000)

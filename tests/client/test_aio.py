@@ -74,8 +74,8 @@ def test_every_method_has_an_explicit_signature_and_docstring(client: type) -> N
         assert (written[name].args.vararg, written[name].args.kwarg) == (None, None), name
 
 
-def test_released_names_can_be_imported() -> None:
-    """They lead to the classes that have other names now."""
+def test_old_class_names_remain_importable() -> None:
+    """The released names are aliases of the renamed classes."""
     assert streams.Streams is async_pool.AsyncPool
     assert blocking_pool.Connection is blocking_pool.BlockingConnection
 
@@ -115,7 +115,7 @@ def test_concurrent_calls_ranges_and_watches_work(store_url: str, run_loop: RunL
     run(store_url, run_loop, program)
 
 
-def test_a_watch_or_a_range_can_begin_before_it_is_iterated(store_url: str, run_loop: RunLoop) -> None:
+def test_begin_starts_a_watch_or_range_before_iteration(store_url: str, run_loop: RunLoop) -> None:
     """Without `begin()`, it starts with the first awaited entry, and has no revision before that."""
 
     async def program(db: AsyncClient) -> None:

@@ -35,7 +35,7 @@ def make_claim(**options):
     ("results", "needs_release"),
     [([], True), ([NotSent()], False), ([NO_LEADER], False), ([ConnectionResetError(), NotSent()], True)],
 )
-def test_cancelled_lock_request_is_cleaned_up_only_if_it_may_have_been_applied(results, needs_release):
+def test_cancelled_lock_request_is_released_only_if_possibly_applied(results, needs_release):
     """Refused connections and refused requests leave no claim."""
     claim = make_claim()
     steps = claim.acquire()
@@ -48,7 +48,7 @@ def test_cancelled_lock_request_is_cleaned_up_only_if_it_may_have_been_applied(r
     assert claim.needs_release == needs_release
 
 
-def test_unknown_lock_request_is_remembered_through_later_refusals(monkeypatch):
+def test_lock_request_with_unknown_outcome_needs_release_after_a_failed_retry(monkeypatch):
     """A retry that cannot connect says nothing about the claim of an earlier request."""
     monkeypatch.setattr(retry_loop, "retry_window_s", lambda *_timeout, **_facts: 0.0)
     claim = make_claim()
@@ -83,7 +83,7 @@ def test_lock_request_cancelled_while_connecting_needs_no_clean_up(monkeypatch):
     release_later.assert_not_called()
 
 
-def test_finished_renewers_are_freed():
+def test_finished_lease_renewers_are_freed():
     """A program that computes a new `ttl` for each lock does not grow."""
     renewers = keepalive.Renewers(Mock(), lambda _renewer: Mock())
     renewers.keep("home", make_claim(ttl=TTL_S), Mock())
@@ -93,7 +93,7 @@ def test_finished_renewers_are_freed():
     assert set(renewers._latest) == {TTL_S, 9}
 
 
-def test_background_work_stays_out_of_its_creators_trace(db, served, store_url, monkeypatch):
+def test_background_work_creates_no_spans_in_the_callers_trace(db, served, store_url, monkeypatch):
     """Views, renewals and late releases make no spans, while callbacks keep the program's other context."""
     start_thread, traced = threading.Thread.start, Mock(wraps=retry_loop.trace_attempt)
     tenant, seen = ContextVar("tenant"), []

@@ -28,7 +28,7 @@ def test_put_many_accepts_mappings_and_iterables(db: Client) -> None:
 
 
 @pytest.mark.parametrize("large", [LARGE, bytes(len(LARGE)), "é".encode() * (len(LARGE) // 2)], ids=["x", "0", "é"])
-def test_any_valid_keys_and_values_are_put_together(db: Client, large: bytes) -> None:
+def test_put_many_handles_long_keys_and_large_values(db: Client, large: bytes) -> None:
     """Neither long keys nor JSON's escapes make a part too large."""
     entries = {f"{number:04000d}": b"" for number in range(200)} | {"large": large}
     db.put_many(entries)
@@ -52,7 +52,7 @@ def test_batch_rejects_a_mapping(db: Client) -> None:
         db.batch([compare("a", "version", ">", 0)])
 
 
-def test_batch_add_names_the_non_numeric_key(db: Client) -> None:
+def test_failed_add_reports_the_key_in_the_error(db: Client) -> None:
     db.put("a", "x")
     with pytest.raises(Conflict, match="'a' is not a 64-bit decimal integer"):
         db.txn(then=[add("b"), add("a")])
@@ -69,7 +69,7 @@ def test_many_keys_share_a_lease(db: Client) -> None:
 
 
 @pytest.mark.long
-def test_a_range_is_removed_whatever_its_size(db: Client, served: Any) -> None:
+def test_delete_range_removes_more_than_a_thousand_keys(db: Client, served: Any) -> None:
     """Keys outside the range remain."""
     for number in range(1_205):
         served.store.put(b"a/%04d" % number, b"x")
@@ -88,7 +88,7 @@ def test_delete_range_refuses_an_empty_prefix(db: Client) -> None:
     assert db.delete_range(start="") == 1
 
 
-def test_large_values_are_replaced_and_removed(db: Client, served: Any) -> None:
+def test_put_many_and_delete_range_handle_large_existing_values(db: Client, served: Any) -> None:
     """The client sends fewer operations at a time, because one command may only affect so many bytes."""
     keys = [f"a/{number}" for number in range(20)]
     for key in keys:
@@ -124,7 +124,7 @@ def test_parts_written_before_a_failure_remain(db: Client) -> None:
     [([add("n")], "not_applied"), ([get("n")] * bulk.PART, "not_applied"), ([add("n")] * bulk.PART, "unknown")],
     ids=["same transaction", "after reads", "after writes"],
 )
-def test_failed_batch_is_not_applied_only_if_nothing_was_written(db: Client, earlier: Any, outcome: str) -> None:
+def test_failed_batch_reports_not_applied_only_if_nothing_was_written(db: Client, earlier: Any, outcome: str) -> None:
     db.put("text", "x")
     with pytest.raises(Conflict) as raised:
         db.batch([*earlier, add("text")])
@@ -133,7 +133,7 @@ def test_failed_batch_is_not_applied_only_if_nothing_was_written(db: Client, ear
 
 
 @pytest.mark.parametrize(("pages", "outcome"), [(0, "not_applied"), (1, "unknown")])
-def test_failed_range_delete_is_not_applied_only_if_nothing_was_removed(
+def test_failed_delete_range_reports_not_applied_only_if_nothing_was_deleted(
     db: Client, served: Any, monkeypatch: pytest.MonkeyPatch, pages: int, outcome: str
 ) -> None:
     db.put_many({"a/0": "x", "a/1": "x"})

@@ -78,7 +78,7 @@ def test_unreferenced_client_is_freed_at_once(db: Client, store_url: str) -> Non
     wait_for(lambda: sock.fileno() < 0, "the end of its thread")  # it may still be finishing its last round
 
 
-def test_a_connection_that_was_idle_for_long_is_not_used(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_idle_connection_is_not_reused(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node would close it, perhaps just when a write is sent."""
     monkeypatch.setattr(blocking_pool, "IDLE_S", 0)
     db.put("a", "x")
@@ -116,7 +116,7 @@ def test_paged_range_is_read_at_one_revision(db: Client, served: Any) -> None:
     assert list(db.range("c")) == []
 
 
-def test_transactions_and_counters(db: Client) -> None:
+def test_txn_and_add_return_their_results(db: Client) -> None:
     """Each operation of a transaction has a result."""
     assert (db.add("pears", 5), db.add("pears", -2)) == (5, 3)
     done = db.txn(
@@ -234,7 +234,7 @@ def test_wrong_url_fails_even_without_a_timeout() -> None:
                 waits()
 
 
-def test_client_leaves_an_unresponsive_node(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_fails_over_from_an_unresponsive_node(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node accepts connections but never answers, like one whose processes hang."""
     monkeypatch.setattr(retry_loop, "ATTEMPT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as still:
@@ -271,7 +271,7 @@ def test_endless_response_times_out() -> None:
         blocking_pool.BlockingPool().round_trip(cast(Any, connection), b"", Response(), 0.0, time.monotonic())
 
 
-def test_tls_is_checked(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_server_certificate_is_verified(serve: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """An untrusted certificate is refused at once, not after the timeout."""
     url = f"https://localhost:{serve(tls_cert_file=CERTIFICATE, tls_key_file=CERTIFICATE).port}"
     with Client(url, ca_file=CERTIFICATE, timeout=DEADLINE_S) as db:

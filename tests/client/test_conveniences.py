@@ -24,7 +24,7 @@ def test_json_values_round_trip(db: Client, document: Any) -> None:
     assert next(db.watch(after=0)).json() == document
 
 
-def test_a_put_needs_one_valid_value(db: Client) -> None:
+def test_put_requires_exactly_one_valid_value(db: Client) -> None:
     """Nothing is stored without a value, with two, or with JSON that other languages cannot read."""
     for values in ({}, {"value": None}, {"value": "1", "json": 1}):
         with pytest.raises(TypeError, match="either a value"):
@@ -34,7 +34,7 @@ def test_a_put_needs_one_valid_value(db: Client) -> None:
     assert db.get("a") is None
 
 
-def test_get_many_answers_in_the_order_of_the_keys(db: Client) -> None:
+def test_get_many_returns_results_in_key_argument_order(db: Client) -> None:
     """Missing keys are None, and calls that cannot work name the remedy."""
     db.put_many({"a": "1", "ab": "2", b"\xff": "3"})
     found = db.get_many(key for key in (b"\xff", "none", "a", "a"))
@@ -81,8 +81,8 @@ def test_ttl_follows_the_new_lease_after_a_concurrent_put(db: Client, served: An
     assert db.ttl("a") == 600
 
 
-def test_readers_of_a_key_see_its_time_left(serve: Any, tmp_path: Any) -> None:
-    """They need not own the lease; others learn nothing."""
+def test_ttl_requires_only_read_permission_on_the_key(serve: Any, tmp_path: Any) -> None:
+    """The caller need not own the lease. A caller without read permission gets Forbidden."""
     (tmp_path / "tokens").write_text("boss")
     served = serve(token_file=str(tmp_path / "tokens"))
     token = served.add_name("reader", read=["a"])["Authorization"].split()[1]
@@ -94,7 +94,7 @@ def test_readers_of_a_key_see_its_time_left(serve: Any, tmp_path: Any) -> None:
             reader.ttl("b")
 
 
-def test_the_command_shows_lease_and_time_left(db: Client, run: Run) -> None:
+def test_cli_get_json_includes_the_lease_and_remaining_ttl(db: Client, run: Run) -> None:
     """A pipe still gets the value alone."""
     db.put("a", "1", ttl=600)
     shown = json.loads(run("get", "a", "--json").stdout)

@@ -49,8 +49,10 @@ def with_the_command(url: str) -> list[int]:
 
 
 @pytest.mark.parametrize("watch", [with_threads, with_asyncio, with_the_command])
-def test_a_watch_continues_at_another_node(serve: Callable[..., Any], watch: Callable[[str], list[int]]) -> None:
-    """It misses no change, and repeats none."""
+def test_watch_fails_over_from_a_partitioned_node(
+    serve: Callable[..., Any], watch: Callable[[str], list[int]]
+) -> None:
+    """The watch misses no change, and repeats none."""
     behind, ahead = serve(), serve()
     behind.call(lambda: behind.store.set_up(a=b"1"))
     ahead.call(lambda: ahead.store.set_up(a=b"1", b=b"2", c=b"3"))
@@ -70,8 +72,8 @@ def test_watch_with_one_url_resumes_after_a_partition(db: Client, served: Any) -
     assert next(changes).key == "a"
 
 
-def test_a_waiter_continues_at_another_node(serve: Callable[..., Any]) -> None:
-    """The lock was released there, which the first node never learns."""
+def test_lock_waiter_fails_over_from_a_partitioned_node(serve: Callable[..., Any]) -> None:
+    """The lock was released at another node, which the partitioned node never learns."""
     behind, ahead = serve(), serve()
     assert behind.request("POST", "/v1/locks/job?ttl_s=1000").status == 200
     with Client(url_of(behind, ahead), timeout=DEADLINE_S) as db, ThreadPoolExecutor(1) as pool:
@@ -92,7 +94,7 @@ def members(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Clu
 
 
 @pytest.mark.long
-def test_real_nodes_notice_that_they_are_cut_off(members: list[ClusterNode]) -> None:
+def test_partitioned_node_fails_a_long_poll_with_no_leader(members: list[ClusterNode]) -> None:
     """A leader and a follower both end a long poll while their peers are frozen, and serve the watch afterwards."""
     for leads in (True, False):
         leader = members[0].leader()

@@ -35,7 +35,7 @@ def write_without_leader(urls: str, target: str, timeout: float) -> None:
 
 @pytest.mark.parametrize("urls", ["a:1", "a:1,b:1,c:1"])
 @pytest.mark.parametrize(("target", "timeouts"), [("/v1/txn", (0.2, 1, 3, 5, 10, 30)), ("/v1/locks/a", (10, 17, 30))])
-def test_write_refused_until_its_deadline_is_not_applied(urls, target, timeouts):
+def test_write_refused_until_its_deadline_raises_unavailable(urls, target, timeouts):
     """The client hears the refusal of each attempt, the last one included."""
     assert LimitSettings().request_timeout_s == NODE_TIMEOUT_S
     for timeout in timeouts:
@@ -43,7 +43,7 @@ def test_write_refused_until_its_deadline_is_not_applied(urls, target, timeouts)
             write_without_leader(urls, target, timeout)
 
 
-def test_only_routes_that_take_a_deadline_get_one(served, store_url, monkeypatch):
+def test_deadline_is_sent_only_to_routes_that_accept_it(served, store_url, monkeypatch):
     """A node would refuse an unknown parameter."""
     monkeypatch.setattr(rules, "REFUSAL_S", 100)
     with Client(store_url, timeout=60) as db, db.lock("a", ttl=600), db.lease(600) as lease:

@@ -79,8 +79,8 @@ def test_a_coroutine_holds_the_lock_while_it_runs(store_url):
     asyncio.run(scenario())
 
 
-def test_a_coroutine_behind_another_decorator_never_runs_without_the_lock(db, store_url):
-    """An AsyncClient locks it, and a Client refuses the call."""
+def test_wrapped_coroutine_runs_under_the_lock_or_is_rejected(db, store_url):
+    """An AsyncClient holds the lock while the coroutine runs, and a Client raises TypeError."""
 
     async def job():
         return db.lock("a").locked()
@@ -150,8 +150,8 @@ def test_semaphore_with_one_slot_is_not_reentrant(db):
         pass
 
 
-def test_a_locked_function_that_calls_itself_is_refused(db):
-    """It would wait for ever."""
+def test_recursive_call_of_a_locked_function_raises_held(db):
+    """The inner call would otherwise wait forever."""
 
     @db.locked("a", ttl=TTL_S)
     def recurse():

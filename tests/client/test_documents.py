@@ -55,8 +55,8 @@ def test_dataclass_round_trips(db):
 
 
 @pytest.mark.parametrize("value", [ID, date(2026, 1, 2), datetime(2026, 1, 2, 3, 4, 5, 6), time(3, 4), 1.5, True])
-def test_a_single_value_keeps_its_type(value):
-    """It needs no object around it."""
+def test_non_object_value_round_trips_with_its_type(value):
+    """The value needs no enclosing JSON object."""
     found = entry(value_of(None, value)).json(type(value))
     assert (type(found), found) == (type(value), value)
 
@@ -96,7 +96,7 @@ def test_union_decodes_to_the_member_with_most_matching_fields(more):
         assert entry(text.encode()).json(kind) == [Item(ID, Colour.RED)]
 
 
-def test_a_dataclass_reads_what_other_programs_wrote():
+def test_dataclass_decoding_tolerates_unknown_and_missing_fields():
     """Unknown fields are ignored, missing ones get their defaults, and Z means UTC."""
     text = b'{"day": "2026-01-02", "items": [], "newer": 1, "times": {"1": "2026-01-02T00:00:00Z"}}'
     assert entry(text).json(Order) == Order(ORDER.day, [], ORDER.times)
@@ -117,7 +117,7 @@ def test_value_of_the_wrong_type_is_rejected(text, message):
         entry(text.encode()).json(Order)
 
 
-def test_an_unknown_type_is_refused_both_ways():
+def test_unsupported_type_raises_on_encode_and_decode():
     """The errors name what works."""
     with pytest.raises(TypeError, match="cannot store a set; convert it"):
         value_of(None, {"a": {1}})
@@ -147,7 +147,7 @@ USER = User(UserId(7), {UserId(8): {"since": date(2026, 1, 2)}}, [Point(1)])
 
 
 @pytest.mark.parametrize("missing", [[], ["pydantic"]], ids=["all", "msgspec"])
-def test_newtype_typeddict_and_namedtuple_decode_with_a_library(monkeypatch, missing):
+def test_newtype_typeddict_and_namedtuple_decode_via_pydantic_or_msgspec(monkeypatch, missing):
     """NewType, TypedDict and NamedTuple come back, and the error for a misfit does not quote the value."""
     for name in missing:
         monkeypatch.setitem(sys.modules, name, None)

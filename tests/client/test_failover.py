@@ -28,7 +28,7 @@ def members(tmp_path: Path) -> Iterator[list[ClusterNode]]:
 
 
 @pytest.mark.long
-def test_callers_wait_while_a_new_leader_is_elected(members: list[ClusterNode]) -> None:
+def test_client_calls_survive_a_leader_election(members: list[ClusterNode]) -> None:
     """Each call is carried out once, the lock is kept, and the watch misses no change."""
     leader = next(node for node in members if node.node_id == members[0].leader())
     others = [node for node in members if node is not leader]

@@ -32,7 +32,7 @@ def test_attempts_and_changes_of_node_are_logged(served, store_url, caplog):
     ]
 
 
-def test_misleading_truth_test_of_a_result_warns(db, served, store_url):
+def test_using_a_result_as_a_boolean_warns_if_misleading(db, served, store_url):
     """The warning points at the caller's file, and names what to test instead."""
     revision = db.put("a", "1")
     assert db.txn([compare("a", "version", "=", 1)])

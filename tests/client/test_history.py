@@ -72,8 +72,8 @@ def test_history_has_revisions_times_and_writers(serve: Any) -> None:
             anna.history("other")
 
 
-def test_large_versions_come_in_pages(served: Any, db: Client) -> None:
-    """None is lost or repeated between pages."""
+def test_history_of_large_values_is_paginated(served: Any, db: Client) -> None:
+    """No version is lost or repeated between pages."""
     apply(served, *(c.put(b"a/ b", bytes([number]) * (1 << 20)) for number in range(65, 71)))
     assert "next" in served.get("/v1/history/a/%20b").json()
     assert [(each.revision, each.value[0]) for each in db.history("a/ b")] == [(n, 64 + n) for n in range(6, 0, -1)]
@@ -105,7 +105,7 @@ def test_history_paging_does_not_reread_earlier_pages(served: Any, monkeypatch: 
     assert [revisions(before) for before in (9, 10, 11, 12)] == [[], [], [10], [11, 10]]
 
 
-def test_the_history_of_a_folder_has_the_changes_of_its_keys(served: Any, db: Client, run: Any) -> None:
+def test_history_of_a_prefix_lists_the_changes_of_its_keys(served: Any, db: Client, run: Any) -> None:
     """A deleted folder that `revert` can bring back is not "only in backups"."""
     db.put_many({"shop/a": "1", "shop/\x1b": "2", "shopping": "3"})
     db.delete_range("shop/")
@@ -247,7 +247,7 @@ def test_revert_around_many_leased_keys_fits_one_transaction(served: Any, db: Cl
     [[c.delete(b"k/2-599")], [c.put(b"k/z", b""), c.delete(b"k/z")], [c.delete(b"k/2-599"), c.compact(6)]],
     ids=["deleted", "created and deleted", "deleted and compacted"],
 )
-def test_revert_notices_a_late_delete_among_many_keys(served: Any, db: Client, meanwhile: list[bytes]) -> None:
+def test_revert_of_many_keys_fails_after_a_concurrent_delete(served: Any, db: Client, meanwhile: list[bytes]) -> None:
     """There are more keys than compares, and more deletes before the plan than apply reads at once."""
     apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(3)))
     apply(served, c.format_5(), c.delete(b"k/0", b"k/1"), c.put(b"k/1-000", b"wrong"))
@@ -276,8 +276,8 @@ def test_revert_with_a_lost_response_is_applied_once(served: Any, db: Client) ->
     assert (db.revert(plan), served.store.revision, db.get("a").value) == (3, 3, b"1")
 
 
-def test_large_revert_is_split_into_guarded_parts(served: Any, db: Client) -> None:
-    """It needs consent. A change between two parts stops it, and a new plan has the rest."""
+def test_large_revert_is_split_into_conditional_transactions(served: Any, db: Client) -> None:
+    """Splitting needs consent. A change between two parts stops the revert, and a new plan has the rest."""
     apply(served, *(c.txn([], [c.op_put(b"k/%d-%03d" % (n, key), b"v") for key in range(600)]) for n in range(2)))
     apply(served, c.txn([], [c.op_delete_range(b"k/", b"k0")]))
     plan = db.plan_revert("k/", 2)
@@ -299,7 +299,7 @@ def test_large_revert_is_split_into_guarded_parts(served: Any, db: Client) -> No
     assert contents(db) == contents(db, 2)
 
 
-def test_the_largest_values_are_reverted_in_parts_that_fit(served: Any, db: Client) -> None:
+def test_revert_of_large_values_is_split_to_fit_the_command_limit(served: Any, db: Client) -> None:
     """No part exceeds the limit of a command."""
     apply(served, *(c.put(b"k/%d" % key, b"x" * (1 << 20)) for key in range(3)), c.delete(b"k/", b"k0"))
     assert db.revert(db.plan_revert("k/", 3), in_parts=True) == 7
@@ -320,7 +320,7 @@ def test_revert_does_not_compact_its_target_revision(served: Any, db: Client, na
     assert contents(db) == old
 
 
-def test_retried_revert_is_not_denied_after_its_target_was_compacted(served: Any, db: Client) -> None:
+def test_retried_revert_reports_the_applied_attempt_after_compaction(served: Any, db: Client) -> None:
     """The first attempt was applied, so the retry must not say that nothing was."""
     apply(served, c.put(b"a", b"1"), c.delete(b"a"), c.settings({"history_revisions": 1}))
     plan = db.plan_revert("", 1)
@@ -410,7 +410,7 @@ def test_the_async_client_reverts_to_a_time(served: Any, db: Client) -> None:
         ("POST /v1/revert?prefix=a&to=2", 400, "missing parameter `revision`"),
     ],
 )
-def test_a_bad_request_names_its_remedy(served: Any, request_line: str, status: int, words: str) -> None:
+def test_invalid_request_error_includes_a_remedy(served: Any, request_line: str, status: int, words: str) -> None:
     """Here the store has revision 2, no older one, and no format 5."""
     apply(served, c.put(b"a", b""), c.put(b"a", b""), c.compact(2))
     answer = served.request(*request_line.split())
@@ -480,8 +480,8 @@ def test_delete_prints_its_undo_command(served: Any, db: Client, run: Any) -> No
 
 
 @pytest.mark.parametrize("settings", [{"history_revisions": 0}, {"history_bytes": 10}])
-def test_delete_says_if_the_history_is_too_short(served: Any, db: Client, settings: Any) -> None:
-    """It prints no command that would fail."""
+def test_delete_warns_if_the_history_is_too_short_for_an_undo(served: Any, db: Client, settings: Any) -> None:
+    """The command prints no undo command, which would fail."""
     db.put("a", "1")
     apply(served, c.settings(settings))
     assert undo_advice(served, "--all") == "The history is too short to undo this; the keys are only in backups.\n"
@@ -520,17 +520,17 @@ def test_printed_undo_command_quotes_binary_keys() -> None:
     assert subprocess.run(["bash", "-c", line], capture_output=True, check=True).stdout == b"it's \x1b\n$(x)\xff"
 
 
-def test_an_admin_finishes_an_upgrade(served: Any, run: Any) -> None:
-    """It asks first, because there is no way back."""
+def test_finish_upgrade_requires_confirmation(served: Any, run: Any) -> None:
+    """The command asks first, because it cannot be undone."""
     url = f"--url=http://127.0.0.1:{served.management.port}"
     assert (run("finish-upgrade", url).returncode, served.store.commands) == (2, [])
     assert (run("finish-upgrade", url, "--yes").returncode, served.store.commands) == (0, [c.format_10()])
 
 
-def test_a_node_of_the_last_release_does_not_finish_an_upgrade(
+def test_finish_upgrade_fails_against_a_node_of_an_older_release(
     served: Any, run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It answers 204 for format 5, which is the newest that it knows."""
+    """Such a node responds with 204 for format 5, which is the newest format that it knows."""
     monkeypatch.setattr("falcon.asgi.Response.set_header", lambda *_header: None)
     done = run("finish-upgrade", f"--url=http://127.0.0.1:{served.management.port}", "--yes")
     assert (done.returncode, done.stdout, b"upgrade and restart every node" in done.stderr) == (1, b"", True)

@@ -276,7 +276,7 @@ def test_result_of_acquire_can_be_acquired_again(db):
     assert not lock.locked()
 
 
-def test_ambiguous_exit_keeps_all_claims_until_the_last_exit(db):
+def test_exit_from_an_unknown_context_defers_release_until_the_last_exit(db):
     """A wrapper calls `__enter__` and `__exit__` itself, each in a context of its own."""
     lock = db.lock("a", ttl=TTL_S, shared=True)
     for _ in range(2):
@@ -302,7 +302,7 @@ def test_exit_stack_releases_a_pushed_lock_and_keeps_no_reference(db):
 
 
 @pytest.mark.parametrize("places", [1, 2])
-def test_blocking_client_refuses_to_wait_for_its_own_loop(db, places):
+def test_sync_client_raises_instead_of_deadlocking_its_event_loop(db, places):
     """Each task has its own object, and the first one that would have to wait gets an error."""
 
     async def request():
@@ -366,7 +366,7 @@ def test_failed_acquire_on_a_pooled_thread_releases_nothing(db, in_thread, failu
 
 
 @pytest.mark.parametrize("in_thread", [asyncio.to_thread, in_executor])
-def test_release_on_a_thread_does_nothing_after_the_tasks_acquire_raised(db, in_thread):
+def test_release_in_a_thread_is_a_no_op_after_the_tasks_acquire_failed(db, in_thread):
     """Only the task sees the exception. Its next attempt is unaffected."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
     held = Context().run(lock.acquire)
@@ -411,7 +411,7 @@ def test_release_after_a_failed_acquire_frees_only_the_retry(db):
     assert not lock.locked()
 
 
-def test_stored_release_method_frees_a_claim_acquired_by_another_caller(db):
+def test_saved_release_method_frees_a_lock_acquired_by_another_caller(db):
     """An earlier claim of the stored `acquire` does not matter."""
     lock = db.lock("a", ttl=TTL_S)
 
@@ -485,7 +485,7 @@ def test_failed_acquire_inside_a_block_does_not_release_the_block(db):
     assert not lock.locked()
 
 
-def test_tasks_sharing_a_saved_acquire_cannot_release_each_other(db):
+def test_tasks_sharing_a_saved_acquire_method_cannot_release_each_others_lock(db):
     """Neither a task that failed nor a former holder releases the holder, and the former holder's fence fails."""
     lock = db.lock("a", ttl=TTL_S, wait=0)
 
@@ -526,7 +526,7 @@ def test_saved_release_method_frees_the_lock_after_a_retried_acquire(db):
     assert not lock.locked()
 
 
-def test_block_reacquires_its_lock_on_a_thread(db):
+def test_with_block_can_reacquire_its_lock_through_to_thread(db):
     """A task's block follows the claim that `to_thread` makes for it, and releases that claim."""
     lock = db.lock("a", ttl=TTL_S)
 

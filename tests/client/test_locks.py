@@ -79,7 +79,7 @@ def test_readers_share_a_lock_and_do_not_overtake_a_writer(db: Client, served: A
     assert (entered, together.broken) == (["writer", "reader", "reader"], False)
 
 
-def test_only_locks_can_be_shared(served: Any) -> None:
+def test_shared_mode_is_rejected_for_elections_and_semaphores(served: Any) -> None:
     """An election would have two leaders, and a semaphore too many holders."""
     for target in ("/v1/elections/a?shared=true", "/v1/semaphores/a?holders=2&shared=true"):
         assert served.request("POST", target).status == 400
@@ -110,7 +110,7 @@ def test_lock_is_not_reentrant(db: Client, served: Any) -> None:
         db.put("a", "x", lease=lock)
 
 
-def test_invalid_number_is_refused_before_a_claim(db: Client, store_url: str) -> None:
+def test_non_numeric_ttl_or_wait_raises_value_error(db: Client, store_url: str) -> None:
     """Otherwise a claim would remain that nobody releases."""
     wrong: Any = "soon"
     for ask in (lambda: db.lock("a", ttl=wrong), lambda: db.lock("a", wait=wrong), lambda: db.lease(ttl=wrong)):
@@ -183,14 +183,14 @@ def test_lock_can_stay_held_after_its_block(db: Client, store_url: str) -> None:
         pass
 
 
-def test_invalid_lock_is_refused_at_once(db: Client) -> None:
+def test_unrelated_key_under_the_lock_prefix_raises_conflict(db: Client) -> None:
     """The error comes at once, even without a time limit."""
     db.put("locks/a/notes", "x")
     with pytest.raises(Conflict, match="notes"), db.lock("a"):
         pass
 
 
-def test_interrupted_waiter_removes_its_claim(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_waiter_leaves_the_lock_queue(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """After Ctrl-C while waiting for a lock, the claim is gone, and the client still works."""
 
     send = blocking_pool.BlockingConnection.send
@@ -242,7 +242,7 @@ def test_interrupt_before_the_response_releases_the_lock(
     assert claims(served) == (0, 0)
 
 
-def test_a_lost_lock_is_noticed(db: Client, store_url: str) -> None:
+def test_lost_lock_sets_the_lost_flag_and_raises_on_exit(db: Client, store_url: str) -> None:
     """The flag, its waiters and the end of the block report the loss, without hiding another exception."""
     with pytest.raises(Lost), db.lock("a", ttl=1) as lock:  # noqa: PT012 - what is in the block matters
         db.delete(f"locks/a/{lock.lease}")
@@ -265,7 +265,7 @@ def test_ttl_counts_from_when_a_renewal_was_sent(db: Client, store_url: str, mon
         assert lock.lost
 
 
-def test_ttl_does_not_count_from_the_response(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ttl_counts_from_the_request_not_the_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer may have been delayed, while the lease was already running. A loss reported meanwhile is final."""
     now = 0.0
     monkeypatch.setattr(leases, "clock", lambda: now)
@@ -404,7 +404,7 @@ def test_nearly_expired_lease_is_renewed_separately(monkeypatch: pytest.MonkeyPa
     assert keep(5.0) is not first
 
 
-def test_consecutive_short_holds_share_a_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_consecutive_short_locks_reuse_one_lease_renewer(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new renewer outlives its first hold and renews the next one; later it ends with its last hold."""
     monkeypatch.setattr(keepalive, "clock", lambda: 0.0)
     operations = Operations(Nodes("http://a", None, None, None), 30.0)

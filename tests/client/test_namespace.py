@@ -172,7 +172,7 @@ class LockProgram(Program):
     call_line, call_leader = call_lock, call_elect
 
 
-def test_model_covers_every_public_method():
+def test_randomized_test_covers_every_public_client_method():
     """A new method needs a call in the random programs."""
     covered = {name.removeprefix("call_") for name in dir(LockProgram) if name.startswith("call_")}
     for client in (Client, AsyncClient):
@@ -218,7 +218,7 @@ def test_fence_works_in_any_client_after_a_json_round_trip(db, store_url):
 
 
 @pytest.mark.parametrize("key", ["locks/door/1", "elections/us/20241105", "locks/x/0123abcd0123abcd"])
-def test_key_that_resembles_a_claim_is_compared_inside_the_namespace(db, store_url, key):
+def test_compare_on_a_lock_like_key_is_scoped_to_the_namespace(db, store_url, key):
     """A key of the same name outside the namespace does not satisfy the condition."""
     with Client(store_url, namespace="staging") as staging:
         assert not staging.txn([t.compare(key, "create_revision", "=", db.put(key, ""))]).succeeded

@@ -140,7 +140,7 @@ async def count_to_eight(client):
 
 @pytest.mark.parametrize("state", ["hung", "failing"])
 @pytest.mark.usefixtures("short_attempts")
-def test_requests_fail_over_behind_one_address(balance, use, state):
+def test_requests_fail_over_behind_a_load_balancer(balance, use, state):
     """A bad connection gets one request, even if the balancer chooses the bad member twice."""
     balancer = balance(state, state, "healthy")
     use(balancer.url, count_to_eight)
@@ -149,7 +149,7 @@ def test_requests_fail_over_behind_one_address(balance, use, state):
 
 @pytest.mark.parametrize("state", ["hung", "failing", "impaired"])
 @pytest.mark.usefixtures("short_attempts")
-def test_requests_move_to_another_dns_record(balance, use, monkeypatch, state):
+def test_requests_fail_over_to_another_dns_record(balance, use, monkeypatch, state):
     """The first record accepts connections, but the client does not stay there."""
     bad, good, look_up = balance(state), balance("healthy"), socket.getaddrinfo
 
@@ -355,8 +355,8 @@ def test_client_reconnects_when_a_member_is_impaired(balance, use):
 
 
 @pytest.mark.parametrize(("urls", "connections"), [(1, 5), (3, 3)])
-def test_client_stays_if_all_members_are_impaired(balance, use, monkeypatch, urls, connections):
-    """It keeps its connection after one round."""
+def test_client_keeps_its_connection_if_all_members_are_impaired(balance, use, monkeypatch, urls, connections):
+    """The client stops switching members after one round."""
     monkeypatch.setattr(address_failover, "BACKOFF_S", TTL_S)
     members = [balance("impaired") for _ in range(urls)]
     use([each.url for each in members], count_to_eight)
@@ -389,7 +389,7 @@ def test_failed_release_is_completed_after_the_outage(balance, use, db, caplog):
     assert caplog.text.count("'a' is not released yet") == 1
 
 
-def test_claim_with_unknown_outcome_is_removed_after_the_outage(balance, use, db, monkeypatch):
+def test_lock_request_with_unknown_outcome_is_released_after_the_outage(balance, use, db, monkeypatch):
     """The store granted a lock whose caller never got the response."""
     balancer = balance("loses responses")
 

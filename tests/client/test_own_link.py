@@ -16,7 +16,9 @@ from raftkv_client.health.models import Survey
         pytest.param("ab", "a", "", True, False, id="either of two may be at fault"),
     ],
 )
-def test_queried_node_is_blamed_only_if_two_voters_do_not_respond(voters, responding, down, has_asked_all, is_blamed):
+def test_doctor_suspects_the_queried_node_only_if_two_voters_do_not_respond(
+    voters, responding, down, has_asked_all, is_blamed
+):
     """The asked node is named only if at least two connected voters were asked in vain."""
     members = [{"node_id": each, "role": "follower", "reachable": each not in down} for each in voters]
     survey = Survey("a", {each: {"node_id": each} for each in responding}, members, has_asked_all)

@@ -13,8 +13,8 @@ from raftkv_client.connections.idempotency import SequenceNumber
 from raftkv_core import errors
 
 
-def test_read_only_transaction_settles_no_abandoned_write(db: Client, served: Any) -> None:
-    """It cannot undo one. A write in the branch that is not taken still makes it a write."""
+def test_read_only_transaction_does_not_resolve_abandoned_writes(db: Client, served: Any) -> None:
+    """A read cannot undo an abandoned write. A write in the untaken branch makes the transaction a write."""
     db._operations.nodes.sequence_numbers.abandoned.add(SequenceNumber())
     assert db.txn(then=[t.get("a")]).results == [[]]
     assert served.store.commands == []

@@ -102,7 +102,7 @@ def test_late_response_is_dropped_if_both_clusters_were_recovered(first: str, la
     assert f"raftkv-refused-epochs: {first},{late}".encode() in request
 
 
-def test_late_response_from_the_recovered_cluster_is_kept() -> None:
+def test_late_response_from_the_recovered_cluster_is_accepted() -> None:
     """Two calls meet the recovered cluster at the same time."""
     nodes = Nodes("http://a:1", None, None, None)
     steps = attempts(nodes, Call(Request("POST", "/"), lambda got: got.status, timeout=10), 0.0, lambda: 0.0)
@@ -113,7 +113,7 @@ def test_late_response_from_the_recovered_cluster_is_kept() -> None:
 
 
 @pytest.mark.parametrize("failure", [SILENT, UNKNOWN, BAD_GATEWAY])
-def test_a_read_has_no_unknown_outcome(failure: Any) -> None:
+def test_failed_read_never_reports_an_unknown_outcome(failure: Any) -> None:
     """A read changes nothing, so even a proxy's 502 only means that no node is available."""
     with pytest.raises(Unavailable) as raised:
         execute([failure], call=Call(Request("GET", "/"), lambda got: got.status, timeout=10))
@@ -132,8 +132,8 @@ def test_unknown_outcome_survives_a_later_refusal() -> None:
     ("failure", "kind", "retryable"),
     [(AWAY, Unavailable, True), (NO_LEADER, Unavailable, True), (answer(400, "empty_key"), RequestError, False)],
 )
-def test_the_last_failure_is_raised(failure: Any, kind: type[RequestError], retryable: bool) -> None:
-    """The client raises it after the timeout, or at once if a retry would not help."""
+def test_call_raises_the_error_of_its_last_attempt(failure: Any, kind: type[RequestError], retryable: bool) -> None:
+    """The client raises the error after the timeout, or at once if a retry would not help."""
     with pytest.raises(kind) as raised:
         execute([failure])
     assert (raised.value.outcome, raised.value.retryable) == ("not_applied", retryable)
@@ -215,7 +215,7 @@ def test_successive_writes_get_consecutive_sequence_numbers() -> None:
 
 
 @pytest.mark.parametrize("settled", [DONE, answer(422, "idempotency_mismatch"), PASSED])
-def test_abandoned_write_is_settled_before_the_next_write(settled: Any) -> None:
+def test_abandoned_write_is_resolved_before_the_next_write(settled: Any) -> None:
     """Afterwards the store refuses the abandoned write, unless it has already applied it."""
     numbers = SequenceNumbers()
     assert numbers(SILENT) == [("0", 1)]  # the caller is cancelled while the client would try again
@@ -224,7 +224,7 @@ def test_abandoned_write_is_settled_before_the_next_write(settled: Any) -> None:
     assert numbers(DONE) == [("1", 2)]
 
 
-def test_forked_child_settles_its_parents_abandoned_writes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_resolves_its_parents_abandoned_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """The child may write after its parent, and uses its own names."""
     numbers = SequenceNumbers()
     assert numbers(DONE) == [("0", 1)]
@@ -233,7 +233,7 @@ def test_forked_child_settles_its_parents_abandoned_writes(monkeypatch: pytest.M
     assert numbers(DONE, DONE) == [("settle0", 2), ("1", 1)]
 
 
-def test_abandoned_writes_are_settled_before_a_lock_is_released() -> None:
+def test_abandoned_writes_are_resolved_before_a_lock_is_released() -> None:
     """The next holder of the lock may write the same keys."""
     nodes = Nodes("http://a:1", None, None, None)
     with pytest.raises(OutcomeUnknown):
@@ -244,7 +244,7 @@ def test_abandoned_writes_are_settled_before_a_lock_is_released() -> None:
     steps.close()
 
 
-def test_a_write_that_was_not_sent_is_known_not_to_be_applied() -> None:
+def test_unsent_write_is_reported_as_not_applied() -> None:
     """This holds even if the outcome of the previous write is unknown."""
     nodes = Nodes("http://a:1", None, None, None)
     call = Call(Request("PUT", "/"), lambda got: got.status, timeout=1, is_sequenced=True)
@@ -372,7 +372,7 @@ def start_write(nodes: Nodes) -> Any:
     return attempts(nodes, Call(Request("PUT", "/"), bool, timeout=600, is_sequenced=True), 0.0)
 
 
-def test_concurrent_writes_settle_each_abandoned_write_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_writes_resolve_each_abandoned_write_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The cost is linear, and no write is sent before all abandoned ones are settled."""
     monkeypatch.setattr("raftkv_client.connections.retry_loop.SETTLE_ALONE_S", 600)
     nodes = Nodes("a:1", None, None, None)
@@ -403,7 +403,7 @@ def test_blocked_event_loop_does_not_stall_writes_of_other_threads(monkeypatch: 
 
 
 @pytest.mark.parametrize(("failure", "abandoned"), [(AWAY, 0), (SILENT, 1), (Silent(Mock(route=NO_ROUTE)), 1)])
-def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
+def test_cancelled_write_is_resolved_only_if_it_was_sent(failure: OSError, abandoned: int) -> None:
     """A write whose connections were all refused costs later writes nothing."""
     nodes = Nodes("a:1", None, None, None)
     write = start_write(nodes)
@@ -414,7 +414,9 @@ def test_cancelled_write_is_settled_only_if_it_was_sent(failure: OSError, abando
 
 
 @pytest.mark.parametrize(("late", "outcome"), [(NO_LEADER, "not_applied"), (UNKNOWN, "unknown"), (None, "unknown")])
-def test_write_is_not_applied_only_if_both_hedged_attempts_were_refused(late: Response | None, outcome: str) -> None:
+def test_hedged_write_reports_not_applied_only_if_both_attempts_were_refused(
+    late: Response | None, outcome: str
+) -> None:
     """A write is reported as not applied only if both connections have refused it."""
     write, connection = start_write(Nodes("a:1", None, None, None)), Mock(route=NO_ROUTE, poll=lambda: late)
     next(write)
@@ -438,7 +440,9 @@ def test_slow_renewal_is_timed_from_its_first_attempt() -> None:
     assert call.sent == first_sent
 
 
-def test_outage_logs_its_start_reminders_and_end(caplog: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outage_is_logged_at_its_start_periodically_and_at_its_end(
+    caplog: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Three minutes of failing calls cause five lines."""
     caplog.set_level("INFO", "raftkv_client")
     nodes = Nodes("a:1,b:1", None, None, None)

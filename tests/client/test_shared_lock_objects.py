@@ -68,7 +68,7 @@ def test_shared_semaphore_object_fills_all_slots(db, kind):
     assert list(db.range()) == []
 
 
-def test_another_thread_can_check_and_release(db):
+def test_another_thread_can_read_the_fence_and_release_the_lock(db):
     """A thread without a claim sees the holder's fence, and can release the lock once."""
     lock = db.lock("a", ttl=TTL_S, wait=0.01)
     with ThreadPoolExecutor(1) as thread:
@@ -244,7 +244,7 @@ def test_result_of_with_compares_equal_to_its_lock(db):
         assert not held.lost
 
 
-def test_patched_lost_flag_does_not_affect_later_claims(db, monkeypatch):
+def test_patched_lost_flag_does_not_affect_later_acquisitions(db, monkeypatch):
     """`monkeypatch` undoes a patch by assigning the old flag, which must not stand for later claims."""
     lock = db.lock("a", ttl=TTL_S)
     with lock, monkeypatch.context() as patches:
@@ -344,7 +344,7 @@ def test_many_waiting_tasks_use_few_connections(store_url, run_loop, monkeypatch
     assert max(counts) <= (2 if wait is None else 4)  # two more may ask without waiting
 
 
-def test_locally_queued_tasks_time_out_with_held(db, store_url, monkeypatch):
+def test_tasks_queued_locally_for_a_lock_raise_held_on_timeout(db, store_url, monkeypatch):
     """Each gets `Held` after its `wait`, and later tasks can take the lock."""
 
     async def main():

@@ -20,7 +20,7 @@ TTL_S = 600
 
 
 @pytest.mark.parametrize("kind", [("lock", "a"), ("semaphore", "a", 2)], ids=["lock", "semaphore"])
-def test_a_blocked_loop_keeps_its_lock(served, store_url, monkeypatch, caplog, kind):
+def test_lock_is_renewed_while_the_event_loop_is_blocked(served, store_url, monkeypatch, caplog, kind):
     """Renewals go on, even if the loop is stuck in a log handler. One warning comes while it is still blocked."""
     monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
 
@@ -37,7 +37,7 @@ def test_a_blocked_loop_keeps_its_lock(served, store_url, monkeypatch, caplog, k
 
 
 @pytest.mark.parametrize("kind", [("elect", "a", "me"), ("lease",)], ids=["election", "lease"])
-def test_a_blocked_loop_loses_its_election_and_lease(served, store_url, monkeypatch, kind):
+def test_election_and_lease_are_lost_while_the_event_loop_is_blocked(served, store_url, monkeypatch, kind):
     """The error names the loop."""
 
     async def main():
@@ -49,7 +49,7 @@ def test_a_blocked_loop_loses_its_election_and_lease(served, store_url, monkeypa
         asyncio.run(main())
 
 
-def test_the_loop_renews_a_lock_if_no_thread_can_start(served, store_url, monkeypatch):
+def test_event_loop_renews_the_lock_if_no_thread_can_start(served, store_url, monkeypatch):
     """Python 3.12 starts no thread in a handler of `atexit`."""
 
     def refuse_thread(*_arguments):
@@ -65,7 +65,7 @@ def test_the_loop_renews_a_lock_if_no_thread_can_start(served, store_url, monkey
     asyncio.run(main())
 
 
-def test_renewal_ends_with_the_loop(served, store_url, run_loop, monkeypatch):
+def test_lock_renewal_stops_when_the_event_loop_closes(served, store_url, run_loop, monkeypatch):
     """A lock that was never released counts as lost once its loop is closed."""
     monkeypatch.setattr(keepalive, "RENEWALS", 20_000)
 

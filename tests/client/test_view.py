@@ -83,7 +83,7 @@ def test_wait_for_works_without_a_revision(db: Client) -> None:
             flags.wait_for(db.delete("f/a"))
 
 
-def test_wrong_arguments_and_addresses_fail_at_once(db: Client, served: Any) -> None:
+def test_invalid_arguments_or_unreachable_address_raise_immediately(db: Client, served: Any) -> None:
     """No view is made that could never have data."""
     with pytest.raises(TypeError, match="decode"):
         db.view(decode="json")
@@ -98,7 +98,9 @@ def test_wrong_arguments_and_addresses_fail_at_once(db: Client, served: Any) -> 
         Client(f"127.0.0.1:{served.port}", timeout=0.01).view()
 
 
-def test_callbacks_see_whole_transactions_and_may_fail(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_callbacks_get_whole_transactions_and_their_errors_are_logged(
+    db: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     """A failure is logged, and stops neither the other callbacks nor the view. An equal value is no change."""
     seen = []
     with db.view("f/") as flags:
@@ -128,7 +130,7 @@ def test_undecodable_value_keeps_the_previous_value(db: Client, caplog: pytest.L
 
 
 @pytest.mark.usefixtures("served")
-def test_bad_values_keep_no_old_snapshots_alive(db: Client) -> None:
+def test_decode_errors_do_not_keep_old_snapshots_in_memory(db: Client) -> None:
     """Each exception's traceback would hold the snapshot before it."""
     with stepped(db, json.loads) as (follower, advance):
         db.put("f/a", "bad")
@@ -198,7 +200,9 @@ def test_view_reloads_when_the_store_is_replaced(serve: Any, writes: int, sign: 
         assert [advance(), advance()] == [{"old": "1"}, {"new": "1"}]
 
 
-def test_pages_of_two_epochs_are_refused(db: Client, served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paginated_range_fails_if_the_store_is_replaced_between_pages(
+    db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Another store may have a revision of the same number."""
     monkeypatch.setattr(pagination, "PAGE", 1)
     db.put_many({"a": "1", "b": "1"})
@@ -282,7 +286,7 @@ def test_view_recovers_after_its_permission_is_restored(
         wait_for(lambda: flags.connected, "the view follows again")
 
 
-def test_closing_ends_the_thread_even_from_a_callback(db: Client) -> None:
+def test_close_from_a_callback_stops_the_view_thread(db: Client) -> None:
     """No callback begins afterwards."""
     threads: Queue[threading.Thread] = Queue()
     flags = db.view("f/")

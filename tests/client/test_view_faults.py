@@ -143,7 +143,7 @@ def test_paused_view_detects_a_wiped_store(tmp_path: Path) -> None:
         assert shown == [{"old": "1"}, {"a": "1", "b": "1"}]
 
 
-def test_views_leave_a_node_that_is_cut_off_or_silent(tmp_path: Path) -> None:
+def test_views_fail_over_from_a_partitioned_or_unresponsive_node(tmp_path: Path) -> None:
     """A node without its peers still answers, but makes no view younger. With a majority elsewhere, they move on."""
     nodes = Nodes(tmp_path, "pysyncobj")
     try:

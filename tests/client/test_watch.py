@@ -133,8 +133,8 @@ def test_watch_reports_the_net_effect_of_compacted_changes(db: Client, served: A
         next(strict)
 
 
-def test_a_watch_reports_the_older_versions_that_a_restore_brings_back(serve: Any) -> None:
-    """Their revisions are below the watch's, but they differ from what it reported last."""
+def test_watch_reports_values_reverted_by_a_backup_restore(serve: Any) -> None:
+    """The restored versions have revisions below the watch's, but differ from what it reported last."""
     lost, restored = serve(), serve()
     lost.call(lambda: [lost.store.put(key, value) for key, value in ((b"a", b"old"), (b"b", b"1"), (b"a", b"new"))])
     restored.call(lambda: restored.store.set_up(a=b"old", b=b"1", x=b"", y=b"", z=b""))
@@ -169,7 +169,7 @@ def test_another_thread_can_close_a_watch(db: Client, served: Any) -> None:
     assert db.get("a") is None
 
 
-def test_saved_revision_repeats_only_the_last_revision(db: Client, store_url: str) -> None:
+def test_watch_revision_advances_only_past_fully_delivered_revisions(db: Client, store_url: str) -> None:
     """In both clients, the revision advances within a batch, but never past the change that is being handled."""
     for keys in ("a", "bc", "d"):
         db.put_many(dict.fromkeys(keys, ""))
@@ -203,7 +203,7 @@ def test_polling_without_a_wait_sees_changes(db: Client, timeout: Any) -> None:
     assert list(watch) == []
 
 
-def test_wait_after_a_passed_deadline_fetches_nothing(db: Client) -> None:
+def test_wait_with_a_negative_timeout_fetches_no_changes(db: Client) -> None:
     """A loop over `wait(deadline - now)` ends even under steady writes, and loses no change."""
     with db.watch() as watch:
         db.put("a", "x")

@@ -61,7 +61,7 @@ def test_old_generation_stays_while_a_reader_holds_it(tmp_path: Path) -> None:
     assert _names(tmp_path) == {"CURRENT", "generation-3"}
 
 
-def test_an_engine_can_create_files_when_it_closes_an_old_store(tmp_path: Path) -> None:
+def test_files_written_while_closing_an_old_generation_are_removed_with_it(tmp_path: Path) -> None:
     """The writer's own hold keeps the folder, and files that were created late are removed with it."""
     generations = opened(tmp_path)
     own = held(tmp_path)

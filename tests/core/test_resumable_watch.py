@@ -77,7 +77,7 @@ async def test_idle_prefix_survives_compaction_without_a_gap():
 
 
 @on_a_loop
-async def test_gap_is_reported_without_losing_concurrent_changes():
+async def test_compaction_gap_is_reported_without_losing_concurrent_changes():
     """With `on_gap`, a change during that call is not lost."""
     store = MachineStore()
     for key in (POSITION, b"app/missed", b"other"):

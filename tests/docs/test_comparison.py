@@ -12,10 +12,10 @@ CLAIMS = {cells[0]: cells[1:] for cells in ROWS}
 TESTS = {
     "a read sees": [
         "tests/simulation/test_seeds.py::test_invariants_hold_under_simulated_faults",
-        "tests/robustness/test_cluster.py::test_networks_with_partitions_and_packet_loss",
+        "tests/robustness/test_cluster.py::test_cluster_survives_networks_with_partitions_and_packet_loss",
     ],
     "an acknowledged write survives": [
-        "tests/robustness/test_power_loss.py::test_power_loss_in_the_middle_of_writes"
+        "tests/robustness/test_power_loss.py::test_acknowledged_writes_survive_power_loss_during_writes"
     ],
     "after a failed write you know": [
         "tests/server/node/writes/test_proposer.py::test_engine_refusal_is_reported_as_not_applied",
@@ -23,7 +23,7 @@ TESTS = {
     ],
     "leases": ["tests/server/node/writes/test_ticker.py::test_no_lease_expires_early"],
     "locks with fencing": [
-        "tests/simulation/test_seeds.py::test_locks_leases_and_counters_keep_their_promises",
+        "tests/simulation/test_seeds.py::test_lock_lease_and_counter_guarantees_hold_under_faults",
         "tests/client/test_sharing.py::test_six_processes_share_a_lock",
     ],
     "transactions": ["tests/server/fsm/test_undo.py::test_refused_commands_change_no_state"],
@@ -35,15 +35,15 @@ TESTS = {
     "sizes": ["tests/integration/test_bad_input.py::test_key_and_value_size_limits_are_exact"],
     "from Python": [
         "tests/client/test_aio.py::test_sync_and_async_clients_have_the_same_api",
-        "tests/client/test_failover.py::test_callers_wait_while_a_new_leader_is_elected",
+        "tests/client/test_failover.py::test_client_calls_survive_a_leader_election",
     ],
     "etcd's protocol": [
-        "tests/etcd/test_same_answers.py::test_random_requests_get_the_same_responses",
-        "tests/etcd/test_etcdctl.py::test_keys_are_shared_with_http",
+        "tests/etcd/test_same_answers.py::test_random_requests_get_the_same_responses_as_from_etcd",
+        "tests/etcd/test_etcdctl.py::test_etcdctl_and_the_http_api_share_the_same_keys",
     ],
     "replaceable parts": [
         "tests/packaging/test_outside_plugin.py::test_example_storage_keeps_writes_through_kills",
-        "tests/integration/test_mixed_storage.py::test_different_storages_agree_through_kills",
+        "tests/integration/test_mixed_storage.py::test_members_with_different_storage_engines_agree_after_kills",
     ],
     "licence": ["tests/packaging/test_wheels.py::test_wheels_carry_the_licence"],
 }

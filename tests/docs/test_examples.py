@@ -75,7 +75,7 @@ def test_introductory_pages_are_tested() -> None:
         assert page.rpartition("/")[2] in (ROOT / test).read_text("utf-8")
 
 
-def test_guide_matches_the_first_plugins_files() -> None:
+def test_plugin_guide_contains_the_example_plugin_files() -> None:
     """The reader copies the files, and reads the page."""
     guide, folder = (ROOT / "docs/extend/plugins.md").read_text("utf-8"), ROOT / "docs/examples/first-plugin"
     assert (folder / "raftkv.toml").read_text("utf-8") in guide

@@ -12,7 +12,7 @@ HOOKS = [name for name in vars(hookspecs) if name.startswith("raftkv_")]
 
 
 @pytest.mark.parametrize("module", MODULES)
-def test_the_page_links_the_source_of_each_module(module: str) -> None:
+def test_hooks_page_links_the_source_of_each_module(module: str) -> None:
     """A reader without the built site finds the docstrings."""
     package = module.removesuffix(".stream_transport").removesuffix(".protocol_transport")
     assert f"| [`{package}`](../" in PAGE

@@ -31,6 +31,6 @@ def test_markdown_page_lists_every_route() -> None:
     assert listed == routes
 
 
-def test_the_links_of_the_built_table_resolve() -> None:
+def test_links_in_the_generated_route_table_resolve() -> None:
     """The routes' descriptions link only headings that the manual has."""
     assert list(link_faults(ROOT / DOCS, built(PAGE))) == []

@@ -72,8 +72,8 @@ def lines(process: subprocess.Popen[str], count: int) -> list[str]:
     return [process.stdout.readline().strip() for _ in range(count)]
 
 
-def test_keys_are_shared_with_http(etcdctl: Etcdctl) -> None:
-    """put, get and del, with their options."""
+def test_etcdctl_and_the_http_api_share_the_same_keys(etcdctl: Etcdctl) -> None:
+    """The test covers put, get and del, with their options."""
     node = etcdctl.nodes[0]
     assert etcdctl("put", "app/b", "1") == "OK\n"
     assert node.served("GET", "/v1/kv/app/b").body == b"1"
@@ -98,7 +98,7 @@ def test_commands_of_newer_etcdctl_versions_work(etcdctl: Etcdctl) -> None:
         assert "raftkv restore" in one("downgrade", "validate", "3.5", fails=True)
 
 
-def test_a_transaction_chooses_its_branch(etcdctl: Etcdctl) -> None:
+def test_txn_runs_the_success_or_failure_branch_by_its_compare(etcdctl: Etcdctl) -> None:
     """The same transaction succeeds the first time and fails the second."""
     given = 'version("txn") = "0"\n\nput txn first\n\nget txn\n\n'
     assert etcdctl("txn", given=given).split() == ["SUCCESS", "OK"]
@@ -189,8 +189,8 @@ def test_make_mirror_copies_and_follows_etcd(etcdctl: Etcdctl, tmp_path: Path) -
         ("auth disable", "access"),
     ],
 )
-def test_unsupported_command_names_the_remedy(etcdctl: Etcdctl, command: str, remedy: str) -> None:
-    """The command fails, and its error names the remedy."""
+def test_unsupported_command_error_suggests_a_fix(etcdctl: Etcdctl, command: str, remedy: str) -> None:
+    """The command fails."""
     one = etcdctl.at(etcdctl.nodes[0].url)
     assert remedy in one(*command.split(), fails=True)
 
@@ -206,7 +206,7 @@ def test_a_saved_snapshot_is_restored(etcdctl: Etcdctl, tmp_path: Path) -> None:
         assert etcdctl.at(restored.url)("get", "saved") == "saved\n1\n"
 
 
-def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
+def test_api_token_works_as_the_etcdctl_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
     """A write with no token or a wrong one is refused."""
     token = "a-token-of-sufficient-length-0123456789"
     (tmp_path / "token").write_text(token)
@@ -218,7 +218,7 @@ def test_a_token_is_the_password(etcdctl: Etcdctl, tmp_path: Path) -> None:
         assert guarded(f"--user=me:{token}", "put", "a", "2", "--prev-kv") == "OK\n"
 
 
-def test_a_hundred_thousand_keys_are_deleted_as_one_change(etcdctl: Etcdctl) -> None:
+def test_delete_of_100000_keys_uses_one_revision(etcdctl: Etcdctl) -> None:
     """One key more is refused, and nothing is deleted then. All members end with the same data."""
     nodes = etcdctl.nodes
     for first in range(0, 100_001, 1_000):

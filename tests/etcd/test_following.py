@@ -360,16 +360,16 @@ def test_migration_stops_when_another_run_has_cut_over(tmp_path: Path, stack: Ex
     assert "has finished the migration" in first.stdout.read()
 
 
-def test_rerun_completes_a_failed_client_switch(tmp_path: Path, stack: ExitStack) -> None:
-    """The first run has ended the move, but failed to switch."""
+def test_rerunning_the_migration_completes_a_failed_client_switch(tmp_path: Path, stack: ExitStack) -> None:
+    """The first run has finished the migration, but failed to switch the clients."""
     site = Site(tmp_path, stack, has_users=False)
     assert "send the clients there" in site.move("--cut=true", "--switch=false", status=1)
     site.move("--cut=true", "--switch=touch switched")
     assert (tmp_path / "switched").exists()
 
 
-def test_oversized_revision_converts_and_its_migration_error_names_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
-    """It puts more keys than one command holds."""
+def test_oversized_revision_converts_offline_but_blocks_live_migration(tmp_path: Path, stack: ExitStack) -> None:
+    """The revision puts more keys than one command holds. The migration error suggests a fix."""
     site = Site(
         tmp_path,
         stack,
@@ -406,7 +406,7 @@ def test_metrics_of_a_lagging_etcd_member_are_ignored(tmp_path: Path, stack: Exi
     assert etcd.metric("etcd_debugging_auth_revision") is None
 
 
-def test_wrong_addresses_and_logins_get_a_remedy(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_errors_for_wrong_address_or_login_suggest_a_fix(tmp_path: Path, stack: ExitStack) -> None:
     """admin.env sets etcdctl's variables for RaftKV, whose token must not reach etcd."""
     site = Site(tmp_path, stack, has_users=False)
     assert "everything can be migrated" in site.move("--check", "--user=root:unused")
@@ -434,15 +434,15 @@ def test_cutover_rereads_leases_and_users(tmp_path: Path, stack: ExitStack) -> N
     assert "authentication failed" in site.shell(f"{bob} --user ann:correct get app/a || true")
 
 
-def test_check_refuses_unmigratable_keys(tmp_path: Path, stack: ExitStack) -> None:
-    """It names the key, and RaftKV stays as it was."""
+def test_migration_check_refuses_unmigratable_keys(tmp_path: Path, stack: ExitStack) -> None:
+    """The check reports the key, and RaftKV is unchanged."""
     site = Site(tmp_path, stack, has_users=False, flags=("--max-request-bytes=2000000",))
     site.shell("head -c 1600000 /dev/zero | etcdctl put huge")
     assert "cannot be migrated: the key 'huge'" in site.move("--accept", "--cut=true", status=2)
     assert site.nodes[0].status()["move"] is None
 
 
-def test_check_tests_the_targets_quotas_limits_and_write_checks(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_check_reports_target_quotas_limits_and_validators(tmp_path: Path, stack: ExitStack) -> None:
     """A quota, a write check and a lowered limit are all listed before anything is copied."""
     guards = {"limits.value_bytes": 100, "write_check.use": ["schema"]}
     site = Site(tmp_path, stack, has_users=False, options=guards)

@@ -53,7 +53,7 @@ def watch_while_history_passes(tmp_path, command_for, *, crashes):
 
 
 @pytest.mark.needs("go")
-def test_gos_client_resumes_an_idle_watch_after_a_crash(tmp_path):
+def test_go_client_resumes_an_idle_watch_after_a_crash(tmp_path):
     """The revision at which its watch began is compacted by then."""
     etcdctl = build(ETCDCTL)
     watch_while_history_passes(
@@ -63,8 +63,8 @@ def test_gos_client_resumes_an_idle_watch_after_a_crash(tmp_path):
 
 @pytest.mark.needs("safe_path")
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_python_client_keeps_waiting_for_an_event(tmp_path, clients, name):
-    """It does not take a notification for the event."""
+def test_python_client_ignores_progress_notifications_on_an_idle_watch(tmp_path, clients, name):
+    """The client does not mistake a notification for the event that it waits for."""
 
     def command_for(node):
         return [clients / "bin" / "python", "-uc", f"import {name}\nPORT = {node.etcd_port}\n{PROGRAMS[name]}"]

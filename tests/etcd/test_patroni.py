@@ -43,8 +43,10 @@ def test_patroni_replica_is_promoted_when_the_primary_dies(
     check_replication(second, first)
 
 
-def test_the_primary_stays_when_raftkvs_leader_dies(pair: tuple[Postgres, Postgres], cluster: list[EtcdNode]) -> None:
-    """It is never restarted, and its key outlives the time to live of its lease."""
+def test_patroni_primary_is_kept_when_the_raft_leader_dies(
+    pair: tuple[Postgres, Postgres], cluster: list[EtcdNode]
+) -> None:
+    """The primary is never restarted, and its key outlives the TTL of its lease."""
     first, second = pair
     started = first.sql("select pg_postmaster_start_time()")
     dead = leader_of(cluster)

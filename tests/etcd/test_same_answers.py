@@ -79,7 +79,9 @@ def served_by(folder: Path, engine: str) -> Iterator[EtcdNode]:
     ],
 )
 @pytest.mark.long
-def test_random_requests_get_the_same_responses(tmp_path: Path, engine: str, seed: int, steps: int) -> None:
+def test_random_requests_get_the_same_responses_as_from_etcd(
+    tmp_path: Path, engine: str, seed: int, steps: int
+) -> None:
     """Status, error and every field agree, revisions included; so do the events of a watch."""
     with (
         etcd(tmp_path) as (url,),
@@ -122,8 +124,8 @@ def test_random_requests_get_the_same_responses(tmp_path: Path, engine: str, see
 
 
 @pytest.mark.long
-def test_both_servers_send_deletes_of_the_compacted_revision(tmp_path: Path) -> None:
-    """A watch may begin exactly there."""
+def test_etcd_and_raftkv_both_send_delete_events_of_the_compacted_revision(tmp_path: Path) -> None:
+    """A watch may begin exactly at the compacted revision."""
     found = []
     with etcd(tmp_path) as (url,), served_by(tmp_path / "raftkv", "solo") as node:
         for each in url, node.url:

@@ -121,7 +121,7 @@ class Calls:
 
 @pytest.mark.timeout(1_200)
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_random_calls_get_the_same_answers(tmp_path, seed):
+def test_random_auth_calls_get_the_same_responses_as_from_etcd(tmp_path, seed):
     """Each call succeeds at some time, and users are both allowed and refused."""
     token_file = tmp_path / "token"
     token_file.write_text(FILE_TOKEN)

@@ -84,7 +84,7 @@ def shell(tmp_path: Path, etcd_options: str) -> Iterator[Shell]:
         yield run
 
 
-def test_a_missing_client_certificate_is_named_with_its_remedy(shell: Shell) -> None:
+def test_missing_client_certificate_error_suggests_a_fix(shell: Shell) -> None:
     """Either store's refusal gives one line, without gRPC's own log."""
     foreign = "cat new/certificate.pem new/key.pem >client.pem"
     for change, expected in {

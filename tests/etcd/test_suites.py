@@ -78,7 +78,7 @@ ENVIRON = {
 
 @pytest.mark.needs("root", "packet_filters", "etcdctl", "safe_path")
 @pytest.mark.parametrize("name", SUITES)
-def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name: str) -> None:
+def test_python_etcd_client_suites_pass_except_for_known_failures(tmp_path: Path, clients: Path, name: str) -> None:
     """Exactly the listed tests fail."""
     suite, report = SUITES[name], tmp_path / "report.xml"
     command = [clients / "bin" / "python", "-m", "pytest", "-v", "--tb=short", "-p", "no:cacheprovider"]
@@ -97,7 +97,7 @@ def test_the_suite_of_a_python_client_passes(tmp_path: Path, clients: Path, name
 
 
 @pytest.mark.needs("go")
-def test_the_suite_of_gos_concurrency_passes(tmp_path: Path, cluster: list[EtcdNode]) -> None:
+def test_upstream_tests_of_etcds_go_concurrency_package_pass(tmp_path: Path, cluster: list[EtcdNode]) -> None:
     """Sessions, locks, elections and software transactions, with the examples, on three nodes."""
     command = [concurrency_tests(tmp_path), "-test.v", "-test.timeout=10m"]
     done = subprocess.run(command, env={"SERVER": cluster[1].url}, capture_output=True, text=True, check=False)

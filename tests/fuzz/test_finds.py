@@ -58,8 +58,8 @@ def test_malformed_frame_with_valid_checksums_is_corruption(flags: int, entries:
     assert (try_input(target, log), try_input(target, log + frame)) == ("opened", "refused")
 
 
-def test_a_backup_of_the_first_release_without_a_setting_is_refused() -> None:
-    """Its state is computed from its settings."""
+def test_first_release_backup_with_a_missing_setting_is_rejected() -> None:
+    """The state of such a backup is computed from its settings."""
     target = load_target("backup")
     backup = next(target.seeds())
     assert [try_input(target, backup.replace(b"tick_ms", name)) for name in (b"tick_ms", b"tock_ms")] == [

@@ -19,7 +19,7 @@ class Planted(Exception):
 
 @pytest.mark.parametrize("name", TARGETS)
 @pytest.mark.long
-def test_seeds_are_both_accepted_and_refused(name: str) -> None:
+def test_seed_corpus_produces_every_expected_outcome(name: str) -> None:
     """No seed finds anything, and together they have each outcome that the target expects."""
     target = load_target(name)
     assert {try_input(target, seed) for seed in target.seeds()} >= target.EXPECTED
@@ -45,8 +45,8 @@ PARSERS = [
 
 
 @pytest.mark.parametrize(("name", "parser"), PARSERS)
-def test_a_planted_defect_is_found(name: str, parser: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It counts also where the server catches the exception and only logs it."""
+def test_fuzzer_detects_an_injected_bug(name: str, parser: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The bug counts even where the server catches the exception and only logs it."""
     target = load_target(name)
     seeds = [*target.seeds()]
 
@@ -58,12 +58,12 @@ def test_a_planted_defect_is_found(name: str, parser: str, monkeypatch: pytest.M
         [try_input(target, seed) for seed in reversed(seeds)]
 
 
-def test_every_target_has_a_planted_defect() -> None:
+def test_every_fuzz_target_has_an_injected_bug() -> None:
     """A new target must prove that it reaches its parser."""
     assert {name for name, _parser in PARSERS} == set(TARGETS)
 
 
-def test_a_hang_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fuzzer_detects_an_infinite_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     """An endless loop ends after its processor time."""
     monkeypatch.setattr(trial, "HANG_S", 0.01)
     with pytest.raises(Hang):

@@ -196,7 +196,7 @@ def renewal(lab: Lab) -> None:
     assert not replaced(lab, before)
 
 
-def test_the_cluster_serves_through_every_change(site: Lab) -> None:
+def test_cluster_stays_available_through_upgrades_resizes_and_failures(site: Lab) -> None:
     """A writer sees no failure and keeps its lock, and after each step the doctor is content."""
     assert "nothing needs action" in follow(site, "Kubernetes")
     with writing(site):

@@ -85,8 +85,8 @@ def test_an_installed_node_is_not_overwritten(followed: Lab) -> None:
     assert followed.on(1, SUMS) == before
 
 
-def test_the_wheel_for_the_hosts_processor_is_chosen(followed: Lab) -> None:
-    """No wheel for it, or two, are refused."""
+def test_installer_selects_the_wheel_for_the_host_architecture(followed: Lab) -> None:
+    """The installer fails if no wheel matches, or if two do."""
     own = f"raftkv-9_{os.uname().machine}.whl"
     followed.on(1, f"mkdir some; cd some; touch {own} raftkv-9_other.whl raftkv-9-any.whl")
     assert f"to install some/{own}," in followed.on(1, "sh node1/install.sh some/raftkv-9_*")
@@ -94,7 +94,7 @@ def test_the_wheel_for_the_hosts_processor_is_chosen(followed: Lab) -> None:
     assert "give only one of them" in followed.on(1, "! sh node1/install.sh some/*")
 
 
-def test_unusable_certificates_replace_no_good_ones(followed: Lab) -> None:
+def test_installer_keeps_working_certificates_if_the_new_ones_are_invalid(followed: Lab) -> None:
     """The running node would go on with the old ones, and fail only at its next start."""
     before = followed.on(3, SUMS)
     followed.copy(3, "mycluster/node2/node.key")
@@ -125,8 +125,8 @@ def test_systemd_replaces_a_hung_supervisor(followed: Lab) -> None:
     assert show(1, "MainPID") == healthy
 
 
-def test_a_failed_start_is_reported(followed: Lab) -> None:
-    """With its cause, which the journal has as an error; ordinary lines are none."""
+def test_failed_service_start_is_reported_with_its_cause(followed: Lab) -> None:
+    """The journal has the cause at error priority, and ordinary lines at a lower one."""
     followed.on(2, "systemctl stop raftkv; systemd-run --unit web python3 -m http.server 8080 -d /media")
     wait_for(lambda: followed.on(2, "ss -Hltn sport 8080"), "the other server")
     assert "8080" in followed.on(2, "! sh node2/install.sh raftkv-*.whl")

@@ -68,8 +68,8 @@ def audited(nodes: list[ClusterNode], event: str) -> set[str]:
 
 @pytest.mark.parametrize("three", [ENGINES[0], pytest.param("sidecar", marks=pytest.mark.long)], indirect=True)
 @pytest.mark.long
-def test_a_node_with_a_lost_disk_replaces_its_predecessor(three: list[ClusterNode]) -> None:
-    """Nodes wait for `raftkv begin`. Then even the first one comes back by itself, under a new id."""
+def test_node_with_a_lost_disk_rejoins_under_a_new_id(three: list[ClusterNode]) -> None:
+    """Nodes wait for `raftkv begin`. After that, even the first node rejoins by itself."""
     first, *others = three
     start_waiting(first)
     assert begin(first).returncode == 0
@@ -86,8 +86,8 @@ def test_a_node_with_a_lost_disk_replaces_its_predecessor(three: list[ClusterNod
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
-    """Empty nodes neither join the survivor nor begin beside it, until it has been recovered."""
+def test_empty_nodes_wait_for_manual_recovery_after_quorum_loss(three: list[ClusterNode]) -> None:
+    """Empty nodes neither join the survivor nor bootstrap beside it, until it has been recovered."""
     survivor, *lost = three
     assert begin(survivor).returncode == 0
     start_all(*three)
@@ -108,8 +108,8 @@ def test_a_lost_majority_waits_for_a_recovery(three: list[ClusterNode]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("three", ENGINES, indirect=True)
-def test_a_total_loss_is_restored_on_one_node(three: list[ClusterNode], tmp_path: Path) -> None:
-    """That node has already waited, and needs no `begin`; a restart does not repeat the restore."""
+def test_restore_on_one_node_rebuilds_the_cluster_after_total_loss(three: list[ClusterNode], tmp_path: Path) -> None:
+    """The restored node has already waited, and needs no `begin`; a restart does not repeat the restore."""
     assert begin(three[0]).returncode == 0
     start_all(three[0])
     three[0].put("kept", b"1")
@@ -162,8 +162,10 @@ def test_stopped_node_does_not_bootstrap_a_second_cluster(three: list[ClusterNod
 
 
 @pytest.mark.long
-def test_refused_restore_does_not_bootstrap_after_a_restart(three: list[ClusterNode], tmp_path: Path) -> None:
-    """A restored node that has met a cluster begins none while that is down, until its mark is deleted."""
+def test_restored_node_that_found_a_cluster_does_not_bootstrap_on_restart(
+    three: list[ClusterNode], tmp_path: Path
+) -> None:
+    """The node bootstraps no cluster while the one that it found is down, until its marker is deleted."""
     first, restored, _ = three
     assert begin(first).returncode == 0
     start_all(first)
@@ -181,8 +183,8 @@ def test_refused_restore_does_not_bootstrap_after_a_restart(three: list[ClusterN
 @pytest.mark.long
 @pytest.mark.sidecar
 @pytest.mark.parametrize("three", ["sidecar"], indirect=True)
-def test_a_removed_node_asks_for_an_empty_directory(three: list[ClusterNode]) -> None:
-    """Its status names that remedy, as its id cannot be configured."""
+def test_removed_node_reports_that_it_needs_an_empty_data_directory(three: list[ClusterNode]) -> None:
+    """The node's status gives that advice, as its id cannot be configured."""
     first, removed, _ = three
     assert begin(first).returncode == 0
     start_all(*three)
@@ -273,7 +275,7 @@ def test_nodes_with_swapped_volumes_wait_for_a_config_change(three: list[Cluster
 
 
 @pytest.mark.long
-def test_begin_refuses_if_backups_exist_or_are_unreadable(three: list[ClusterNode], tmp_path: Path) -> None:
+def test_begin_command_refuses_if_backups_exist_or_are_unreadable(three: list[ClusterNode], tmp_path: Path) -> None:
     """A target that cannot be read, or has an epoch, leaves the directory empty; `--anew` overrules the epoch."""
     node, target = three[0], tmp_path / "target"
     service = section("service.backup", target=target, recipients=[make_key()[1]])
@@ -287,16 +289,16 @@ def test_begin_refuses_if_backups_exist_or_are_unreadable(three: list[ClusterNod
     assert (node.data / "beginning").exists()
 
 
-def test_begin_without_config_asks_for_it() -> None:
-    """A waiting node's log names the command without `--config`."""
+def test_begin_command_without_a_config_file_suggests_the_option() -> None:
+    """A waiting node's log shows the command without `--config`."""
     assert "pass the node's config file with --config" in raftkv("begin", "--yes").stderr
 
 
 @pytest.mark.long
 @pytest.mark.sidecar
 @pytest.mark.parametrize("three", ["sidecar"], indirect=True)
-def test_an_observers_returned_volume_is_known_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
-    """The doctor says so once, there and at a voter, and holds back no restart for it."""
+def test_reattached_old_observer_volume_is_reported_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
+    """The doctor reports it once, at the observer and at a voter, and advises against no restart for it."""
     voter, observer, _ = three
     set_options(observer, {"node.join_as_observer": True})
     assert begin(voter).returncode == 0

@@ -161,7 +161,7 @@ def test_key_and_value_size_limits_are_exact(node: Deployment) -> None:
 
 
 @pytest.mark.parametrize("document", bad.MALFORMED_TRANSACTIONS)
-def test_malformed_transactions(node: Deployment, document: Any) -> None:
+def test_malformed_transactions_get_400(node: Deployment, document: Any) -> None:
     """Wrong fields and types are named, and nothing is carried out."""
     assert_problem(node.request("POST", "/v1/txn", json.dumps(document).encode(), JSON), 400, "malformed_body")
 
@@ -213,7 +213,7 @@ def test_invalid_ranges_get_400(node: Deployment, query: str, code: str) -> None
 
 
 @pytest.mark.parametrize("prefix", ["%FF", "%FF%FF", "%FF" * KEY_BYTES_MAX, ""])
-def test_prefix_of_0xff_extends_to_the_last_key(node: Deployment, prefix: str) -> None:
+def test_range_with_prefix_0xff_extends_to_the_last_key(node: Deployment, prefix: str) -> None:
     """Nothing is above 0xFF; such a range goes to the last key."""
     assert node.request("PUT", "/v1/kv/" + "%FF" * KEY_BYTES_MAX, b"last").status == 204
     rows = node.request("GET", f"/v1/kv?prefix={prefix}&reverse&limit=1").json()["rows"]

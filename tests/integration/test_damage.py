@@ -144,7 +144,7 @@ def url(*asked):
 
 @on_both_engines
 @pytest.mark.long
-def test_a_leader_refuses_a_flipped_bit_and_repairs_itself_once_a_day(nodes):
+def test_corrupt_leader_refuses_the_read_and_self_repairs_once_a_day(nodes):
     """The client gets the value from the next node. Doctor and audit log report the repair."""
     leader, other, _third = start(nodes)
     flip(leader)
@@ -273,7 +273,7 @@ def test_corrupt_members_are_repaired_only_from_an_intact_one(nodes):
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", ["pysyncobj"], indirect=True)
-def test_without_self_repair_the_scrub_only_reports(nodes):
+def test_scrub_only_reports_corruption_if_self_repair_is_off(nodes):
     """The member serves its other keys."""
     sick = start(nodes, options={"node.self_repair": False})[2]
     flip(sick)
@@ -282,8 +282,8 @@ def test_without_self_repair_the_scrub_only_reports(nodes):
 
 
 @pytest.mark.long
-def test_a_damaged_snapshot_file_is_written_anew_from_memory(tmp_path):
-    """So a lone node can still restart."""
+def test_scrub_rewrites_a_corrupt_snapshot_file_from_memory(tmp_path):
+    """A single node can therefore still restart."""
     node = Deployment(tmp_path, storage="memory")
     with node.started():
         node.request("PUT", "/v1/kv/limit", GOOD)
@@ -298,7 +298,7 @@ def test_a_damaged_snapshot_file_is_written_anew_from_memory(tmp_path):
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", ["solo", "pysyncobj", SIDECAR], indirect=True)
-def test_a_lone_node_names_the_remedy_and_its_keys_can_be_salvaged(nodes, tmp_path):
+def test_corrupt_single_node_suggests_a_restore_and_its_keys_can_be_salvaged(nodes, tmp_path):
     """The export has every key outside the damaged pages, and a new store takes it. The node serves them too, for as
     long as it can open its store."""
     (node,) = nodes.start_cluster("node1")
@@ -366,8 +366,8 @@ def test_single_node_survives_lease_expiry_of_a_corrupt_key(tmp_path):
 
 
 @pytest.mark.long
-def test_single_node_with_hidden_rows_returns_no_incomplete_list(tmp_path):
-    """Nor does it call a key missing. It serves the keys that it finds, and all again once a scrub passes."""
+def test_single_node_with_a_corrupt_key_refuses_incomplete_lists(tmp_path):
+    """The node reports no key as missing. It serves the keys that it finds, and all again once a scrub passes."""
     with Deployment(tmp_path, storage="lmdb").started() as node:
         wait_for(lambda: node.status()["format"] == 10, "format 10")
         for number in range(20):
@@ -500,8 +500,8 @@ def test_a_member_of_a_restored_cluster_repairs_a_lost_storage_folder(nodes, tmp
 
 @pytest.mark.long
 @on_both_engines
-def test_a_lone_node_without_its_storage_folder_asks_for_it(nodes):
-    """Its log is trimmed. `forget-witness` opens the directory too, and the folder that is put back serves."""
+def test_single_node_reports_its_missing_storage_directory(nodes):
+    """The log is trimmed. `forget-witness` opens the data directory too, and the returned storage is served."""
     (node,) = nodes.make("node1", storage="lmdb")
     node.configure(bootstrap=True, options=SHORT_LOG)
     node.start()

@@ -27,7 +27,7 @@ def holders(folder: Path) -> set[str]:
     "engine",
     ["pysyncobj", "sidecar"],
 )
-def test_an_erased_secret_is_in_no_file(tmp_path: Path, engine: str) -> None:
+def test_erase_removes_a_deleted_secret_from_all_data_files(tmp_path: Path, engine: str) -> None:
     """It was a value, a large value and a key. The other data, the revisions and the members go on, and a backup
     from another machine is clean as soon as the history is compacted."""
     with closing(Nodes(tmp_path, engine)) as nodes:

@@ -42,8 +42,8 @@ def watching(node):
 
 
 @pytest.mark.long
-def test_a_hung_node_ends_watches_and_recovers(tmp_path):
-    """Watches on both ports end, writes are refused as not applied, and the node is alive but not ready."""
+def test_watches_close_while_the_node_hangs_and_the_node_recovers(tmp_path):
+    """Watches on both ports close, writes are refused as not applied, and the node is alive but not ready."""
     with EtcdNode(tmp_path, environ={TIMEOUT: "0"}).started() as node:
         assert node.served("PUT", "/v1/kv/a", b"1").status < 300
         with watching(node) as streams:
@@ -164,8 +164,8 @@ def test_leader_with_hung_storage_steps_down_and_is_restarted(tmp_path, engine):
 
 
 @pytest.mark.long
-def test_a_stuck_store_ends_watches(tmp_path):
-    """Watches on both ports end with the reason, and the node's next process takes new ones."""
+def test_watches_close_with_an_error_when_storage_hangs(tmp_path):
+    """Watches on both ports get the reason, and the node's next process accepts new ones."""
     (tmp_path / "sitecustomize.py").write_text(STUCK_COMMIT)
     with EtcdNode(tmp_path, environ={TIMEOUT: "10", "PYTHONPATH": str(tmp_path)}).started() as node:
         assert node.served("PUT", "/v1/kv/a", b"1").status < 300

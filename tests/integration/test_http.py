@@ -88,7 +88,7 @@ def test_keys_are_taken_literally(node: Deployment, key: str) -> None:
         assert node.request("GET", "/v1/kv/lit/a/b").body == key.encode()
 
 
-def test_compare_and_set(node: Deployment) -> None:
+def test_etag_preconditions_provide_compare_and_set(node: Deployment) -> None:
     """ETags allow creating only once and replacing only the value that was read. An unchanged value gets 304."""
     assert node.request("PUT", "/v1/kv/cas", b"1", {"If-None-Match": "*"}).status == 204
     assert node.request("PUT", "/v1/kv/cas", b"2", {"If-None-Match": "*"}).status == 412
@@ -101,7 +101,7 @@ def test_compare_and_set(node: Deployment) -> None:
     assert node.request("GET", "/v1/kv/cas").body == b"2"
 
 
-def test_old_revisions_and_idempotency(node: Deployment) -> None:
+def test_old_revisions_are_readable_and_idempotency_keys_deduplicate(node: Deployment) -> None:
     """Old revisions can be read. The same idempotency key writes once, and gets 422 with another body."""
     first = int(node.request("PUT", "/v1/kv/past", b"old").headers["raftkv-revision"])
     key = {"Idempotency-Key": "once"}
@@ -138,8 +138,8 @@ def test_oversized_input_gets_a_problem_document(node: Deployment) -> None:
     assert len(node.request("GET", "/v1/kv/big").body) == 1 << 20
 
 
-def test_status_metrics_and_health(node: Deployment) -> None:
-    """The endpoints for operators answer."""
+def test_status_metrics_and_health_endpoints_respond(node: Deployment) -> None:
+    """The status has the node's identity, role and positions, and the probes succeed."""
     status = node.status()
     assert set(status) >= {
         "node_id",
@@ -163,7 +163,7 @@ def test_status_metrics_and_health(node: Deployment) -> None:
 
 
 @pytest.mark.long
-def test_a_killed_worker_is_replaced_and_reads_go_on(node: Deployment) -> None:
+def test_killed_workers_are_replaced_and_reads_continue(node: Deployment) -> None:
     """After kill -9 of every HTTP worker, gunicorn replaces them and the data is unchanged."""
     assert node.process is not None
     assert node.request("PUT", "/v1/kv/worker", b"1").status == 204

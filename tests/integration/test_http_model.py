@@ -45,7 +45,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureReque
 
 @given(st.data())
 @examples(30)
-def test_all_nodes_answer_as_the_model_does(nodes: list[ClusterNode], data: st.DataObject) -> None:
+def test_responses_of_all_nodes_match_the_reference_model(nodes: list[ClusterNode], data: st.DataObject) -> None:
     """This holds for any requests, nodes and order. At the end, all nodes show the same history."""
     api = emptied(nodes[0])
     requests, places = requests_to(api), st.integers(0, len(nodes) - 1)

@@ -11,7 +11,7 @@ from tests.support.commands import raftkv
 
 
 @pytest.mark.long
-def test_a_path_of_200_characters_works_throughout(tmp_path: Path) -> None:
+def test_node_works_with_a_200_character_data_directory_path(tmp_path: Path) -> None:
     """The node, its HTTP workers and the command line still meet at the node socket, also after kill -9."""
     data = tmp_path / ("d" * 99) / ("e" * 99)
     assert len(str(data)) > 200

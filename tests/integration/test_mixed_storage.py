@@ -56,7 +56,7 @@ def unharmed(ledger: Ledger, members: Sequence[ClusterNode]) -> None:
 
 
 @pytest.mark.long
-def test_different_storages_agree_through_kills(members: list[ClusterNode]) -> None:
+def test_members_with_different_storage_engines_agree_after_kills(members: list[ClusterNode]) -> None:
     """A follower of each engine is killed with all its processes and comes back, while clients write at all
     nodes. The members' digests keep agreeing."""
     with ExitStack() as stack:

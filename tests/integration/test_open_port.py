@@ -11,7 +11,7 @@ from tests.support.commands import said_here
 
 
 @pytest.mark.long
-def test_unprotected_port_starts_with_warnings(tmp_path: Path) -> None:
+def test_node_with_an_unauthenticated_port_starts_with_warnings(tmp_path: Path) -> None:
     """The check, the log and the status name the open port and the remedy."""
     node = ReleaseNode(tmp_path, storage="memory")
     warning = (

@@ -150,8 +150,8 @@ def test_doctor_finds_files_that_would_break_a_restart(tmp_path: Path, engine: s
         doctor(other)
 
 
-def test_remedies_fix_waiting_failed_and_diverged_members(tmp_path: Path, engine: str) -> None:
-    """From the first node's start to two replacements, which need no change of any file."""
+def test_doctor_advice_fixes_waiting_failed_and_diverged_members(tmp_path: Path, engine: str) -> None:
+    """The test runs from the first node's start to two replacements, which need no change of any file."""
     (tmp_path / "sitecustomize.py").write_text(PLANTED)
     cluster = Cluster(tmp_path, engine=engine, environ={**ENVIRON, "PYTHONPATH": str(tmp_path)})
     first, second, third = cluster.nodes.values()
@@ -201,8 +201,8 @@ def test_remedies_fix_waiting_failed_and_diverged_members(tmp_path: Path, engine
 
 
 @pytest.mark.needs("root", "namespaces", "packet_filters")
-def test_remedies_fix_an_unprotected_or_blocked_peer_network(tmp_path: Path, engine: str) -> None:
-    """A first secret, TLS between the members, and a firewall between two followers."""
+def test_doctor_advice_fixes_an_unprotected_or_blocked_peer_network(tmp_path: Path, engine: str) -> None:
+    """The cases are a first secret, TLS between the members, and a firewall between two followers."""
     with Network(NAMES) as network:
         cluster = Cluster(tmp_path, engine=engine, network=network, environ=ENVIRON)
         first, *_others = nodes = list(cluster.nodes.values())
@@ -234,8 +234,8 @@ def test_remedies_fix_an_unprotected_or_blocked_peer_network(tmp_path: Path, eng
             doctor(leader)
 
 
-def test_remedy_fixes_members_restored_from_different_backups(tmp_path: Path, engine: str) -> None:
-    """Two of them stop, and their message leads to a cluster."""
+def test_suggested_fix_repairs_members_restored_from_different_backups(tmp_path: Path, engine: str) -> None:
+    """Two of the members stop, and following their error message yields a working cluster."""
     with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
         first, *others = nodes = list(cluster.nodes.values())
         for node in nodes:
@@ -260,7 +260,7 @@ def test_remedy_fixes_members_restored_from_different_backups(tmp_path: Path, en
 
 
 @pytest.mark.needs("root", "namespaces")
-def test_remedies_fix_the_findings_of_a_single_node(tmp_path: Path) -> None:
+def test_doctor_advice_fixes_the_findings_of_a_single_node(tmp_path: Path) -> None:
     """An open listener, clear text, the ends of a certificate and a token, and a risky setting. Its note stays."""
     with Network(["host"]) as network:
         node = Deployment(tmp_path, storage="lmdb", netns=network.hosts["host"].netns, environ=ENVIRON)
@@ -287,7 +287,9 @@ def test_remedies_fix_the_findings_of_a_single_node(tmp_path: Path) -> None:
             assert '"keys": 1' in said_here("doctor", "--json", *local).stdout
 
 
-def test_remedy_renews_expiring_certificates(tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_doctor_advice_renews_expiring_certificates(
+    tmp_path: Path, engine: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """After the renewal, the same processes show the new ones, to clients and to each other."""
     folder, hosts, port = tmp_path / "trial", [f"127.0.0.{number}" for number in (2, 3, 4)], free_http_port(1)
     with monkeypatch.context() as patched:
@@ -352,8 +354,8 @@ def test_full_disk_finding_clears_when_space_is_freed(tmp_path: Path, engine: st
             findings_of([], environ=outside, with_notes=False)
 
 
-def test_remedy_recovers_from_a_lost_majority(tmp_path: Path, engine: str) -> None:
-    """The survivor goes on alone, with what it had."""
+def test_doctor_advice_recovers_from_quorum_loss(tmp_path: Path, engine: str) -> None:
+    """The surviving member continues alone, with the data that it had."""
     with Cluster(tmp_path, engine=engine, environ=ENVIRON).started() as cluster:
         survivor, gone = cluster.leader(), cluster.followers()
         assert survivor.served("PUT", "/v1/kv/key", b"kept").status == 204

@@ -29,7 +29,7 @@ def wait_for_reason(node: ClusterNode, words: str) -> None:
 
 
 @pytest.mark.parametrize("engine", ALL)
-def test_reused_node_id_is_reported_with_its_remedy(engine: str, tmp_path: Path) -> None:
+def test_reused_node_id_is_reported_with_a_working_fix(engine: str, tmp_path: Path) -> None:
     """The voter refuses the node. That is explained while the node leads and without a leader; the remedy works."""
     with closing(Nodes(tmp_path, engine)) as nodes:
         first, second, reused, away = nodes.start_cluster("node1", "node2", "node3", "node4")

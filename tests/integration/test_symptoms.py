@@ -48,8 +48,8 @@ def findings(node):
 
 
 @pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
-def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path, storage):
-    """The doctor and the alert's metric show failures of HTTP, the node stays ready, and etcd's port ends them."""
+def test_request_failures_are_reported_until_any_worker_succeeds(tmp_path, storage):
+    """The doctor and the alert's metric show HTTP failures, the node stays ready, and etcd's port clears them."""
     (plugin := tmp_path / "faults.py").write_text(FAULTS)
     node = EtcdNode(tmp_path / "node", storage=storage)
     node.configure(bootstrap=True, options={"plugins": [str(plugin)]})
@@ -75,7 +75,7 @@ def test_failures_in_any_worker_are_reported_until_a_success_in_another(tmp_path
 
 
 @pytest.mark.long
-def test_refusals_before_and_after_the_log_are_reported(tmp_path):
+def test_doctor_reports_repeated_auth_and_state_machine_refusals(tmp_path):
     """Authentication fails on etcd's port, for a lease and before an upload; then the idempotency table is full."""
     (plugin := tmp_path / "faults.py").write_text(FAULTS)
     node = EtcdNode(tmp_path / "node")

@@ -79,8 +79,8 @@ def test_one_team_cannot_take_all_connections(node):
 
 
 @pytest.mark.long
-def test_first_request_waits_for_an_async_sign_in(node):
-    """On both ports, without a retry, and also with a large body."""
+def test_first_request_waits_for_an_async_authentication_plugin(node):
+    """This holds on both ports, without a retry, and also with a large body."""
     node.team("deploy")
     put = Request(
         f"http://127.0.0.1:{node.port}/v1/kv/deploy/a",
@@ -96,7 +96,7 @@ def test_first_request_waits_for_an_async_sign_in(node):
 
 
 @pytest.mark.long
-def test_freeze_check_blocks_deletes_and_previews(node):
+def test_frozen_prefix_refuses_deletes_and_dry_runs(node):
     """The team can read its own rule, and its locks still work."""
     with node.db(node.team("cold")) as db, node.db("boss") as admin:
         db.put("cold/a", "1")
@@ -113,7 +113,7 @@ def test_freeze_check_blocks_deletes_and_previews(node):
 
 
 @pytest.mark.long
-def test_quota_never_interrupts_an_import_or_revert(node):
+def test_import_and_revert_never_stop_halfway_at_a_quota(node):
     """An import deletes first if it must. A revert cannot, and is refused beforehand."""
     keys = {f"{number:04}": "" for number in range(1_100)}
     (file := node.folder / "keys.json").write_text(json.dumps({"b": keys}))

@@ -83,7 +83,7 @@ def test_second_node_on_the_same_directory_is_refused(data: Path, tmp_path: Path
         assert first.request("PUT", "/v1/kv/more", b"1").status == 204
 
 
-def test_another_node_cluster_or_engine_is_refused(data: Path, tmp_path: Path) -> None:
+def test_data_directory_of_another_node_cluster_or_engine_is_refused(data: Path, tmp_path: Path) -> None:
     """Each error names the owner, the intruder and the setting to change. The owner can still start."""
     cluster = json.loads((data / "identity.json").read_text())["cluster_id"]
     for wrong, what, there, here, key in (

@@ -61,7 +61,7 @@ def test_control_plane_is_ready(server: Apiserver) -> None:
     assert "[-]" not in said
 
 
-def test_200_pods_are_scheduled_and_collected(api: Api) -> None:
+def test_200_pods_are_scheduled_and_garbage_collected(api: Api) -> None:
     pods, deployments = api.namespace("deploy") + "/pods", "/apis/apps/v1/namespaces/deploy/deployments"
     room = {"cpu": "64", "memory": "64Gi", "pods": "500"}
     api.create("/api/v1/nodes", "pretend", status={"capacity": room, "allocatable": room})  # it has no address
@@ -99,7 +99,7 @@ def test_custom_object_of_1400_kib_is_stored(api: Api) -> None:
     assert api.get(f"{path}/big")["blob"] == blob
 
 
-def test_a_larger_object_is_refused(api: Api) -> None:
+def test_object_over_the_request_size_limit_is_refused(api: Api) -> None:
     path, kind = "/apis/huge.example.test/v1/namespaces/default/things", define(api, "huge.example.test")
     with pytest.raises(ApiError, match="etcdserver: request is too large"):
         api.create(path, "big", blob="x" * (1_900 << 10), **kind)
@@ -126,11 +126,11 @@ def test_long_role_name_is_accepted(api: Api) -> None:
     assert "r" * 1_000 in api.names(path)
 
 
-def test_a_long_missing_name_is_not_found(api: Api) -> None:
+def test_get_of_a_very_long_missing_name_returns_404(api: Api) -> None:
     assert api.status_of(f"{CONFIGMAPS}/{'n' * 5_000}") == 404
 
 
-def test_pages_and_exact_lists_show_one_revision(api: Api) -> None:
+def test_paginated_and_exact_version_lists_return_the_same_snapshot(api: Api) -> None:
     path = api.namespace("pages") + "/configmaps"
     poll_slowly(lambda: api.names(path) == {"kube-root-ca.crt"}, "the namespace's certificate")
     api.fill(path, 299, data={"v": "old"})
@@ -168,7 +168,7 @@ def test_a_watch_gets_changes_and_a_bookmark(api: Api) -> None:
     assert kinds[:4] == ["ADDED", "MODIFIED", "DELETED", "BOOKMARK"]
 
 
-def test_a_watch_can_begin_with_the_list(api: Api) -> None:
+def test_watch_with_send_initial_events_gets_the_end_bookmark(api: Api) -> None:
     query = "watch=1&sendInitialEvents=true&allowWatchBookmarks=true&resourceVersionMatch=NotOlderThan"
     with closing(api.events(f"/api/v1/namespaces?{query}")) as events:
         last = next(event for event in events if event["type"] != "ADDED")
@@ -190,15 +190,15 @@ def test_consistent_lists_come_from_the_cache(api: Api) -> None:
     assert from_cache() - before >= 20
 
 
-def test_events_expire(api: Api) -> None:
-    """They are more than the apiserver puts on one lease."""
+def test_event_objects_expire_with_their_leases(api: Api) -> None:
+    """There are more events than the apiserver attaches to one lease."""
     path = api.namespace("happenings") + "/events"
     api.fill(path, 1_100, involvedObject={"kind": "Pod", "namespace": "happenings", "name": "p"}, reason="Test")
     assert api.names(f"{path}?limit=1")
     poll_slowly(lambda: not api.names(f"{path}?limit=1"), "the end of all events")
 
 
-def test_the_apiserver_compacts(api: Api) -> None:
+def test_old_resource_version_returns_410_after_compaction(api: Api) -> None:
     old = api.create(CONFIGMAPS, "before")["metadata"]["resourceVersion"]
     api.create(CONFIGMAPS, "after")
     exact = f"{CONFIGMAPS}?resourceVersion={old}&resourceVersionMatch=Exact"
@@ -206,7 +206,7 @@ def test_the_apiserver_compacts(api: Api) -> None:
     poll_slowly(lambda: api.status_of(exact) == 410, "the end of the old version")
 
 
-def test_a_namespace_is_deleted(api: Api) -> None:
+def test_namespace_deletion_removes_its_objects(api: Api) -> None:
     here = api.namespace("doomed")
     api.fill(f"{here}/configmaps", 100)
     api.delete(here)
@@ -214,7 +214,7 @@ def test_a_namespace_is_deleted(api: Api) -> None:
     assert api.names(f"{here}/configmaps") == set()
 
 
-def test_the_size_of_the_store_is_known(api: Api) -> None:
+def test_apiserver_reports_a_nonzero_storage_size_metric(api: Api) -> None:
     sizes = api.metrics("apiserver_storage_size_bytes")
     assert sizes
     assert all(sizes.values())

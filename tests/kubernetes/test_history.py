@@ -17,8 +17,8 @@ pytestmark = MARKS
 ALARM = "the history fills the disk"
 
 
-def test_the_history_stays_and_raises_the_alarm_until_the_client_compacts(tmp_path: Path) -> None:
-    """It grows beyond the default limit of 128 MiB."""
+def test_unlimited_history_raises_an_alarm_until_a_client_compacts(tmp_path: Path) -> None:
+    """The history grows beyond the default limit of 128 MiB, and old revisions stay readable."""
     node = EtcdNode(tmp_path, environ={"RAFTKV_STORAGE__LMDB__SIZE_MAX": "400MiB"})
     with node.started(), closing(Gateway(node.url)) as gateway:
         url = f"--url=http://127.0.0.1:{node.management_port}"

@@ -51,7 +51,7 @@ def test_each_node_has_its_own_volume_and_reads_the_secret() -> None:
     assert set(COMPOSE["volumes"]) == {*NODES, "secret"}
 
 
-def test_nodes_start_when_the_secret_is_made() -> None:
+def test_nodes_depend_on_the_service_that_creates_the_secret() -> None:
     """One command starts them from the source tree without a registry, and they restart after a reboot."""
     for name in NODES:
         assert SERVICES[name]["depends_on"] == {"secret": {"condition": "service_completed_successfully"}}
@@ -171,7 +171,7 @@ def containers(tmp_path: Path) -> Iterator[Containers]:
 
 
 @pytest.mark.long
-def test_services_make_a_cluster_without_a_manual_step(containers: Containers) -> None:
+def test_compose_services_form_a_cluster_without_manual_steps(containers: Containers) -> None:
     """The secret is made once, the nodes find each other, each takes requests, and after all were down they go on."""
     first = containers.run("secret")
     assert first.returncode == 0, first.stderr

@@ -86,7 +86,7 @@ def shell(text: str, root: Path, folder: Path) -> None:
     assert done.returncode == 0, f"{moved}\n{done.stdout}{done.stderr}"
 
 
-def test_both_stages_are_of_one_supported_python() -> None:
+def test_both_stages_use_the_same_supported_python_image() -> None:
     """What is built in the one runs in the other, at versions that are pinned. It is that of the official images,
     which is built to be fast."""
     first, second = ([each.text.split()[0] for each in stage if each.name == "FROM"] for stage in (BUILD, FINAL))
@@ -168,7 +168,7 @@ def test_the_sidecar_is_in_the_image(image: Path) -> None:
     assert ended.returncode == 64, ended.stderr  # it refuses a configuration without anything in it
 
 
-def test_pythons_own_modules_are_compiled(image: Path) -> None:
+def test_standard_library_is_precompiled_to_bytecode(image: Path) -> None:
     """With a read-only root, each process and each health check would compile them again."""
     assert list((image / LIBRARY / "__pycache__").glob("json.*.pyc"))
 
@@ -179,7 +179,7 @@ def test_source_change_reuses_cached_layers() -> None:
     assert [each.name for each in FINAL if each.name in {"RUN", "COPY"}] == ["RUN", "COPY"]
 
 
-def test_the_user_owns_what_it_writes_to(image: Path) -> None:
+def test_non_root_user_owns_the_data_and_secret_directories(image: Path) -> None:
     """The node is not root; volumes that are mounted at its folders get their owner."""
     asked = [line.split() for line in (image / "asked").read_text().splitlines()]
     assert [words[0] for words in asked] == ["useradd", "chown"]
@@ -215,7 +215,7 @@ def test_health_check_works_over_tls(speaks_tls: bool, status: int) -> None:
     assert (done.returncode == 0) == (status == 200), done.stderr
 
 
-def test_a_container_serves(image: Path, tmp_path: Path) -> None:
+def test_image_defaults_start_a_healthy_node(image: Path, tmp_path: Path) -> None:
     """ENV, ENTRYPOINT and CMD with nothing but BOOTSTRAP make a node, and HEALTHCHECK tells that it serves; its ports
     are those that are exposed."""
     bound = {name: value for name, value in IMAGE.environment.items() if name.endswith("BIND")}

@@ -59,7 +59,7 @@ def test_plugins_and_examples_use_only_the_public_api() -> None:
 
 
 @pytest.mark.long
-def test_simulated_parts_need_no_test_library() -> None:
+def test_simulation_modules_import_without_pytest_or_hypothesis() -> None:
     """Simulations and the consensus contract run where neither pytest nor Hypothesis is installed."""
     kit = ROOT / "raftkv_testing"
     paths = [*kit.glob("*.py"), *kit.glob("simulation/*.py"), *kit.glob("consensus/*.py")]

@@ -92,13 +92,13 @@ def test_classifiers_name_the_supported_pythons() -> None:
     assert shown == [dotted(version) for version in SUPPORTED]
 
 
-def test_requirements_install_everything() -> None:
+def test_requirements_txt_contains_only_the_editable_install() -> None:
     """`pip install -r requirements.txt` installs the repository, and so everything."""
     assert (ROOT / "requirements.txt").read_text().splitlines() == ["-e ."]
 
 
 @pytest.mark.parametrize("installer", ["Dockerfile", "raftkv_ops/init/templates/install.sh"])
-def test_deployments_have_the_libraries_of_every_plugin(installer: str) -> None:
+def test_deployments_install_the_extras_of_every_plugin(installer: str) -> None:
     """Selecting a shipped plugin then needs no further installation."""
     [extras] = re.findall(r"[.}]\[([a-z,]+)\]", (ROOT / installer).read_text())
     ours = [row.descriptor for row in Registry.discover().rows if row.distribution == CORE.name]
@@ -140,8 +140,8 @@ def test_constraints_pin_every_dependency(version: str) -> None:
 
 
 @pytest.mark.parametrize("name", [".ci/run", "tools/venv.sh"])
-def test_scripts_can_be_run(name: str) -> None:
-    """A fresh clone has them executable."""
+def test_scripts_are_executable(name: str) -> None:
+    """The scripts have their executable bits in a fresh clone."""
     assert (ROOT / name).stat().st_mode & 0o111 == 0o111
 
 

@@ -134,7 +134,7 @@ def test_unreleased_operation_needs_the_newest_format(author: bytes, turn: bytes
         assert encode_entry(HISTORY, ProposalId("n", 1, 1), [command])[0] == newest, op
 
 
-def test_parts_of_released_commands_are_unchanged() -> None:
+def test_released_txn_operations_and_setting_names_are_unchanged() -> None:
     """The entry's format does not show what is inside a transaction or a change of settings. So a new part needs a
     new command."""
 
@@ -152,7 +152,7 @@ def test_parts_of_released_commands_are_unchanged() -> None:
     }
 
 
-def test_guards_of_released_operations_are_unchanged() -> None:
+def test_permission_disk_and_audit_rules_of_released_operations_are_unchanged() -> None:
     """The tests of the guards believe each description, so this one states who may send an operation, whether a full
     disk refuses it, and whether the audit log names it."""
     released = [kind for kind in TYPES.values() if kind.format_version <= NEWEST]

@@ -33,7 +33,7 @@ def test_every_released_module_imports_without_a_warning(tmp_path: Path) -> None
     assert {*MOVED, *raftkv_client._moved.MOVED} <= {*MODULES}
 
 
-def test_the_clients_old_paths_need_no_server(tmp_path: Path) -> None:
+def test_old_client_module_paths_import_without_the_server_package(tmp_path: Path) -> None:
     """They give the same objects as the new ones, also as attributes of the package and to an old pickle."""
     (tmp_path / "raftkv_client").symlink_to(Path(raftkv_client.__file__).parent)
     code = """
@@ -49,7 +49,7 @@ assert pickle.loads(b"craftkv_client.history\\nVersion\\n.") is raftkv_client.Ve
 
 @pytest.mark.parametrize("package", sorted({name.partition(".")[0] for name in MOVED}))
 @pytest.mark.long
-def test_an_old_path_may_be_the_first_import(tmp_path: Path, package: str) -> None:
+def test_old_module_path_works_as_the_first_import(tmp_path: Path, package: str) -> None:
     """Importing its package installs the table."""
     python("-c", f"import {next(name for name in MOVED if name.startswith(package))}", cwd=tmp_path)
 
@@ -75,7 +75,7 @@ assert seen[0].did_you_mean is raftkv_core.suggest.did_you_mean
     python("-c", code, cwd=tmp_path)
 
 
-def test_offered_names_are_the_same_objects_under_both_paths() -> None:
+def test_public_names_are_the_same_objects_under_old_and_new_paths() -> None:
     """So `isinstance` and `except` work between old and new code."""
     checked = 0
     for section, lines in OFFERED.items():
@@ -104,7 +104,7 @@ def test_split_packages_still_export_all_their_modules() -> None:
 
 @pytest.mark.parametrize("module", ["raftkv_core.cli", "raftkv_core.cli.__main__"])
 @pytest.mark.long
-def test_old_paths_run_as_programs(tmp_path: Path, module: str) -> None:
+def test_old_module_paths_run_with_python_m(tmp_path: Path, module: str) -> None:
     """Released plugins and scripts start processes with `python -m`."""
     assert raftkv_core.__version__ in python("-m", module, "version", cwd=tmp_path)
 

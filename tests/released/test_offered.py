@@ -113,8 +113,8 @@ def test_public_classes_methods_and_arguments_remain(release: str) -> None:
     assert [line for line in lost if re.split(r"[ (]", line)[1] not in known] == []
 
 
-def test_a_renamed_argument_is_taken_under_both_names() -> None:
-    """0.1.2 called it `follower`, and 0.1.3 `users`."""
+def test_renamed_argument_is_accepted_under_both_names() -> None:
+    """Release 0.1.2 called the argument `follower`, and 0.1.3 `users`."""
     users = SimpleNamespace(caller=None)
     for name in ("follower", "users"):
         assert Authenticator(**{name: users}, limit=None, file=None, names=True)._users is users
@@ -141,7 +141,7 @@ def test_released_routes_are_served() -> None:
         assert {(listener, path, method) for method in methods} <= now, line
 
 
-def test_commands_take_their_arguments_and_options() -> None:
+def test_released_cli_arguments_and_options_still_exist() -> None:
     """Arguments by their number, options by their names."""
     for line in OFFERED["commands"][1:]:
         _raftkv, name, *words = line.split()
@@ -169,7 +169,7 @@ def test_released_configurations_are_accepted(line: str) -> None:
 
 
 @pytest.mark.parametrize("release", ["0.1.4", "0.1.5"])
-def test_configurations_of_extensions_are_accepted(release: str) -> None:
+def test_released_extension_configurations_are_accepted(release: str) -> None:
     """The service `backup` and the sign-in `jwt`, with all their options."""
     found = load_config(HERE / release / "extensions.toml", environ={}, options={}, registry=REGISTRY)
     assert [found.config.extensions[kind][0].name for kind in ("service", "sign_in")] == ["backup", "jwt"]

@@ -25,7 +25,7 @@ from raftkv_server.node.corruption.peer_rpc import pull_snapshot, query_health, 
 HERE = Path(__file__).parent
 
 
-def test_finding_fields_are_strings_for_older_leaders() -> None:
+def test_health_finding_fields_remain_strings_for_older_leaders() -> None:
     """A leader of 0.1.4 ignores the whole status of a member that catches up, if one of its findings has more."""
     assert {type(value) for value in Finding("check", "note", "summary", "remedy")} == {str}
 
@@ -107,8 +107,8 @@ def test_recorded_frames_keep_their_encoding(line: str) -> None:
     assert msgspec.msgpack.encode(message).hex() == (extended(frame) if is_older else frame)
 
 
-def test_every_kind_of_frame_is_recorded() -> None:
-    """Those of the protocol that is spoken today."""
+def test_every_frame_type_has_a_recorded_sample() -> None:
+    """The samples cover the frame types of the current protocol version."""
     assert import_module(f"{PACKAGE}.handshake").PROTOCOL == PROTOCOL
     assert {line.partition(" ")[2].partition("(")[0] for line in RECORDED} == set(kinds())
 

@@ -91,7 +91,7 @@ def test_released_data_directory_opens_with_all_data(name: str, tmp_path: Path) 
     "release", [*(pytest.param(each, marks=pytest.mark.long) for each in RELEASES[:-1]), RELEASES[-1]]
 )
 @pytest.mark.parametrize("storage", ["lmdb", pytest.param("memory", marks=pytest.mark.long)])
-def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> None:
+def test_backup_file_of_a_release_can_be_restored(release: str, storage: str, tmp_path: Path) -> None:
     """Its keys are there, requests that it remembers are not carried out again, and the node takes writes."""
     name = f"{release}/backup"
     noted = NOTED[name]
@@ -108,7 +108,7 @@ def test_a_backup_is_restored(release: str, storage: str, tmp_path: Path) -> Non
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", [name for name in NOTED if name.endswith("/target")])
-def test_a_backup_target_is_restored(name: str, tmp_path: Path) -> None:
+def test_incremental_backups_of_a_release_can_be_restored(name: str, tmp_path: Path) -> None:
     """The full backup and the changes after it give the keys, names and quotas that the release had."""
     noted, file = NOTED[name], tmp_path / "fetched"
     unpack(HERE / f"{name}.tar.xz", tmp_path)

@@ -144,8 +144,8 @@ def test_unreadable_history_is_an_error(tmp_path: Path, line: str) -> None:
         check(tmp_path / "history")
 
 
-def test_two_leaders_of_a_term_are_noticed() -> None:
-    """Both leaders are named, from any of the logs. Logs that name no leader prove nothing."""
+def test_checker_detects_two_leaders_in_one_term() -> None:
+    """Both leaders are reported, from any of the logs. Logs that mention no leader prove nothing."""
 
     def log(node_id: str, *changes: str) -> str:
         return "".join(f"2026-01-01 [info   ] role node={node_id} {each} logger=x\n" for each in changes)
@@ -176,7 +176,9 @@ EVENTS = [Event(2, "a", 7, 1), Event(3, "a", 8, 2), Event(3, "b", 9, 0), Event(4
         ("01234", [Change(6, "b", 6)], "no event for the acknowledged"),
     ],
 )
-def test_events_must_be_complete_and_in_order(order: str, acknowledged: list[Change], flaw: str | None) -> None:
+def test_checker_detects_missing_repeated_or_reordered_watch_events(
+    order: str, acknowledged: list[Change], flaw: str | None
+) -> None:
     """A gap, a repeat or a swap is found, also within a revision, and so is an acknowledged change without event."""
     events = [EVENTS[int(place)] for place in order]
     found = "; ".join(event_faults(events, acknowledged, 5))
@@ -192,8 +194,8 @@ def test_checker_excuses_missing_events_only_in_unchecked_revisions() -> None:
     assert len([*event_faults([*events, EVENTS[4]], [Change(4, "b", 9)], 5, {3})]) == 2
 
 
-def test_only_a_compacted_revision_may_lack_previous_records() -> None:
-    """A watch from exactly that revision cannot get them."""
+def test_checker_allows_missing_prev_kv_only_at_the_compacted_revision() -> None:
+    """A watch from exactly that revision cannot get the previous records."""
     events = [*EVENTS[:3], EVENTS[3]._replace(previous=0), EVENTS[4]]
     assert [*event_faults(events, [], 5, compacted={4})] == []
     assert len([*event_faults(events, [], 5, compacted={3})]) == 1
@@ -224,8 +226,8 @@ def test_checker_allows_a_new_watch_to_miss_the_compacted_revision() -> None:
     assert list(needless_compactions([excused], newest={8}, changed=()))
 
 
-def test_unmeasured_event_loop_fails_the_check() -> None:
-    """Short turns pass only if every kind of process has reported."""
+def test_stall_check_fails_if_an_event_loop_was_not_measured() -> None:
+    """Short event loop iterations pass only if every kind of process has reported."""
     turns = [Turn(0.1, process, "somewhere") for process in sorted(PROCESSES)]
     assert stalls(turns) == []
     assert stalls(turns[1:]) == ["no event loop of node was measured"]

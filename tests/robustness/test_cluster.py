@@ -108,8 +108,10 @@ def test_cluster_survives_membership_changes(tmp_path: Path, engine: str, report
 @each_engine
 @pytest.mark.needs("root", "namespaces", "packet_filters")
 @pytest.mark.long
-def test_networks_with_partitions_and_packet_loss(tmp_path: Path, engine: str, report: Report) -> None:
-    """One-way and two-way partitions, a bridge, packet loss, and all links cut."""
+def test_cluster_survives_networks_with_partitions_and_packet_loss(
+    tmp_path: Path, engine: str, report: Report
+) -> None:
+    """The faults are one-way and two-way partitions, a bridge, packet loss, and all links cut."""
     with Network(NAMES) as network:
         outcome = run(tmp_path, each_of(NETWORK), engine=engine, network=network)
     report(outcome)

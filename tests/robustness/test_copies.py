@@ -125,8 +125,8 @@ def agree(*nodes: Deployment) -> bool:
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_slow_snapshot_transfer_outlasts_its_timeouts(start: Start) -> None:
-    """It is sent once, writes go on, and the leader and the new member both say how far it is."""
+def test_slow_snapshot_transfer_completes_despite_timeouts(start: Start) -> None:
+    """The snapshot is sent once, writes continue, and the leader and the new member both report progress."""
     leader, count = start(), 24
     newcomer: Any = start(rate_bytes=2 * 10**6)
     fill(leader, count)
@@ -182,7 +182,7 @@ def test_snapshots_transfer_between_releases(start: Start, released_one: str) ->
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_the_last_release_cannot_join_a_newer_format(start: Start) -> None:
+def test_previous_release_cannot_join_a_cluster_with_a_newer_data_format(start: Start) -> None:
     """The refusal comes at once and names the remedy. After the upgrade, the same node can be added."""
     leader, newcomer = start(), start(is_released=True)
     fill(leader, 1)

@@ -69,7 +69,7 @@ def test_a_node_starts_after_a_kill_in_its_first_start_or_stop(config: Config) -
         assert asyncio.run(fill(config))["ready"]
 
 
-def test_a_killed_restore_is_done_or_can_be_repeated(config: Config, tmp_path: Path) -> None:
+def test_killed_restore_is_complete_or_can_be_repeated(config: Config, tmp_path: Path) -> None:
     """The node then has all keys of the backup."""
     for _ in kills(config, lambda: restore_from_solo(tmp_path, config)):
         with suppress(DataDirectoryError):  # "holds data": then the check below shows that it was done

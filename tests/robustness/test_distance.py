@@ -59,7 +59,7 @@ def test_packet_loss_causes_no_election(cluster: Cluster) -> None:
     assert cluster.terms_led() == terms
 
 
-def test_distant_voter_completes_the_majority(cluster: Cluster) -> None:
+def test_cluster_commits_with_a_high_latency_voter_after_the_leader_dies(cluster: Cluster) -> None:
     """After one of two near voters dies, the first new leader stays."""
     leader, (near, far) = cluster.leader(), cluster.followers()
     cluster.network.shape(FAR, only=far.node_id)

@@ -130,7 +130,7 @@ def full(tmp_path: Path, mounts: Mounts, request: pytest.FixtureRequest) -> Iter
 
 
 @full_disk
-def test_full_disk_accepts_deletes_and_recovers(full: Full) -> None:
+def test_node_on_a_full_disk_accepts_deletes_and_recovers(full: Full) -> None:
     """Growth gets 507 and is not applied. Reads, deletes and locks keep working across kill -9 and a restart, even
     when another program takes the last byte. After enough deletes, the same process accepts growth again.
     """
@@ -233,7 +233,7 @@ def test_large_values_reuse_space_of_deleted_small_ones(tmp_path: Path) -> None:
     [(1 << 20, 128 << 20, 64 << 20), (256 << 20, 128 << 20, 64 << 20), (256 << 20, 16 << 20, 4 << 20)],
     ids=["little", "default", "tiny"],
 )
-def test_many_large_values_at_once_fill_a_small_map(
+def test_concurrent_large_puts_can_fill_a_small_lmdb_map(
     tmp_path: Path, space_low_bytes: int, size_max: int, used: int
 ) -> None:
     """With any threshold, half of the map is usable (a quarter of a very small one), and accepted writes

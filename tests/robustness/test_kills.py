@@ -82,7 +82,7 @@ def test_a_dead_worker_is_replaced(node: Deployment) -> None:
     check(node, load)
 
 
-def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
+def test_killed_node_process_is_restarted_while_workers_keep_responding(node: Deployment) -> None:
     """While the node is down, writes get 503 and are not applied, and stale reads of shared storage continue. The
     restarted node has all data.
     """
@@ -122,8 +122,8 @@ def test_a_dead_node_is_replaced_while_workers_answer(node: Deployment) -> None:
 
 @on_lmdb
 @pytest.mark.timeout(600)
-def test_the_node_is_killed_again_and_again(node: Deployment) -> None:
-    """Each kill comes in the middle of writes, and no acknowledged write is lost."""
+def test_repeated_node_kills_lose_no_acknowledged_write(node: Deployment) -> None:
+    """Each kill comes in the middle of writes."""
     with Load(node) as load:
         for _ in range(KILLS):
             load.wait_for(40)

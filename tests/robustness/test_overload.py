@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.robustness.overload import Period, Sample, Ticks, describe_overload, ticks_between, was_overloaded
 
 
-def test_overload_is_reported_with_concurrent_faults() -> None:
-    """A single busy sample is none, and neither is a little work of other programs."""
+def test_host_overload_report_lists_the_faults_active_at_the_time() -> None:
+    """A single busy sample is no overload, and neither is a little work by other programs."""
     shares = [(0.9, 0.0), (0.1, 0.1), (0.6, 0.0), (0.0, 0.7), (0.1, 0.0)]
     samples = [Sample(100 + 2 * number, 102 + 2 * number, *share) for number, share in enumerate(shares)]
     periods = [Period("bridge", 100, 103), Period("kill all", 103, 109)]

@@ -53,8 +53,10 @@ def test_checker_catches_non_linearizable_local_reads(
     assert outcome.verdict.illegal
 
 
-def test_faults_of_etcds_transport_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """Its stale reads fit no order, and its resumed watches miss events. The HTTP API is sound."""
+def test_checker_detects_injected_stale_reads_and_lost_etcd_watch_events(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
+    """The etcd transport's stale reads fit no order, and its resumed watches miss events. HTTP is unaffected."""
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)
@@ -67,8 +69,10 @@ def test_faults_of_etcds_transport_are_caught(tmp_path: Path, engine: str, repor
     assert any(fault.startswith("watcher all-moving: got") for fault in outcome.faults)
 
 
-def test_stalled_event_loops_are_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """A loop that computes for too long fails the run and is named. One that was stopped for longer does not."""
+def test_checker_detects_injected_event_loop_stalls(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
+    """A loop that computes for too long fails the run and is reported. One that was paused for longer does not."""
 
     def schedule(run: Run) -> None:
         wait_for(lambda: run.workload.through_etcd["compare-and-swap"], "a transaction through etcd's client")
@@ -83,8 +87,8 @@ def test_stalled_event_loops_are_caught(tmp_path: Path, engine: str, report: Cal
     assert outcome.faults == [f"an event loop stalled for {turn}" for turn in stalled]
 
 
-def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: str) -> None:
-    """Reads with a withdrawn token are noticed; writes are still refused, by apply."""
+def test_checker_detects_reads_with_a_revoked_token(tmp_path: Path, engine: str) -> None:
+    """Writes with that token are still refused, by apply."""
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(5 * ENOUGH_WRITES)
@@ -95,7 +99,7 @@ def test_rights_that_outlive_their_removal_are_caught(tmp_path: Path, engine: st
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
-def test_acknowledgement_before_sync_is_caught(
+def test_checker_detects_acknowledgement_before_fsync(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None]
 ) -> None:
     """A power loss of all machines loses acknowledged writes. test_cluster.py shows that they survive with syncs."""
@@ -118,7 +122,9 @@ def test_acknowledgement_before_sync_is_caught(
     assert outcome.verdict.illegal
 
 
-def test_a_vote_of_a_wiped_member_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+def test_checker_detects_a_vote_by_a_member_that_lost_its_disk(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
     """Two nodes have all writes. One goes down, and the other loses its disk and then votes for the third."""
 
     def schedule(run: Run) -> None:
@@ -139,8 +145,10 @@ def test_a_vote_of_a_wiped_member_is_caught(tmp_path: Path, engine: str, report:
     assert outcome.lost
 
 
-def test_partly_applied_entry_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
-    """The nodes die with half a commit in storage, and go on from there."""
+def test_checker_detects_a_partly_applied_entry(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
+    """The nodes die with half a commit in storage, and restart from there."""
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)
@@ -156,7 +164,9 @@ def test_partly_applied_entry_is_caught(tmp_path: Path, engine: str, report: Cal
 
 
 @pytest.mark.needs("root", "loop_devices", "mount")
-def test_a_log_trimmed_too_far_is_caught(tmp_path: Path, engine: str, report: Callable[[Outcome], None]) -> None:
+def test_checker_detects_a_log_trimmed_past_durable_storage(
+    tmp_path: Path, engine: str, report: Callable[[Outcome], None]
+) -> None:
     """After a power loss, storage ends before the log begins: each node waits for a whole member, and none serves.
     That ends the run early, and the report has everything recorded until then.
     """

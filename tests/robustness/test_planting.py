@@ -9,7 +9,7 @@ import sys
 from tests.robustness.stalls import PLANTED
 
 
-def test_each_bug_can_be_planted() -> None:
+def test_every_bug_injection_applies_to_the_current_code() -> None:
     """The modules and classes that the bugs change still exist."""
     script = "import sitecustomize; print(len([bug() for bug in sitecustomize.BUGS]))"
     environ = os.environ | {"PYTHONPATH": str(PLANTED)}

@@ -126,7 +126,7 @@ def trimmed(machine: Machine, load: Load) -> None:
 
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-def test_power_loss_in_the_middle_of_writes(machine: Callable[..., Machine], storage: str) -> None:
+def test_acknowledged_writes_survive_power_loss_during_writes(machine: Callable[..., Machine], storage: str) -> None:
     """Every acknowledged write survives, unknown ones may, and nothing else appears. The digest is correct."""
     struck = machine(storage)
     for round_ in range(ROUNDS):
@@ -136,8 +136,10 @@ def test_power_loss_in_the_middle_of_writes(machine: Callable[..., Machine], sto
 
 
 @pytest.mark.parametrize("storage", ["lmdb", "memory"])
-def test_power_loss_right_after_a_log_trim(machine: Callable[..., Machine], storage: str) -> None:
-    """The same holds right after log segments were deleted: their entries are safe in storage."""
+def test_acknowledged_writes_survive_power_loss_after_a_log_trim(
+    machine: Callable[..., Machine], storage: str
+) -> None:
+    """The entries of the log segments that were just deleted are safe in storage."""
     struck = machine(storage, commit_delay_ms=5_000)  # so that each commit holds more than a segment does
     for _round in range(ROUNDS):
         assert struck.live(lambda load: trimmed(struck, load), clients=3, value_bytes=300_000) == []
@@ -152,7 +154,7 @@ def test_checker_detects_lost_writes_without_sync(machine: Callable[..., Machine
     assert any("missing, not one of" in fault for fault in lost), "power loss took nothing that was not synced"
 
 
-def test_power_loss_amid_a_change_of_engine(tmp_path: Path, mounts: Mounts) -> None:
+def test_consensus_engine_migration_survives_power_loss_at_each_step(tmp_path: Path, mounts: Mounts) -> None:
     """`migrate` loses power at each step in turn, and right after its end. The next run finishes an interrupted one,
     a finished one is durable, and the node continues with all sealed data.
     """

@@ -200,7 +200,7 @@ def changes(node: Deployment, until: int, after: int = 0) -> list[Any]:
     ["pysyncobj", "sidecar"],
 )
 @pytest.mark.long
-def test_current_node_leads_nodes_of_a_release(tmp_path: Path, engine: str, report: Report) -> None:
+def test_current_version_can_lead_members_of_an_older_release(tmp_path: Path, engine: str, report: Report) -> None:
     """As in the middle of an upgrade: clients notice nothing, and the nodes agree."""
     new = NEW.get(LATEST, ())
 
@@ -224,7 +224,7 @@ def upgrades() -> list[tuple[str, str, str]]:
 
 @pytest.mark.parametrize(("version", "engine", "storage"), upgrades())
 @pytest.mark.long
-def test_a_cluster_is_upgraded_node_by_node(
+def test_rolling_upgrade_loses_no_write_or_watch_event(
     tmp_path: Path, version: str, engine: str, storage: str, report: Report
 ) -> None:
     """Nothing acknowledged is lost, reads are linearizable, watches miss nothing, the nodes agree; as long as nothing
@@ -258,8 +258,8 @@ def test_a_cluster_is_upgraded_node_by_node(
 
 
 @pytest.mark.long
-def test_mixed_cluster_records_times_only_after_finish_upgrade(tmp_path: Path) -> None:
-    """Our node bootstraps it. History and revert work all along, and afterwards all members show the same times."""
+def test_write_timestamps_are_recorded_only_after_finish_upgrade(tmp_path: Path) -> None:
+    """A current node bootstraps the mixed cluster. History and revert always work; members show equal times."""
     cluster = Cluster(tmp_path, engine="pysyncobj")
     first, _second, old = nodes = list(cluster.nodes.values())
     old.enter = released("0.1.2", tmp_path / "released", "pysyncobj")

@@ -23,7 +23,7 @@ def leave_folder(parent):
         return shutil.copytree(running.parent, parent / f"{SCRATCH_PREFIX}0killed0")
 
 
-def test_only_a_killed_runs_folder_is_removed(tmp_path):
+def test_cleanup_removes_only_the_directories_of_killed_runs(tmp_path):
     """The folder of a run that still works stays."""
     with scratch_folder(tmp_path) as running:
         (running / "backup").write_text("secret")
@@ -74,7 +74,7 @@ def test_leftover_directorys_lock_file_is_removed_last(tmp_path, monkeypatch):
     assert [each.name for each in left.iterdir()] == [".lock"]
 
 
-def test_a_folder_without_a_lock_file_stays(tmp_path):
+def test_cleanup_keeps_a_directory_without_a_lock_file(tmp_path):
     """A `fetch` of 0.1.5 takes no lock, so it may still be running."""
     (older := tmp_path / f"{SCRATCH_PREFIX}12345678").mkdir()
     (older / "backup").touch()

@@ -37,7 +37,7 @@ CONTROLS = {
 
 
 @pytest.mark.parametrize("name", cases(MUTATIONS))
-def test_a_planted_bug_is_noticed(name: str) -> None:
+def test_simulation_detects_each_injected_bug(name: str) -> None:
     """Each bug is found within the number of seeds that it states."""
     with mutated(name) as bug:
         assert bug is not None

@@ -151,7 +151,9 @@ async def test_member_detects_its_own_lost_log_tail(leader: Host, member: Host, 
 
 
 @on_three
-async def test_node_keeps_writes_that_the_cluster_has_lost(leader: Host, member: Host, other: Host) -> None:
+async def test_node_with_the_only_copy_of_lost_writes_fails_and_reports_it(
+    leader: Host, member: Host, other: Host
+) -> None:
     """A rollback that no running member could see costs writes. The node that has them keeps them, and says so."""
     other.kill()
     put_back = snapshot(member)
@@ -210,7 +212,9 @@ async def test_a_clone_is_refused_and_reported_while_it_runs(leader: Host, membe
 
 
 @on_three
-async def test_stale_clone_does_not_condemn_the_real_member(leader: Host, member: Host, other: Host) -> None:
+async def test_stale_clone_does_not_mark_the_real_member_as_rolled_back(
+    leader: Host, member: Host, other: Host
+) -> None:
     """While the member restarts, its clone looks rolled back. The member needs no replacement."""
     clone = clone_of(member, advertises_itself=False)
     await write(member)
@@ -224,7 +228,9 @@ async def test_stale_clone_does_not_condemn_the_real_member(leader: Host, member
 
 
 @on_three
-async def test_a_clone_that_starts_first_does_not_take_over(leader: Host, member: Host, other: Host) -> None:
+async def test_clone_that_starts_first_does_not_displace_the_real_member(
+    leader: Host, member: Host, other: Host
+) -> None:
     """The member at the address serves, although the cluster went on before its start."""
     member.kill()
     clone = clone_of(member, advertises_itself=False)
@@ -254,8 +260,10 @@ async def test_process_at_the_listed_address_wins_over_a_moved_one(leader: Host,
 
 
 @on_three
-async def test_rollback_report_counts_only_from_the_members_address(leader: Host, member: Host, other: Host) -> None:
-    """The same word stops no node if it comes from elsewhere, whichever address the caller claims."""
+async def test_rollback_report_is_trusted_only_from_the_members_address(
+    leader: Host, member: Host, other: Host
+) -> None:
+    """A report from elsewhere stops no node, whichever address the caller claims."""
     await roll_back(leader, member, other)
     leader.kill()
     await forget_meetings(member)

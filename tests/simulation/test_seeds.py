@@ -61,7 +61,7 @@ def test_invariants_hold_under_simulated_faults(first: int) -> None:
 
 @pytest.mark.parametrize("seeds", [1, AT_ONCE])
 @pytest.mark.long
-def test_locks_leases_and_counters_keep_their_promises(seeds: int) -> None:
+def test_lock_lease_and_counter_guarantees_hold_under_faults(seeds: int) -> None:
     """The guarantees hold while clients and nodes are paused and killed, and the risky cases do occur."""
     held: Counter[str] = Counter()
     for seed in range(HOLDERS_FIRST, HOLDERS_FIRST + seeds):
@@ -83,7 +83,7 @@ def test_reported_outcome_of_an_unanswered_write_is_correct(seeds: int) -> None:
 
 @pytest.mark.parametrize("seeds", [1, pytest.param(AT_ONCE, marks=pytest.mark.long)])
 @pytest.mark.long
-def test_a_write_that_was_given_up_does_not_undo_a_newer_one(seeds: int) -> None:
+def test_abandoned_write_does_not_overwrite_a_newer_write(seeds: int) -> None:
     """This holds even if nodes are paused with the write in their buffers. Without the Python client the write can be
     applied late, but only within the documented time.
     """
@@ -153,12 +153,12 @@ def test_a_restarted_leader_trims_the_log_that_it_kept_for_a_member() -> None:
 
 
 @pytest.mark.long
-def test_a_second_snapshot_frees_the_log_that_was_kept_for_the_first() -> None:
+def test_second_snapshot_releases_the_log_retained_for_the_first() -> None:
     assert not run_seed(977, conditions=HOLDERS).complaint
 
 
-def test_an_engine_that_fails_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its node ends by itself, as a real one does."""
+def test_consensus_engine_failure_fails_the_simulation_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node with the failed engine exits by itself, as a real node does."""
     monkeypatch.delattr(PySyncObjConsensus, "_advance")
     assert "the consensus engine failed" in run_seed(0).complaint
 
@@ -201,7 +201,7 @@ def test_failing_seed_prints_a_reproduction_command(capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.long
-def test_undecided_history_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inconclusive_linearizability_check_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker gives up on a register that takes too long."""
     monkeypatch.setattr(clients, "linearizable", partial(linearizable, steps_max=0))
     assert main(["--seeds", "1"]) == 1

@@ -31,7 +31,7 @@ async def put_value(host: Host, timeout_s: float) -> None:
 
 
 @on_three
-async def test_long_messages_cause_no_election(leader: Host, follower: Host, other: Host) -> None:
+async def test_slowly_transmitted_messages_cause_no_election(leader: Host, follower: Host, other: Host) -> None:
     """Each message has its own five seconds, also one that the only running follower forwards."""
     before = terms(leader)
     throttle(leader, follower, other, seconds_per_value=3)
@@ -42,7 +42,7 @@ async def test_long_messages_cause_no_election(leader: Host, follower: Host, oth
 
 
 @on_three
-async def test_partial_message_confirms_no_read_and_extends_no_lease(leader: Host, *followers: Host) -> None:
+async def test_partly_received_message_confirms_no_read_and_extends_no_lease(leader: Host, *followers: Host) -> None:
     """While its long message travels, the leader stays, but serves neither linearizable reads nor lease reads."""
     before = terms(leader)
     throttle(leader, *followers, seconds_per_value=4)
@@ -54,7 +54,7 @@ async def test_partial_message_confirms_no_read_and_extends_no_lease(leader: Hos
 
 
 @on_three
-async def test_partial_forward_confirms_no_read_and_extends_no_lease(
+async def test_deposed_leader_serves_no_read_while_receiving_a_forwarded_write(
     leader: Host, follower: Host, other: Host
 ) -> None:
     """A deposed leader that still receives a follower's long message serves no stale read."""
@@ -94,7 +94,7 @@ async def assert_serves_no_read(leader: Host) -> None:
 
 
 @on_three
-async def test_leader_whose_link_trickles_is_replaced(leader: Host, *followers: Host) -> None:
+async def test_leader_with_a_very_slow_link_is_replaced(leader: Host, *followers: Host) -> None:
     """Parts of one message keep the leader for five seconds, and no longer."""
     for follower in followers:
         throttle(leader, follower, seconds_per_value=10)

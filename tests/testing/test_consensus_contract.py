@@ -344,7 +344,7 @@ BROKEN = [
 
 @pytest.mark.long
 @pytest.mark.parametrize("case", BROKEN, ids=[f"{case.engine.__name__}-{case.test}" for case in BROKEN])
-def test_a_broken_engine_is_caught(case: Broken) -> None:
+def test_contract_fails_for_a_broken_engine(case: Broken) -> None:
     """The test for the broken rule fails, and says what the contract requires."""
     contract = _contract(case.engine, case.claims)()
     with pytest.raises(AssertionError, match=case.says):
@@ -353,7 +353,9 @@ def test_a_broken_engine_is_caught(case: Broken) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mistake", CONSENSUS, ids=lambda mistake: mistake.name)
-def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contract_fails_for_a_bug_planted_in_the_template(
+    mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test for the broken promise fails, and names the promise."""
     module = import_module(mistake.plant("raftkv_consensus_solo.solo_consensus", tmp_path, monkeypatch))
     with pytest.raises(AssertionError, match=mistake.message):
@@ -376,7 +378,7 @@ def test_each_real_io_test_starts_one_cluster() -> None:
 
 
 @pytest.mark.parametrize("test", ["test_a_lost_log_is_refused", "test_a_foreign_log_is_refused"])
-def test_an_engine_may_keep_its_own_log(test: str) -> None:
+def test_engine_with_its_own_log_passes_the_contract(test: str) -> None:
     """An engine that exposes its log and stores its history there passes, without any checks of its own."""
     getattr(_contract(Journal, ())(), test)()
 

@@ -18,8 +18,8 @@ ctypes.CDLL(None).pthread_exit(None)
 
 
 @pytest.mark.long
-def test_a_process_ends_with_its_last_thread() -> None:
-    """Linux shows it as a zombie before that, while it still holds its files and locks."""
+def test_process_counts_as_exited_only_after_its_last_thread() -> None:
+    """Linux shows the process as a zombie earlier, while it still holds its files and locks."""
     with subprocess.Popen([sys.executable, "-c", MAIN_THREAD_ENDS_FIRST], stdin=subprocess.PIPE) as process:
         wait_for(lambda: "zombie" in Path(f"/proc/{process.pid}/status").read_text(), "the end of the main thread")
         assert not _has_ended(process.pid)

@@ -21,7 +21,7 @@ def read(seen: bytes | None, begin: float, end: float) -> Operation:
     return Operation("read", begin, end, seen=seen)
 
 
-def test_reads_see_what_was_written_before_them() -> None:
+def test_checker_requires_reads_to_see_earlier_writes() -> None:
     """A read may also see a concurrent write, which takes effect at one moment."""
     assert linearizable([write(A, 1, 2), read(A, 3, 4)])
     assert not linearizable([write(A, 1, 2), read(None, 3, 4)])

@@ -47,15 +47,15 @@ def test_summary_lists_claimed_capabilities(author: pytest.Pytester) -> None:
     result.stdout.no_fnmatch_line("*not claimed  durable*")
 
 
-def test_a_capability_can_be_tried_alone(author: pytest.Pytester) -> None:
-    """Its name selects the tests that only engines which claim it have."""
+def test_contract_tests_can_be_selected_by_capability_name(author: pytest.Pytester) -> None:
+    """The name selects the tests that exist only for engines which claim the capability."""
     author.makepyfile(CONTRACT.replace("frozenset()", 'frozenset({"durable"})'))
     result = author.runpytest_subprocess("--collect-only", "-q", "-k", "durable")
     result.stdout.fnmatch_lines(["*::TestMine::test_a_killed_writer_leaves_whole_commits"])
     result.stdout.no_fnmatch_line("*::TestMine::test_a_new_store_is_empty")
 
 
-def test_quick_tests_come_first(author: pytest.Pytester) -> None:
+def test_quick_contract_tests_run_first(author: pytest.Pytester) -> None:
     """The author of a broken engine sees a simple failure before the model test spends minutes on shrinking one."""
     author.makepyfile(CONTRACT.replace("frozenset()", 'frozenset({"durable"})'))
     tests = [line for line in author.runpytest_subprocess("--collect-only", "-q").outlines if "::" in line]
@@ -69,7 +69,7 @@ def test_no_summary_is_printed_without_contract_tests(author: pytest.Pytester) -
     author.runpytest_subprocess().stdout.no_fnmatch_line("*= contracts =*")
 
 
-def test_failures_of_a_suite_show_values(author: pytest.Pytester) -> None:
+def test_contract_assertion_failures_show_the_compared_values(author: pytest.Pytester) -> None:
     """An assert inside the kit is shown with what it compared, as one in the author's own tests."""
     author.makepyfile(
         CONTRACT
@@ -125,7 +125,7 @@ def test_summary_lists_unchecked_guarantees(author: pytest.Pytester) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "2")], ids=["one process", "xdist"])
-def test_unsimulated_power_losses_are_shown(author: pytest.Pytester, options: tuple[str, ...]) -> None:
+def test_summary_reports_when_power_loss_was_not_simulated(author: pytest.Pytester, options: tuple[str, ...]) -> None:
     """The summary says once that an engine with O_DSYNC was not checked against power losses."""
     author.makepyfile(
         direct="""

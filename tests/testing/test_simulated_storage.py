@@ -34,7 +34,7 @@ def test_a_kill_loses_nothing_that_was_committed() -> None:
 
 
 @pytest.mark.parametrize(("at_risk", "least"), [(None, 1), (1, 3), (0, 4)])
-def test_a_power_loss_leaves_a_prefix(at_risk: int | None, least: int) -> None:
+def test_power_loss_keeps_a_prefix_of_the_commits(at_risk: int | None, least: int) -> None:
     """At least the synced commits survive, and those that the engine says are never at risk."""
     left = set()
     for seed in range(30):

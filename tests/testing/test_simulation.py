@@ -119,7 +119,7 @@ def test_connection_reset_delivers_or_drops_data_in_flight(deliver: bool) -> Non
     run(work)
 
 
-def test_a_request_is_delivered_and_its_answer_lost() -> None:
+def test_network_can_deliver_a_request_and_drop_its_response() -> None:
     """The way back is cut, and then the connection breaks. This is how a client comes to send twice."""
 
     async def work(pair: Pair) -> None:
@@ -176,7 +176,7 @@ def _again(pair: Pair) -> Endpoint:
     return pair.network.endpoint("there", pair.clock)
 
 
-def test_a_killed_process_resets_and_a_dead_machine_is_silent() -> None:
+def test_process_kill_resets_connections_but_power_loss_does_not() -> None:
     """Peers notice a killed process at once, but a machine without power only when it is back."""
 
     async def work(pair: Pair) -> None:
@@ -200,8 +200,8 @@ def test_a_killed_process_resets_and_a_dead_machine_is_silent() -> None:
     run(work)
 
 
-def test_a_frozen_node_does_nothing_until_it_thaws() -> None:
-    """Its sleeps end late; CLOCK_MONOTONIC stands still if the machine was suspended, CLOCK_BOOTTIME never does."""
+def test_paused_node_runs_nothing_until_resumed() -> None:
+    """Sleeps end late. CLOCK_MONOTONIC stops while the machine is suspended; CLOCK_BOOTTIME never does."""
 
     async def work() -> None:
         clock = SimulatedClock(ahead_s=100.0)
@@ -258,7 +258,7 @@ def test_simulated_node_keeps_synced_data() -> None:
     run_virtual(work())
 
 
-def test_a_log_that_begins_above_the_store_is_refused() -> None:
+def test_node_refuses_a_gap_between_its_store_and_its_log() -> None:
     """The entries between the two are gone, so the node does not restart on them."""
 
     async def work() -> None:
@@ -281,7 +281,7 @@ def test_a_log_that_begins_above_the_store_is_refused() -> None:
     run_virtual(work())
 
 
-def test_a_failed_task_is_a_fault_of_its_node() -> None:
+def test_failed_task_is_reported_as_a_node_fault() -> None:
     """`spawn` reports the reason. A dead process's task reports nothing and receives nothing."""
 
     async def work() -> None:

@@ -369,8 +369,8 @@ def test_correct_engine_passes(test: str, tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_files_removed_in_the_background_are_no_fault(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No reader is blamed for them, and the copy that simulates a crash does not fail."""
+def test_contract_tolerates_files_removed_in_the_background(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No reader is blamed for the removals, and the copy that simulates a crash does not fail."""
     contract = _of_broken_storages("TidiesUp", monkeypatch)
     _run(contract, "test_a_reader_leaves_the_directory_alone", tmp_path / "readers")
     _run(contract, SYNCED, tmp_path / "syncs")
@@ -396,7 +396,9 @@ def test_model_test_simulates_crashes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("mistake", STORAGE, ids=lambda mistake: mistake.name)
-def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_contract_fails_for_a_bug_planted_in_the_template(
+    mistake: Mistake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test for the broken promise fails, and names the promise."""
     contract = _of_edited_template(mistake, tmp_path, monkeypatch)
     with pytest.raises(FAILED, match=mistake.message):
@@ -405,7 +407,9 @@ def test_mistake_in_the_template_is_caught(mistake: Mistake, tmp_path: Path, mon
 
 @pytest.mark.long
 @pytest.mark.parametrize("test", sorted({mistake.test for mistake in STORAGE}))
-def test_sound_variant_of_the_template_passes(test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_correct_variant_of_the_template_passes_the_contract(
+    test: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An engine whose commits become durable only in `sync` passes the tests that catch the mistakes."""
     _run(_of_edited_template(DEFERRED_SYNC, tmp_path, monkeypatch), test, tmp_path / "run")
 
@@ -430,7 +434,7 @@ def _of_broken_storages(engine: str, monkeypatch: pytest.MonkeyPatch) -> Any:
 
 
 @pytest.mark.long
-def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
+def test_contract_fails_a_durability_claim_of_an_in_memory_engine(tmp_path: Path) -> None:
     """An engine that claims durability but has no files fails each test of that claim."""
     contract = _contract("durable")
     for number, test in enumerate(
@@ -441,7 +445,7 @@ def test_an_engine_without_files_is_not_durable(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_false_shared_readers_claim_is_caught(tmp_path: Path) -> None:
+def test_contract_fails_a_false_shared_readers_claim(tmp_path: Path) -> None:
     """An engine that claims shared readers but cannot be read from other processes fails."""
     with pytest.raises(AssertionError, match="open_reader must work in another process"):
         _run(_contract("shared_readers"), "test_a_reader_elsewhere_sees_each_commit", tmp_path / "storage")
@@ -456,8 +460,8 @@ def test_unclaimed_capabilities_are_not_tested() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("module", ["roles", "crashes", "filters", "steps", "power_losses"])
-def test_the_programs_for_other_processes_need_no_test_library(module: str) -> None:
-    """They must run where only the core and the engine are installed, and start quickly."""
+def test_contract_subprocesses_import_no_test_library(module: str) -> None:
+    """The subprocesses must run where only the core and the engine are installed, and start quickly."""
     program = (
         f"import sys, raftkv_testing.storage_child.{module}; print({{'pytest', 'hypothesis'}} & set(sys.modules))"
     )
@@ -491,7 +495,7 @@ for _ in SyncedFiles(pathlib.Path()).run(work):
 
 
 @pytest.mark.long
-def test_engine_exits_when_the_observer_of_its_syncs_dies(tmp_path: Path) -> None:
+def test_engine_exits_when_its_sync_tracer_dies(tmp_path: Path) -> None:
     """A failed check kills the observer and reads its output to the end, so the engine must not wait in a sync."""
     command = [sys.executable, "-c", SYNC_WITHOUT_OBSERVER]
     subprocess.run(command, cwd=tmp_path, capture_output=True, check=True, timeout=60)

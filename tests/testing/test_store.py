@@ -55,7 +55,9 @@ def test_running_store_cannot_be_started_again(raftkv: LocalCluster) -> None:
         pass
 
 
-def test_an_interrupted_test_does_not_harm_the_next(raftkv: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_test_leaves_a_usable_store_for_the_next_test(
+    raftkv: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The test is interrupted, as by a time limit, while it kills a node."""
     with monkeypatch.context() as patch:
         patch.setattr(raftkv._supervisor, "answer", Mock(side_effect=TimeoutError))

@@ -67,7 +67,9 @@ def test_import_time_clients_are_redirected_to_the_fixture_or_fail(raftkv: Local
 
 
 @pytest.mark.parametrize("activity", ["poll", "backoff"])
-def test_open_view_switches_stores_without_finishing_its_wait(monkeypatch: pytest.MonkeyPatch, activity: str) -> None:
+def test_open_view_follows_a_store_redirect_during_a_long_wait(
+    monkeypatch: pytest.MonkeyPatch, activity: str
+) -> None:
     """The view shows the test's store and runs its callbacks, although its current wait would never end."""
 
     def wait_forever(follower):

@@ -17,7 +17,7 @@ TEMPLATE = ROOT / "docs/examples/raftkv-storage-sqlite"
 
 @pytest.mark.long
 @pytest.mark.parametrize("consensus", ["solo", "pysyncobj", "sidecar"])
-def test_environment_runs_real_nodes(consensus: str, tmp_path: Path) -> None:
+def test_template_tox_environments_pass_on_real_nodes(consensus: str, tmp_path: Path) -> None:
     """Each environment passes on nodes with its own consensus engine. It uses this Python's packages."""
     project = shutil.copytree(TEMPLATE, tmp_path / "project")
     command = [sys.executable, "-m", "tox", "run", "-e", f"nodes-{consensus}", "--skip-pkg-install"]

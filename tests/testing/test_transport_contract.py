@@ -169,7 +169,7 @@ BROKEN: list[tuple[type[InProcessTransport], str, dict[str, Any], str]] = [
 @pytest.mark.long
 @pytest.mark.filterwarnings("ignore:loop is closed:ResourceWarning")  # connections that one of them left open
 @pytest.mark.parametrize(("transport", "test", "arguments", "asked"), BROKEN, ids=[row[0].__name__ for row in BROKEN])
-def test_a_broken_transport_is_caught(
+def test_contract_fails_for_a_broken_transport(
     transport: type[InProcessTransport],
     test: str,
     arguments: dict[str, Any],
@@ -192,7 +192,7 @@ def test_a_broken_transport_is_caught(
         ([], "must list the bound addresses"),
     ],
 )
-def test_wrongly_declared_listeners_are_caught(said: list[Listener], asked: str, tmp_path: Path) -> None:
+def test_contract_fails_for_wrongly_declared_listeners(said: list[Listener], asked: str, tmp_path: Path) -> None:
     """A port that is not bound, and one that is bound and kept quiet about."""
     plugin = replace(IN_PROCESS, listeners=lambda _settings: said)
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
@@ -200,7 +200,7 @@ def test_wrongly_declared_listeners_are_caught(said: list[Listener], asked: str,
         _run(contract, "test_it_listens_where_it_says", tmp_path, {})
 
 
-def test_a_false_claim_of_protection_is_caught(tmp_path: Path) -> None:
+def test_contract_fails_if_a_listener_declared_protected_is_open(tmp_path: Path) -> None:
     """A listener that is called protected and serves everybody."""
     plugin = replace(IN_PROCESS, listeners=lambda settings: [Listener("reference", settings.bind, protected=True)])
     contract = type("Contract", (ReferenceContract,), {"plugin": plugin})()
@@ -209,7 +209,7 @@ def test_a_false_claim_of_protection_is_caught(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rounds", [["get"], ["status", "propose"], ["status"] * REFUSAL_ROUNDS_MAX])
-def test_a_refused_request_that_reaches_the_store_is_caught(tmp_path: Path, rounds: list[str]) -> None:
+def test_contract_fails_if_a_refused_request_reaches_the_store(tmp_path: Path, rounds: list[str]) -> None:
     """A worker's own request for the status excuses no other call, and no status in every round."""
     contract, asked = ReferenceContract(), iter(rounds)
     contract._send_without_credential = lambda served: served.store.asked.append((next(asked), {}))
@@ -260,7 +260,7 @@ def test_transport_that_refuses_a_security_setting_passes(tmp_path: Path) -> Non
     assert refusals == ["names"]
 
 
-def test_permissions_are_unchecked_without_a_client_for_tokens(tmp_path: Path) -> None:
+def test_permission_tests_are_reported_unchecked_without_connect_with_token(tmp_path: Path) -> None:
     """A test class of an earlier release passes, and its summary names the missing method."""
     contract = type("Old", (ReferenceContract,), {"connect_with_token": TransportContract.connect_with_token})()
     contract.test_user_cannot_access_keys_of_another_user(tmp_path)
@@ -291,7 +291,7 @@ def test_responses_may_omit_revisions_if_declared(tmp_path: Path) -> None:
         _run(type("Not", (ReferenceContract,), body)(), "test_clients_are_served_when_it_has_started", tmp_path, {})
 
 
-def test_protocol_may_restrict_keys_to_words(tmp_path: Path) -> None:
+def test_contract_allows_a_protocol_with_restricted_keys(tmp_path: Path) -> None:
     """A protocol that cannot say every key is tried with those that it can."""
     words = _contract(broken.DecodesKeys)
     words.keys = r"[a-z]+"
@@ -312,7 +312,7 @@ def test_unknown_operation_claim_is_refused() -> None:
 
 
 @pytest.mark.long
-def test_a_process_under_test_needs_no_test_library() -> None:
+def test_transport_subprocess_imports_no_test_library() -> None:
     """Client and reference are imported by processes that have only the core."""
     program = "import sys, tests.testing.reference_transport; print('pytest' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)

@@ -30,7 +30,7 @@ def set_up(tmp_path: Path, python: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environ, capture_output=True, text=True, check=False, cwd=ROOT)
 
 
-def test_too_old_a_python_is_named(tmp_path: Path) -> None:
+def test_outdated_python_is_reported_in_the_error(tmp_path: Path) -> None:
     """The message says what is needed, what was found and what to do."""
     done = set_up(tmp_path, "echo 3.9; exit 1")
     assert done.returncode != 0
@@ -38,7 +38,7 @@ def test_too_old_a_python_is_named(tmp_path: Path) -> None:
     assert "make PYTHON=" in done.stderr
 
 
-def test_missing_venv_module_is_named(tmp_path: Path) -> None:
+def test_missing_venv_module_is_reported_in_the_error(tmp_path: Path) -> None:
     """Debian ships Python without ensurepip; the message names the package."""
     done = set_up(tmp_path, 'case "$2" in *ensurepip*) exit 1;; *) echo 3.11;; esac')
     assert done.returncode != 0
@@ -110,7 +110,7 @@ def test_installing_shows_progress_and_errors(tmp_path: Path, status: int, error
         assert done.stderr == ""
 
 
-def test_unknown_python_is_tried_without_pins(tmp_path: Path) -> None:
+def test_untested_python_version_installs_without_constraints(tmp_path: Path) -> None:
     """The pins of an older Python may have no wheels for it."""
     executable(tmp_path / "venv/bin/python", PIP.format(packages="a", error="", status=0).replace("3.11", "3.99"))
     done = set_up(tmp_path, "exit 1")
@@ -162,8 +162,10 @@ def test_make_up_passes_its_arguments(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("status", "options"), [(0, [" --gate", " --rest"]), (1, [" --gate"])])
-def test_make_check_runs_make_test_and_then_the_rest(tmp_path: Path, status: int, options: list[str]) -> None:
-    """It stops if the quick suite fails, and ARGS cannot replace that suite."""
+def test_make_check_runs_the_quick_suite_before_the_remaining_tests(
+    tmp_path: Path, status: int, options: list[str]
+) -> None:
+    """`make check` stops if the quick suite fails, and ARGS cannot replace that suite."""
     venv = tmp_path / "venv"
     executable(venv / "bin/python", f'echo "python $@"; exit {status}')
     (venv / ".tox-installed").touch()

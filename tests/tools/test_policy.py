@@ -51,7 +51,7 @@ def session(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Sessi
     ],
     ids=["skip", "importorskip", "xfail"],
 )
-def test_unlisted_skip_fails_the_run(session: Session, source: str, options: tuple[str, ...]) -> None:
+def test_skip_without_a_needs_marker_fails_the_run(session: Session, source: str, options: tuple[str, ...]) -> None:
     """An ad hoc skip, a missing import or an expected failure fails the run, which names the test."""
     result = session.run(source + "\ndef test_ok(): pass", *options)
     assert result.ret != 0
@@ -60,7 +60,7 @@ def test_unlisted_skip_fails_the_run(session: Session, source: str, options: tup
 
 
 @pytest.mark.parametrize("options", [(), ("-n", "1")], ids=["alone", "xdist"])
-def test_listed_skip_passes_and_is_reported(session: Session, options: tuple[str, ...]) -> None:
+def test_skip_by_a_needs_marker_passes_and_is_reported(session: Session, options: tuple[str, ...]) -> None:
     """A test may be skipped for a listed need, and the report gives the reason."""
     source = """
         import pytest, shutil, tools.testing.needs
@@ -78,7 +78,7 @@ def test_listed_skip_passes_and_is_reported(session: Session, options: tuple[str
     assert report["skips"] == {MACHINE["etcd"].reason: 1}
 
 
-def test_unknown_need_is_an_error(session: Session) -> None:
+def test_unknown_name_in_a_needs_marker_is_an_error(session: Session) -> None:
     """A misspelt need fails instead of skipping, and the error lists the known needs."""
     result = session.run("import pytest\n@pytest.mark.needs('etdc')\ndef test_a(): pass")
     assert result.ret != 0

@@ -70,8 +70,8 @@ def test_unknown_key_id_refetches_jwks_at_most_every_ten_seconds(issuer, monkeyp
 
 
 @pytest.mark.parametrize("source", ["jwks_url", "keys_file"])
-def test_a_withdrawn_key_stops_working(issuer, tmp_path, monkeypatch, source):
-    """No token has to ask for that refresh."""
+def test_key_removed_from_the_jwks_is_rejected_after_a_refresh(issuer, tmp_path, monkeypatch, source):
+    """The refresh is periodic: no token has to trigger it."""
     monkeypatch.setattr(key_cache, "FILE_INTERVAL_S", 0.01)
     path = tmp_path / "keys"
 
@@ -150,8 +150,8 @@ def test_jwks_fetch_verifies_tls_and_sends_the_bearer_token(tmp_path):
             JWT.check(settings(jwks_url=issuer.url, **{option: str(tmp_path / "missing")}))
 
 
-def test_discovery_finds_the_keys_while_another_issuer_fails(issuer):
-    """A document that gave another issuer is not trusted."""
+def test_oidc_discovery_finds_keys_while_another_issuer_fails(issuer):
+    """A discovery document that states another issuer is not trusted."""
 
     async def scenario():
         with Issuer() as directory:

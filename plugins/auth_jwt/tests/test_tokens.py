@@ -47,8 +47,8 @@ def test_token_authenticates_its_user_until_expiry(with_keys, algorithm):
     assert sign_in.identify(credential) == ("deploy", now + 600)
 
 
-def test_keys_in_pem_are_tried_for_any_kid(with_keys):
-    """That is how Kubernetes keeps the keys of service accounts; another claim may hold the value."""
+def test_pem_keys_are_tried_for_any_key_id(with_keys):
+    """Kubernetes keeps the keys of service accounts as PEM. The claim that identifies the user is configurable."""
     sign_in = with_keys(pem("other") + pem("first"), claim="repository", names={"shop/site": "ci"})
     assert sign_in.identify(token(repository="shop/site")).name == "ci"
 
@@ -80,7 +80,7 @@ def test_invalid_token_error_gives_the_reason(with_keys, changes, reason):
 
 
 @pytest.mark.parametrize("issuer", [None, "https://issuer", ["https://issuer.example"]])
-def test_token_of_another_issuer_falls_through_to_other_sign_ins(with_keys, issuer):
+def test_token_of_another_issuer_is_left_to_other_authenticators(with_keys, issuer):
     """The issuer must be exactly the configured one."""
     assert with_keys(jwk("first")).identify(token(iss=issuer)) is None
 
@@ -150,8 +150,8 @@ def test_unsafe_settings_are_refused(changes, reason):
         ({"email": "a@example.org", "email_verified": False}, "deploy"),
     ],
 )
-def test_first_entry_with_matching_claims_wins(with_keys, claims, name):
-    """`names` comes last, and an address that is not verified fits nothing."""
+def test_first_mapping_rule_with_matching_claims_selects_the_user(with_keys, claims, name):
+    """`names` is tried last, and an unverified email address matches no rule."""
     match = [
         {"name": "release", "claims": {"repository": "shop", "ref": "main"}},
         {"name": "ops", "claims": {"groups": ["ops", "oncall"]}},

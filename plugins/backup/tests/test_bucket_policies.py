@@ -73,7 +73,7 @@ def test_archive_probe_reads_one_byte_and_ignores_other_faults(bucket, tmp_path)
     assert bucket.reads == {("/bucket/part", "bytes=0-0")}
 
 
-def test_restore_does_not_fall_back_from_archived_changes(play, bucket):
+def test_restore_fails_if_a_needed_increment_is_archived(play, bucket):
     """A restore that needs an archived increment fails, instead of returning the state before it."""
 
     async def scenario(rig):
@@ -86,7 +86,7 @@ def test_restore_does_not_fall_back_from_archived_changes(play, bucket):
     assert (code, ["is archived; retrieve" in output for output in outputs]) == (1, [True, True]), outputs
 
 
-def test_incomplete_key_history_names_the_rotation_for_a_former_key(play, bucket):
+def test_restore_suggests_key_rotation_if_only_archived_backups_use_a_key(play, bucket):
     """The key file ends with a key that only archived backups use."""
 
     async def scenario(rig):
@@ -130,7 +130,7 @@ def test_idle_leader_replaces_an_archived_newest_backup(play, bucket, archived, 
     assert drill_and_restore(rig, bucket)[0] == 0
 
 
-def test_store_behind_an_archived_backup_starts_another_epoch(play, bucket):
+def test_rolled_back_store_starts_a_new_epoch_if_backups_are_archived(play, bucket):
     """A rollback is reported, and the new backups are not hidden behind the archived one."""
 
     async def scenario(rig):
@@ -164,7 +164,7 @@ def test_write_once_bucket_accepts_only_the_retry_of_identical_bytes(play, bucke
         Target(ADDRESS, rig.folder / "backup.env").put(rig.catalog.cuts[0].name, b"other bytes")
 
 
-def test_lock_that_outlasts_keep_is_reported_and_blocks_no_restore(play, bucket, monkeypatch):
+def test_object_lock_that_outlasts_retention_is_reported_and_restore_works(play, bucket, monkeypatch):
     """Retention fails with a finding, while a drill and a restore work."""
     bucket.lock_status = 403
     monkeypatch.setattr("raftkv_backup.retention.Retention.now_s", lambda *_arguments: 2.0**32)

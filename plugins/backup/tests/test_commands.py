@@ -64,7 +64,9 @@ def test_fetch_writes_a_backup_of_any_restore_point(rig: Rig) -> None:
 
 @pytest.mark.parametrize("harm", [flip, Path.unlink])
 @pytest.mark.parametrize("what", ["part", "manifest"])
-def test_corruption_error_names_the_newest_restorable_time(rig: Rig, harm: Callable[[Path], None], what: str) -> None:
+def test_corruption_error_reports_the_newest_restorable_time(
+    rig: Rig, harm: Callable[[Path], None], what: str
+) -> None:
     """No file appears, and the moment in the message can be restored."""
     *_, broken, last = rig.catalog.cuts
     name = broken.name if what == "manifest" else broken.part_names[0]
@@ -79,7 +81,7 @@ def test_corruption_error_names_the_newest_restorable_time(rig: Rig, harm: Calla
 
 
 @pytest.mark.long
-def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
+def test_fetch_falls_back_to_an_older_full_backup_if_the_newest_is_corrupt(play: Any) -> None:
     """`fetch` warns and succeeds; `verify` fails. Without any full backup, both say so."""
 
     async def scenario(rig: Rig) -> None:
@@ -99,7 +101,9 @@ def test_an_older_full_backup_replaces_a_damaged_one(play: Any) -> None:
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.long
-def test_fetch_of_a_time_in_a_gap_warns(play: Any, monkeypatch: Any, is_compacted: bool) -> None:
+def test_fetch_warns_if_the_requested_time_is_in_a_backup_gap(
+    play: Any, monkeypatch: Any, is_compacted: bool
+) -> None:
     """The state before an outage comes with a warning. A time at which the store was seen idle needs none."""
     now_s, hours_ago = time.time, [6]
     monkeypatch.setattr(time, "time", lambda: now_s() - hours_ago[0] * 3_600)
@@ -177,8 +181,8 @@ def test_deletion_during_listing_is_not_reported_as_corruption(rig: Rig, monkeyp
     assert rig.answer("list")[0]["faults"] == []
 
 
-def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
-    """Here all checksums hold."""
+def test_verify_fails_if_the_data_differs_from_the_recorded_digest(rig: Rig) -> None:
+    """The mismatch is detected although all checksums are correct."""
     last = rig.catalog.cuts[-1]
     manifest = Manifest.decode(last, (rig.target / last.name).read_bytes())
     (rig.target / last.name).unlink()
@@ -189,8 +193,8 @@ def test_data_is_compared_with_the_recorded_digest(rig: Rig) -> None:
     assert (code, f"but the cluster had 3 keys with the digest {'0' * 16}" in text) == (1, True)
 
 
-def test_several_epochs_require_an_explicit_choice(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
-    """A second cluster at the address changes nothing of the first."""
+def test_target_with_several_epochs_requires_choosing_one(rig: Rig, monkeypatch: Any, tmp_path: Path) -> None:
+    """A second cluster that uses the same target changes no backup of the first."""
     before = rig.objects()
     monkeypatch.setattr(in_memory_store, "_EPOCH", b"i" * 16)
 
@@ -210,8 +214,8 @@ def test_several_epochs_require_an_explicit_choice(rig: Rig, monkeypatch: Any, t
     assert cli_operations.ask_epoch(read_epochs(Target(str(rig.target)))).id == EPOCH
 
 
-def test_usage_errors_name_their_remedy(rig: Rig) -> None:
-    """None quotes a secret."""
+def test_usage_errors_suggest_a_fix(rig: Rig) -> None:
+    """No error message quotes a secret."""
     (other := rig.folder / "other.key").write_text(cli_operations.make_key()[0])
     (junk := rig.folder / "junk.key").write_text("hunter2")
     for words, code, remedy in (
@@ -231,7 +235,7 @@ def test_usage_errors_name_their_remedy(rig: Rig) -> None:
 
 
 @pytest.mark.long
-def test_missing_extra_is_named_in_the_error(tmp_path: Path) -> None:
+def test_missing_package_extra_is_reported_in_the_error(tmp_path: Path) -> None:
     """The plugin and its commands still import."""
     program = (
         "import sys; sys.modules.update(obstore=None, pyrage=None, zstandard=None)\n"

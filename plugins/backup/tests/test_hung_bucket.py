@@ -11,8 +11,8 @@ from raftkv_backup import cli_operations, verify_and_revert
 
 
 @pytest.mark.long
-def test_the_doctor_gives_up_on_a_silent_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It notes that the kept backups are not checked, although an upload may take an hour."""
+def test_doctor_times_out_on_an_unresponsive_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The doctor reports that the retained backups are not checked, although an upload may take an hour."""
     (key_file := tmp_path / "backup.key").write_text(cli_operations.make_key()[0])
     monkeypatch.setenv("RAFTKV_BACKUP_CREDENTIALS_FILE", str(credentials := tmp_path / "backup.env"))
     monkeypatch.setattr(verify_and_revert, "SILENCE_S", 0.05)

@@ -110,8 +110,8 @@ def test_retention_pauses_while_members_settings_disagree(play: Any, monkeypatch
     play(scenario)
 
 
-def test_a_clock_that_jumps_does_not_age_backups(monkeypatch: Any) -> None:
-    """Not for the next leader either. Retention catches up as time really passes."""
+def test_clock_jump_does_not_expire_backups_early(monkeypatch: Any) -> None:
+    """The next leader ignores the jump too. Retention catches up as time really passes."""
     days = SimpleNamespace(wall=107, monotonic=0)
     clock = SimpleNamespace(time=lambda: days.wall * DAY_S, monotonic=lambda: days.monotonic * DAY_S)
     monkeypatch.setattr(retention, "time", clock)
@@ -169,8 +169,10 @@ def test_key_rotation_triggers_a_self_contained_full_backup(play: Any) -> None:
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_the_age_of_unsaved_changes_survives_a_restart(play: Any, monkeypatch: Any, tmp_path: Any, role: str) -> None:
-    """And a change of leader, while the target is away."""
+def test_age_of_changes_not_backed_up_survives_a_restart(
+    play: Any, monkeypatch: Any, tmp_path: Any, role: str
+) -> None:
+    """The age also survives a leader change while the target is unreachable."""
     now_s, file = time.time, tmp_path / "backups-behind"
     monkeypatch.setattr(
         outage_marker, "resolved_config", lambda: SimpleNamespace(node=SimpleNamespace(data_dir=tmp_path))

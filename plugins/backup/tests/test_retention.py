@@ -53,8 +53,8 @@ def test_retention_keeps_the_last_backup_before_idle_days() -> None:
     assert without(catalog, expired(catalog, rules, 72 * DAY, 0)).cuts == [mistake]
 
 
-def test_the_last_good_backup_stays_for_ever() -> None:
-    """A newer one that lacks a part does not replace it. Parts without a manifest go once they are abandoned."""
+def test_retention_never_deletes_the_last_complete_backup() -> None:
+    """A newer backup that lacks a part does not replace it. Parts without a manifest go once abandoned."""
     good, broken = cut(2, HOUR), cut(3, 2 * HOUR)
     old, young = (part_name("e", upload_prefix(time_s), 0) for time_s in (DAY, 3 * DAY))
     catalog = without(catalog_of([first := cut(1, 0), good, broken]), broken.part_names)
@@ -109,8 +109,8 @@ def test_retention_recovers_from_a_wrongly_dated_backup(monkeypatch, wrong_s, ke
     assert min(each.log_index for each in catalog.cuts if each.log_index != 5) >= 8
 
 
-def test_backup_of_1970_hides_no_earlier_restore_point() -> None:
-    """It is not chosen for a time before the first backup either."""
+def test_backup_misdated_to_1970_does_not_hide_earlier_restore_points() -> None:
+    """The misdated backup is not chosen for a time before the first backup either."""
     cuts = [cut(1, START), cut(2, START + HOUR), cut(3, 100), cut(4, START + DAY)]
     early, requested = (datetime.fromtimestamp(START + each, timezone.utc) for each in (-1, 1))
     epoch = Epoch("e", "cluster", early, early, 0, catalog_of(cuts))
@@ -133,8 +133,8 @@ def test_second_clock_jump_deletes_no_good_backup(monkeypatch, second_day, keeps
 
 
 @pytest.mark.parametrize("keeps_leader", [True, False])
-def test_clock_jump_is_damped_if_most_backups_are_dated_in_the_future(monkeypatch, keeps_leader) -> None:
-    """They remain from an earlier, larger jump, so the clock seems to be behind."""
+def test_clock_jump_expires_nothing_if_most_backups_are_future_dated(monkeypatch, keeps_leader) -> None:
+    """The future dates remain from an earlier, larger jump, so the clock seems to be behind."""
     future = [cut(index, START + 365 * DAY + index * HOUR) for index in range(9)]
     good = [cut(10 + day, START + day * DAY) for day in range(3)]
     keep, catalog, now_s = "all for 3 days", catalog_of([*future, *good]), START + 2 * DAY
@@ -147,8 +147,8 @@ def test_clock_jump_is_damped_if_most_backups_are_dated_in_the_future(monkeypatc
 
 
 @pytest.mark.parametrize(("wrong_days", "count"), [(365, 1), (16, 1), (-365, 1), (-365, 30)])
-def test_daily_backups_recover_from_wrong_dates(monkeypatch, wrong_days, count) -> None:
-    """They neither hold back later leaders nor displace the real backup of their day."""
+def test_daily_retention_recovers_from_misdated_backups(monkeypatch, wrong_days, count) -> None:
+    """Misdated backups neither hold back later leaders nor displace the real backup of their day."""
     keep, catalog = "all for a day, daily for 7 days", catalog_of([])
     monkeypatch.setattr(retention, "time", SimpleNamespace(time=lambda: now_s + count, monotonic=lambda: 0))
     for day in range(31):
@@ -169,7 +169,7 @@ def test_burst_of_backups_dated_in_the_past_does_not_delay_retention(monkeypatch
 
 
 @pytest.mark.parametrize("wrong_s", [100, START - 365 * DAY])
-def test_state_of_quiet_days_stays_if_the_next_backup_is_dated_in_the_past(wrong_s) -> None:
+def test_retention_keeps_the_backup_of_idle_days_if_the_next_is_backdated(wrong_s) -> None:
     quiet = cut(1, START)
     catalog = catalog_of([quiet, cut(2, wrong_s), cut(3, START + 40 * DAY)])
     rules = parse_rules("all for 2 days, daily for a month")

@@ -63,8 +63,8 @@ def test_increments_follow_a_full_backup_and_stop_when_idle(play: Any) -> None:
     assert play(scenario).answer("verify")["keys"] == 1
 
 
-def test_a_full_backup_comes_on_schedule(play: Any) -> None:
-    """Retention then deletes the older one, and nothing of another epoch or program."""
+def test_full_backups_run_at_the_configured_interval(play: Any) -> None:
+    """Retention then deletes the older full backup, and nothing of another epoch or program."""
 
     async def scenario(rig: Rig) -> None:
         foreign = ["notes.txt", f"{EPOCH}/notes.txt", "0123/parts/20000101T000000Z00-00000.zst.age"]
@@ -305,8 +305,8 @@ def test_memory_is_bounded_while_uploads_fail(play: Any, monkeypatch: Any) -> No
     assert play(scenario).answer("verify")["keys"] == 4
 
 
-def test_a_failed_full_backup_leaves_no_parts(play: Any, monkeypatch: Any) -> None:
-    """They would keep a full target full."""
+def test_failed_full_backup_leaves_no_orphaned_parts(play: Any, monkeypatch: Any) -> None:
+    """Orphaned parts would keep a full target full."""
     monkeypatch.setattr(encryption, "PART_BYTES", 1_000)
     failures, put = [TargetError("it is full")], Target.put
 
@@ -345,8 +345,8 @@ def test_backup_request_skips_the_retry_backoff(play: Any, monkeypatch: Any) -> 
     play(scenario)
 
 
-def test_backups_that_vanish_are_made_again(play: Any) -> None:
-    """Even an idle store notices."""
+def test_missing_backup_parts_trigger_a_new_full_backup(play: Any) -> None:
+    """The loss is detected even if the store is idle."""
 
     async def scenario(rig: Rig) -> None:
         rig.store.put(b"a", b"")

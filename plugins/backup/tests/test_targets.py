@@ -79,8 +79,8 @@ def test_errors_give_the_reason_and_no_credential(port: int, tmp_path: Path, cap
         assert SECRET not in "".join((*traceback.format_exception(raised.value), *capfd.readouterr()))
 
 
-def test_an_upload_is_read_back(port: int, tmp_path: Path) -> None:
-    """A target that says yes is not believed."""
+def test_upload_fails_if_reading_it_back_returns_other_data(port: int, tmp_path: Path) -> None:
+    """A success response from the target is not trusted."""
     with pytest.raises(TargetError, match="returns other data for a than was uploaded"):
         target.Target("s3://bucket/forgetful", write_credentials(tmp_path, port)).put("a", b"1")
 
@@ -188,8 +188,8 @@ def test_addresses_and_credentials_are_checked_without_a_request(tmp_path: Path)
         ('credentials_file = "wrong"', "AWS_NAME=VALUE"),
     ],
 )
-def test_wrong_settings_are_refused(line: str, remedy: str, tmp_path: Path) -> None:
-    """The check makes no request, so a target that is away does not stop a node."""
+def test_config_check_rejects_invalid_backup_settings(line: str, remedy: str, tmp_path: Path) -> None:
+    """The check makes no request, so an unreachable target does not stop a node."""
     lines = {"target": 'target = "s3://bucket"', "recipients": f'recipients = ["{cli_operations.make_key()[1]}"]'}
     lines[line.partition(" ")[0]] = line
     (tmp_path / "wrong").write_text(SECRET)

@@ -108,7 +108,7 @@ def test_verify_and_doctor_detect_backups_that_lag_the_cluster(live: Live) -> No
 
 
 @pytest.mark.long
-def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
+def test_verify_and_doctor_report_backups_that_the_key_cannot_decrypt(live: Live) -> None:
     """After a rotation that lost the old key, `verify` warns and the doctor fails, until that key is back."""
     site, node, db = live
     db.put("a", "1")
@@ -130,8 +130,8 @@ def test_kept_backups_that_the_key_cannot_read_are_named(live: Live) -> None:
 
 
 @pytest.mark.parametrize(("minutes_ahead", "is_current"), [(-1, True), (1, True), (-120, False), (120, False)])
-def test_backup_dated_in_the_future_is_checked_by_revision(monkeypatch, minutes_ahead, is_current):
-    """Its date must not hide that backups have stopped, but clocks may differ a little."""
+def test_verify_checks_a_future_dated_backup_by_its_revision(monkeypatch, minutes_ahead, is_current):
+    """A future date must not hide that backups have stopped, but clocks may differ a little."""
     now = datetime.now(timezone.utc)
     db = Mock(**{"txn.return_value.revision": 9, "revision_at.return_value": 8})
     fetched = Mock(position=Mock(epoch=EPOCH), revision=7, time=now + timedelta(minutes=minutes_ahead))

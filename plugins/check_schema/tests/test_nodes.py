@@ -130,8 +130,8 @@ def test_leased_key_cannot_bypass_a_schema(site: Site) -> None:
     assert ask("lease/revoke", ID=0xCAFE).status == 200
 
 
-def test_the_retry_of_an_applied_write_gets_its_first_answer(site: Site) -> None:
-    """The schema was set in between."""
+def test_retry_of_an_applied_write_succeeds_despite_a_new_schema(site: Site) -> None:
+    """The retry gets the original response, although a schema that rejects the value was set in between."""
     again = site.ask("PUT", "/v1/kv/flags/retried", BAD, Idempotency_Key="once")
     assert (again.status, again.headers["raftkv-revision"]) == (204, site.first.headers["raftkv-revision"])
 

@@ -61,7 +61,7 @@ def test_each_member_has_its_own_limit() -> None:
     assert throttle.wait_s("node3") == 0.0
 
 
-def test_allowance_grows_with_the_write_rate() -> None:
+def test_catch_up_rate_limit_grows_with_the_write_rate() -> None:
     """With writes at ten times the rate, twice that is sent: the member gains as fast as the log grows, plus the
     rate."""
     clock = Clock()
@@ -77,7 +77,7 @@ def test_allowance_grows_with_the_write_rate() -> None:
     assert 2 * written + 9 * RATE <= sent <= 2 * written + 11 * RATE
 
 
-def test_allowance_from_writes_is_bounded() -> None:
+def test_catch_up_burst_is_bounded_after_many_writes() -> None:
     """A member that accepts nothing for a while is not flooded later."""
     clock = Clock()
     throttle = throttle_of(clock)
@@ -91,7 +91,7 @@ def test_allowance_from_writes_is_bounded() -> None:
     assert 10 * RATE <= sent <= 10.2 * RATE
 
 
-def test_caught_up_member_is_no_longer_tracked() -> None:
+def test_caught_up_member_accumulates_no_send_allowance() -> None:
     """Later writes add no allowance for a member that has caught up."""
     clock = Clock()
     throttle = throttle_of(clock)

@@ -501,8 +501,8 @@ async def test_log_retention_during_a_snapshot_is_bounded(rig: Rig) -> None:
 
 
 @on_rig
-async def test_log_is_retained_for_a_down_member_within_the_budget(rig: Rig) -> None:
-    """The member then needs no stream. What was kept for it goes when it has caught up, without another `trim`."""
+async def test_log_is_retained_for_a_down_member_up_to_a_limit(rig: Rig) -> None:
+    """The member then needs no snapshot. Once it has caught up, the log is cut without another `trim`."""
     term = await rig.lead()
     had = rig.engine.log.last_index
     await rig.hear("node2", Ack(term, 1, True, had))
@@ -577,8 +577,8 @@ async def test_write_covered_by_a_snapshot_has_an_unknown_outcome(rig: Rig) -> N
 
 
 @on_rig
-async def test_restart_between_snapshot_and_log_reset_trusts_the_store(rig: Rig) -> None:
-    """The log still has entries that a dead leader never committed; the start trusts the store."""
+async def test_restart_after_a_snapshot_install_prefers_the_store_to_a_stale_log(rig: Rig) -> None:
+    """The log was not reset yet, and still has entries that a dead leader never committed."""
     log = rig.engine.log
     log.set_history(bytes.fromhex(EPOCH))
     await rig.follow(*(entry(index, 5) for index in range(2, 9)))

@@ -67,8 +67,8 @@ async def test_read_at_the_leader_waits_for_no_fsync(rig):
 
 
 @on_rig
-async def test_member_votes_while_it_abstains_and_campaigns_afterwards(rig):
-    """After stepping down it sends no heartbeat or pre-vote request for the given time."""
+async def test_leader_that_stepped_down_grants_prevotes_and_campaigns_later(rig):
+    """After stepping down, the member sends no heartbeat or pre-vote request for the given time."""
     term = await rig.lead()
     await rig.engine.step_down(5)
     assert await rig.hear("node2", PreVote(term + 1, 99, term), wait_s=5) == [PreVoted(term + 1)]

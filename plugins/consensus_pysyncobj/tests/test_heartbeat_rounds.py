@@ -85,8 +85,8 @@ def test_more_clock_drift_shortens_the_lease() -> None:
 
 
 @on_rig
-async def test_read_request_of_a_voter_confirms_the_leader(rig: Rig) -> None:
-    """It needs no round if it names the leader's term. Release 0.1.6 names none."""
+async def test_read_index_request_from_a_voter_confirms_leadership(rig: Rig) -> None:
+    """A request with the leader's term needs no heartbeat round. Release 0.1.6 sends no term."""
     term = await rig.lead()
     last = rig.engine.log.last_index
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, last))
@@ -97,8 +97,8 @@ async def test_read_request_of_a_voter_confirms_the_leader(rig: Rig) -> None:
     assert rig.to("node2", Answer) == [Answer(2, last, 0, "", "")]
 
 
-def test_leader_and_one_voter_are_a_majority_of_at_most_three() -> None:
-    """An observer never does."""
+def test_leader_and_one_voter_form_a_quorum_only_up_to_three_voters() -> None:
+    """An observer never completes a quorum."""
     clock: Any = SimpleNamespace(boottime=lambda: 100.0)
     for others, is_majority in ((1, True), (2, True), (3, False), (4, False)):
         rounds = Rounds(leader_of(others), clock, PySyncObjSettings())

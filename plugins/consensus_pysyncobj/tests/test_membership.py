@@ -147,7 +147,7 @@ class TestMembers(Nodes):
             await soon(handing)
 
     @on_cluster()
-    async def test_unanswered_transfer_has_an_unknown_outcome(self, cluster: ClusterUnderTest) -> None:
+    async def test_unanswered_leadership_transfer_has_an_unknown_outcome(self, cluster: ClusterUnderTest) -> None:
         """The member was asked to stand for election while it had the whole log, and does so when it gets the
         message."""
         leader = await cluster.leader()
@@ -203,7 +203,9 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_member_removed_while_down_gets_a_response_from_the_leader(self, cluster: ClusterUnderTest) -> None:
+    async def test_member_removed_while_down_learns_of_its_removal_from_the_leader(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """Its log does not show the removal, so its node asks the leader, which calls back. It does that only
         once, so no member may be called before this node listens, which takes a while on a busy machine."""
         leader = await cluster.leader()
@@ -267,7 +269,9 @@ class TestMembers(Nodes):
             )
 
     @on_cluster()
-    async def test_overridden_address_is_never_dialled(self, cluster: ClusterUnderTest) -> None:
+    async def test_stored_peer_address_is_not_dialled_if_the_config_overrides_it(
+        self, cluster: ClusterUnderTest
+    ) -> None:
         """A stored address stays unused even if a peer calls from there, and nobody is at the configured one."""
         node = cluster.others(await cluster.leader())[0]
         await node.stop()
@@ -297,7 +301,7 @@ class TestMembers(Nodes):
         del cluster.members[newcomer.node_id]
 
     @on_cluster()
-    async def test_unknown_outcome_of_a_change_reaches_the_forwarding_follower(
+    async def test_follower_reports_unknown_outcome_of_a_forwarded_membership_change(
         self, cluster: ClusterUnderTest
     ) -> None:
         """If the leader proposed a change but did not see it committed, the follower that asked reports an unknown
@@ -314,7 +318,7 @@ class TestMembers(Nodes):
         cluster.network.heal()
 
     @on_cluster()
-    async def test_forwarded_change_keeps_its_error_code(self, cluster: ClusterUnderTest) -> None:
+    async def test_forwarded_membership_change_keeps_its_error_code(self, cluster: ClusterUnderTest) -> None:
         """A refusal has the same code whether a follower or the leader was asked."""
         leader = await cluster.leader()
         for asked in cluster.running:
@@ -438,7 +442,7 @@ class TestBeginning(Nodes):
         await newcomer.write()
 
     @on_cluster()
-    async def test_sole_founder_that_lost_its_disk_bootstraps_no_second_cluster(
+    async def test_sole_bootstrap_node_that_lost_its_disk_starts_no_second_cluster(
         self, cluster: ClusterUnderTest
     ) -> None:
         """Its configuration names no members to ask, as they joined later. But they call it, which is enough."""

@@ -109,7 +109,7 @@ async def test_replayed_handshake_is_refused(rig: Rig) -> None:
     assert shown == [b"", None], "neither a proof nor an introduction"
 
 
-def test_proof_depends_on_the_boundaries_of_its_parts() -> None:
+def test_handshake_proof_depends_on_field_boundaries() -> None:
     """A proof for one list of parts is not valid for another, wherever the borders are."""
     rig_proof = Handshaker(context=None, secret=SECRET).proof  # type: ignore[arg-type]
     assert rig_proof("hello", b"a\0b", "c") != rig_proof("hello", b"a", "b\0c")
@@ -117,7 +117,7 @@ def test_proof_depends_on_the_boundaries_of_its_parts() -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_foreign_server_causes_a_connection_error(rig: Rig) -> None:
+async def test_non_raft_server_at_a_peer_address_causes_a_connection_error(rig: Rig) -> None:
     """Another server at a member's address causes an ordinary connection error, for streams too."""
 
     async def accept(reader: Any, writer: Any) -> None:
@@ -167,7 +167,7 @@ async def test_listener_without_the_secret_is_sent_no_messages(rig: Rig) -> None
 
 
 @on_rig(SECRET)
-async def test_replaced_link_does_not_remove_its_successor(rig: Rig) -> None:
+async def test_replaced_peer_connection_does_not_unregister_its_successor(rig: Rig) -> None:
     """This holds even if its cancellation was lost during an attempt that then fails, and the peer is not wanted any
     more."""
     wire = rig.wires[0]
@@ -220,7 +220,7 @@ async def test_split_and_coalesced_messages_arrive_in_order(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_connected_peer_is_checked_again_once_members_are_known(rig: Rig) -> None:
+async def test_peer_with_another_data_directory_is_dropped_once_members_are_known(rig: Rig) -> None:
     """A node with another data directory than the member with its id is disconnected."""
     here, there = rig.wires
     there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))
@@ -298,7 +298,7 @@ async def test_both_ends_of_a_link_set_the_tcp_user_timeout(rig: Rig) -> None:
 
 
 @on_rig(SECRET)
-async def test_lost_disk_is_reported_from_any_address_of_the_peer(rig: Rig) -> None:
+async def test_lost_disk_error_is_reported_from_any_of_a_peers_addresses(rig: Rig) -> None:
     """The error is reported even if nothing answers at the configured address."""
     [wire] = rig.wires
 
@@ -312,8 +312,8 @@ async def test_lost_disk_is_reported_from_any_address_of_the_peer(rig: Rig) -> N
 
 
 @pytest.mark.parametrize("address", ["node4..lan:8088", f"{'x' * 64}:8088", "node4"])
-def test_a_mistyped_address_of_a_peer_stops_no_node(address: str) -> None:
-    """The peer is not reached, and the reason names the address."""
+def test_malformed_peer_address_is_reported_without_stopping_the_node(address: str) -> None:
+    """The peer stays unreachable, and the reason quotes the address."""
 
     async def refusal() -> str:
         rig = Rig(SECRET)

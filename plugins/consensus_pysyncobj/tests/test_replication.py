@@ -49,8 +49,8 @@ async def test_heartbeat_without_a_log_position_commits_nothing(rig: Rig) -> Non
 
 
 @on_rig
-async def test_repeated_append_does_not_truncate_the_log_defect_c(rig: Rig) -> None:
-    """Repeated entries and older messages leave the log unchanged, and are acknowledged as far as they go."""
+async def test_repeated_append_does_not_truncate_the_log(rig: Rig) -> None:
+    """Defect C: repeated entries and older messages change nothing, and are acknowledged as far as they go."""
     await rig.follow(entry(2, 5), entry(3, 5), entry(4, 5), commit=4)
     assert await rig.hear("node2", Append(5, 2, 1, 1, 4, [entry(2, 5)])) == [Ack(5, 2, True, 2)]
     assert rig.engine.log.last == Position(4, 5)
@@ -59,8 +59,8 @@ async def test_repeated_append_does_not_truncate_the_log_defect_c(rig: Rig) -> N
 
 
 @on_rig
-async def test_overlapping_append_adds_only_new_entries_defect_c(rig: Rig) -> None:
-    """A message that overlaps the log adds its new entries; different ones replace only uncommitted entries."""
+async def test_overlapping_append_adds_only_new_entries(rig: Rig) -> None:
+    """Defect C: an overlapping message adds its new entries; different ones replace only uncommitted entries."""
     await rig.follow(entry(2, 5), entry(3, 5))
     assert Ack(5, 2, True, 4) in await rig.hear("node2", Append(5, 2, 1, 1, 1, [entry(n, 5) for n in (2, 3, 4)]))
     assert Ack(6, 3, True, 3) in await rig.hear("node3", Append(6, 3, 2, 5, 1, [entry(3, 6)]))
@@ -68,7 +68,7 @@ async def test_overlapping_append_adds_only_new_entries_defect_c(rig: Rig) -> No
 
 
 @on_rig
-async def test_leader_at_an_unlisted_address_cannot_stop_the_node(rig: Rig) -> None:
+async def test_leader_at_an_unlisted_address_cannot_overwrite_committed_entries(rig: Rig) -> None:
     """A leader that may be a copy stops no node, changes no committed entry, and leaves no marks to accuse others."""
     await rig.follow(entry(2, 5), entry(3, 5), commit=3)
     rig.engine.rollback.record_link("node3", "127.0.0.1:1", b"copy")
@@ -106,8 +106,8 @@ async def test_conflicting_tail_is_skipped_by_whole_terms(rig: Rig) -> None:
 
 
 @on_rig
-async def test_acknowledgements_and_votes_wait_for_the_log_sync_defect_f(rig: Rig) -> None:
-    """While the disk does not answer, no message leaves that promises durability."""
+async def test_acknowledgements_and_votes_wait_for_the_log_sync(rig: Rig) -> None:
+    """Defect F: while the disk does not respond, no message that promises durability is sent."""
     await asyncio.sleep(ELECTION_S)
     rig.node.executor.stalled = True
     assert await rig.hear("node3", VoteRequest(8, 9, 7, False)) == []
@@ -118,8 +118,8 @@ async def test_acknowledgements_and_votes_wait_for_the_log_sync_defect_f(rig: Ri
 
 
 @on_rig
-async def test_leader_does_not_commit_before_its_own_sync_defect_f(rig: Rig) -> None:
-    """An acknowledgement that is ahead of the leader's own disk counts once that has caught up."""
+async def test_leader_does_not_commit_before_its_own_sync(rig: Rig) -> None:
+    """Defect F: an acknowledgement that is ahead of the leader's own disk counts once the disk has caught up."""
     term = await rig.lead()
     rig.node.executor.stalled = True
     position = rig.engine.append(EntryKind.COMMAND, entry(9, 9)[3])
@@ -132,8 +132,8 @@ async def test_leader_does_not_commit_before_its_own_sync_defect_f(rig: Rig) -> 
 
 
 @on_rig
-async def test_new_leader_counts_commits_from_its_first_entry(rig: Rig) -> None:
-    """This must not take longer if the log before it is long, or the others would start another election."""
+async def test_new_leader_commits_from_its_first_entry_without_scanning_the_log(rig: Rig) -> None:
+    """A long log must not delay the first commit, or the other members would start another election."""
     await rig.follow(*(entry(index, 5) for index in range(2, 2_000)))
     term = await rig.lead()
     raft, own = rig.engine.raft, rig.engine.log.last_index
@@ -154,8 +154,8 @@ async def test_new_leader_counts_commits_from_its_first_entry(rig: Rig) -> None:
 
 
 @on_rig
-async def test_acknowledgement_of_an_earlier_term_does_not_count_defect_g(rig: Rig) -> None:
-    """A peer's log under an earlier leader says nothing about its log now."""
+async def test_acknowledgement_of_an_earlier_term_is_ignored(rig: Rig) -> None:
+    """Defect G: a peer's log under an earlier leader says nothing about its log now."""
     term = await rig.lead()
     last = rig.engine.log.last_index
     await rig.hear("node2", Ack(term - 1, 1, True, last))
@@ -165,8 +165,8 @@ async def test_acknowledgement_of_an_earlier_term_does_not_count_defect_g(rig: R
 
 
 @on_rig
-async def test_vote_counts_once_and_only_from_members_defect_h(rig: Rig) -> None:
-    """Votes from strangers and from other terms elect nobody."""
+async def test_votes_are_counted_once_and_only_from_members(rig: Rig) -> None:
+    """Defect H: votes from non-members and from other terms elect no leader."""
     await asyncio.sleep(ELECTION_S)
     term = rig.engine.raft.term + 1
     await rig.hear("node2", PreVoted(term))
@@ -228,8 +228,8 @@ async def test_leader_steps_down_on_a_newer_term(rig: Rig) -> None:
 
 
 @on_rig
-async def test_takeover_is_accepted_only_from_the_current_leader(rig: Rig) -> None:
-    """The takeover must also be for the current term."""
+async def test_leadership_transfer_is_accepted_only_from_the_current_leader(rig: Rig) -> None:
+    """The transfer request must also be for the current term."""
     await rig.follow(entry(2, 5))
     assert await rig.hear("node3", Takeover(5)) == []
     assert await rig.hear("node2", Takeover(4)) == []
@@ -273,8 +273,8 @@ async def test_a_write_without_a_leader_is_refused_at_its_timeout(rig: Rig) -> N
 
 
 @on_rig
-async def test_read_waits_for_a_round_that_started_after_it(rig: Rig) -> None:
-    """Answers to earlier rounds do not show who leads now."""
+async def test_read_waits_for_a_heartbeat_round_that_started_after_it(rig: Rig) -> None:
+    """Responses to earlier rounds do not prove who leads now."""
     term = await rig.lead()
     await rig.hear("node2", Ack(term, rig.engine.raft.round, True, rig.engine.log.last_index))
     before = rig.engine.raft.round
@@ -396,8 +396,8 @@ async def test_followers_are_notified_of_a_commit_at_once(rig: Rig) -> None:
 
 
 @on_virtual
-async def test_forgotten_refusal_without_a_witness_delays_voting_until_all_members_are_reached(rig: Rig) -> None:
-    """After a refusal of release 0.1.5 is forgotten, a node votes once each member was met or removed."""
+async def test_voting_waits_for_all_members_after_a_legacy_rollback_flag_is_cleared(rig: Rig) -> None:
+    """After `forget_witness` clears a 0.1.5 refusal, the node votes once each member was reached or removed."""
     engine = rig.engine
     await engine.context.notes.save(msgspec.msgpack.encode({"marks": {}, "refusal": "lacks committed entry"}))
     await engine.bootstrap(rig.members, Position(0, 0))

@@ -83,8 +83,8 @@ def member(folder: Path, authority: Authority = AUTHORITY, *, both: bool = False
 
 
 @pytest.mark.parametrize(("caller", "called"), list(product(range(3), repeat=2)))
-def test_adjacent_steps_of_the_tls_migration_connect(tmp_path: Path, caller: int, called: int) -> None:
-    """Clear text, both, TLS: only the first and the last refuse each other, and name the setting."""
+def test_peers_at_adjacent_tls_migration_stages_can_connect(tmp_path: Path, caller: int, called: int) -> None:
+    """Of the stages clear text, both and TLS, only the first and last refuse each other, citing the setting."""
     steps = End(), member(tmp_path / "both", both=True), member(tmp_path / "tls")
     result = call(steps[caller], steps[called])
     assert result.arrived == (abs(caller - called) < 2)
@@ -93,8 +93,8 @@ def test_adjacent_steps_of_the_tls_migration_connect(tmp_path: Path, caller: int
 
 
 @pytest.mark.parametrize(("caller", "called"), list(product(range(4), repeat=2)))
-def test_members_that_share_one_secret_connect(caller: int, called: int) -> None:
-    """Old, both, new; and a node without a secret, which an unset previous secret must not let in."""
+def test_peers_connect_during_secret_rotation_if_they_share_a_secret(caller: int, called: int) -> None:
+    """The stages are old, both and new. An unset previous secret must not admit a node without a secret."""
     steps = End(), End(secret=NEW, previous_secret=OLD), End(secret=NEW), End(secret=b"")
     shared = caller == called or (abs(caller - called) == 1 and 3 not in (caller, called))
     result = call(steps[caller], steps[called])
@@ -147,8 +147,8 @@ def test_bad_certificate_falls_back_to_clear_text_during_migration(tmp_path: Pat
     assert "certificate has expired" in result.logs[1]
 
 
-def test_renewed_files_are_used_and_half_replaced_ones_are_not(tmp_path: Path) -> None:
-    """Neither end is restarted."""
+def test_renewed_certificates_are_loaded_and_half_replaced_ones_ignored(tmp_path: Path) -> None:
+    """Neither peer is restarted."""
     expired = member(tmp_path, days=-1)
     assert call(expired, expired, lambda: member(tmp_path)).arrived
     assert call(expired, expired, lambda: (tmp_path / "key.pem").write_text("")).arrived
@@ -189,8 +189,8 @@ def test_split_records_are_reassembled_and_altered_ones_rejected(tmp_path: Path)
         called.decrypt(sent[:-1] + bytes([sent[-1] ^ 1]))
 
 
-def test_certificates_replace_the_secret_only_without_clear_text(tmp_path: Path) -> None:
-    """Beyond loopback, a port that accepts both needs the cluster's secret."""
+def test_certificates_replace_the_cluster_secret_only_if_tls_is_required(tmp_path: Path) -> None:
+    """Beyond loopback, a port that accepts both TLS and clear text needs the cluster's secret."""
     files: Any = AUTHORITY.issue(tmp_path)
     assert PYSYNCOBJ.protected(PySyncObjSettings(**files))
     assert not PYSYNCOBJ.protected(PySyncObjSettings(**files, tls_accept_clear_text=True))

@@ -10,8 +10,8 @@ from raftkv_consensus_sidecar_grpc.dry_run import try_members
 from raftkv_core.errors import ConfigError
 
 
-def test_crashing_binary_is_not_mistaken_for_an_old_one(tmp_path: Path) -> None:
-    """An old one cannot tell, but would start."""
+def test_crashing_binary_is_not_mistaken_for_one_without_dry_run(tmp_path: Path) -> None:
+    """An old binary cannot do a dry run, but would start."""
     program = tmp_path / "sidecar"
     program.write_text("#!/bin/sh\necho 'usage: raftkv-sidecar run | version' >&2; exit 2")
     program.chmod(0o700)

@@ -15,14 +15,14 @@ from tests.support.cluster import EtcdNode
 SOURCE = Path(__file__).parents[1] / "sidecar" / "internal" / "entries" / "validation.go"
 
 
-def test_the_program_accepts_the_newest_format() -> None:
-    """Otherwise the newest commands work with every engine but this one."""
+def test_go_source_declares_the_newest_command_format() -> None:
+    """Otherwise the newest commands would work with every engine but this one."""
     assert re.findall(r"FormatMax += (\d+)", SOURCE.read_text("utf-8")) == [str(max(FORMATS_REPORTED))]
 
 
 @pytest.mark.long
-def test_a_real_node_applies_commands_of_format_4(tmp_path: Path) -> None:
-    """A nested transaction and a new name pass through the real program."""
+def test_node_applies_nested_transactions_and_user_creation(tmp_path: Path) -> None:
+    """These commands of format 4 pass through the real sidecar."""
     nested = {"request_txn": {"success": [{"request_put": {"key": text(b"a"), "value": text(b"nested")}}]}}
     with EtcdNode(tmp_path, consensus="sidecar").started() as node, closing(Gateway(node.url)) as gateway:
         status, answer = gateway.post("/v3/kv/txn", {"success": [nested]})

@@ -117,7 +117,7 @@ def test_exception_in_a_handler_stops_the_node(place: OneNode) -> None:
     asyncio.run(scenario())
 
 
-def test_a_trim_makes_storage_durable_first(place: OneNode) -> None:
+def test_log_trim_syncs_storage_first(place: OneNode) -> None:
     """Storage becomes durable up to the index that the sidecar has applied."""
 
     async def scenario() -> None:
@@ -195,7 +195,7 @@ class TestChanges:
             ({"outcome": 3, "reason": "the leader did not answer"}, OutcomeUnknown, "outcome_unknown"),
         ],
     )
-    def test_each_change_outcome_maps_to_its_error(
+    def test_each_membership_change_outcome_maps_to_its_error(
         self, place: OneNode, answer: dict[str, Any], error: type[Exception], code: str
     ) -> None:
         async def scenario() -> None:
@@ -210,8 +210,8 @@ class TestChanges:
         asyncio.run(scenario())
 
     @pytest.mark.long
-    def test_sidecar_exit_makes_the_change_outcome_unknown(self, place: OneNode) -> None:
-        """The outcome is unknown; the list of members shows it."""
+    def test_sidecar_exit_makes_a_membership_change_outcome_unknown(self, place: OneNode) -> None:
+        """The error advises listing the members to learn the outcome."""
 
         async def scenario() -> None:
             async with place.running():

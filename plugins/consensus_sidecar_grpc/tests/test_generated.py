@@ -19,7 +19,7 @@ else:
 
 
 @pytest.mark.install
-def test_the_stubs_are_current() -> None:
+def test_generated_grpc_stubs_are_up_to_date() -> None:
     """After changing proto/consensus.proto, run `python -m tools.protocol`."""
     assert SIDECAR.made() == SIDECAR.committed()
 

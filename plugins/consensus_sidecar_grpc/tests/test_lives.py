@@ -135,8 +135,8 @@ def test_node_is_not_ready_while_its_sidecar_is_suspended(tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-def test_refusal_to_lead_survives_sidecar_restarts(place: OneNode) -> None:
-    """The running sidecar learns it at once, and later ones before they take part."""
+def test_node_barred_from_leading_stays_follower_after_sidecar_restarts(place: OneNode) -> None:
+    """The running sidecar is notified at once, and later sidecars before they take part in Raft."""
 
     async def scenario() -> None:
         async with place.running():
@@ -155,8 +155,10 @@ def test_refusal_to_lead_survives_sidecar_restarts(place: OneNode) -> None:
 
 
 @pytest.mark.long
-def test_sidecar_that_ignores_refuse_to_lead_is_killed(place: OneNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise it would continue to lead with faulty data."""
+def test_sidecar_is_killed_if_it_ignores_a_request_to_step_down(
+    place: OneNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the sidecar would continue to lead with faulty data."""
     monkeypatch.setattr(supervisor, "REFUSE_TIMEOUT_S", 0.1)
     place.plan(refuse="stall")
 

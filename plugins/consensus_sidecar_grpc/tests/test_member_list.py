@@ -7,8 +7,8 @@ from raftkv_consensus_sidecar_grpc.generated import consensus_pb2 as pb
 from plugins.consensus_sidecar_grpc.tests.one_node import OneNode
 
 
-def test_member_list_includes_voters_not_yet_reported(tmp_path):
-    """What the sidecar has reported is kept, and learners come last."""
+def test_member_list_includes_voters_without_a_reported_status(tmp_path):
+    """The statuses that the sidecar has reported are kept, and learners come last."""
     a, b, c = (pb.Member(node_id=name, address=f"{name}:1") for name in "abc")
 
     async def scenario():

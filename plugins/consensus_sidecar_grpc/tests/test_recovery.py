@@ -76,8 +76,8 @@ def test_gap_between_store_and_log_is_refused(tmp_path: Path, monkeypatch: pytes
     asyncio.run(check_node(config))
 
 
-def test_an_empty_directory_is_refused(tmp_path: Path) -> None:
-    """There is no data for a cluster."""
+def test_recovery_refuses_an_empty_data_directory(tmp_path: Path) -> None:
+    """An empty directory has no data to start a cluster from."""
     with pytest.raises(DataDirectoryError, match="nothing to recover"):
         do_recover(make_config(tmp_path / "data", "sidecar"), [])
 

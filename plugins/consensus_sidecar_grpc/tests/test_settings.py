@@ -117,8 +117,8 @@ def test_every_setting_reaches_the_sidecar(context: ConsensusContext, files: dic
     assert (sent["node_id"], sent["bind"], sent["session"]) == ("node1", context.bind, "5" * 32)
 
 
-def test_chosen_values_reach_the_sidecar(context: ConsensusContext) -> None:
-    """Values other than the defaults arrive unchanged, and each file of TLS in its own place."""
+def test_non_default_settings_reach_the_sidecar(context: ConsensusContext) -> None:
+    """The values arrive unchanged, and each TLS file in its own field."""
     chosen = {"log_level": "debug", "log_segment_bytes": 9 << 20, "max_append_entries": 7}
     tls = {"tls_certificate_file": "node.pem", "tls_key_file": "node.key", "tls_authority_file": "ca.pem"}
     sent = line(context, msgspec.convert(chosen | tls, SidecarSettings))
@@ -136,8 +136,10 @@ def test_chosen_values_reach_the_sidecar(context: ConsensusContext) -> None:
         ({"leader_lease_timeout_ms": 20, "commit_timeout_ms": 7}, 7),
     ],
 )
-def test_an_idle_leader_renews_a_short_lease(context: ConsensusContext, table: dict[str, int], sent_ms: int) -> None:
-    """It would otherwise step down between two heartbeats."""
+def test_default_commit_timeout_shrinks_with_the_leader_lease(
+    context: ConsensusContext, table: dict[str, int], sent_ms: int
+) -> None:
+    """An idle leader with a short lease would otherwise step down between two heartbeats."""
     assert line(context, msgspec.convert(table, SidecarSettings))["commit_timeout_ms"] == sent_ms
 
 

@@ -26,8 +26,8 @@ async def submit_many(cluster: ClusterUnderTest, solo: ClusterMember, count: int
         await solo.submit(cluster.new_entry(solo, size))
 
 
-def test_it_leads_at_once_and_tells_positions_at_once() -> None:
-    """Solo needs no election and asks no peer; only the outcome waits for the disk."""
+def test_solo_node_leads_at_once_and_assigns_log_positions_before_fsync() -> None:
+    """Solo needs no election and contacts no peer; only the outcome waits for the disk."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         assert solo.leads
@@ -44,7 +44,7 @@ def test_it_leads_at_once_and_tells_positions_at_once() -> None:
     run(work)
 
 
-def test_entries_of_one_sync_are_applied_as_one_run() -> None:
+def test_entries_that_share_an_fsync_are_applied_as_one_batch() -> None:
     """Entries that arrive while the disk is busy share the next sync."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
@@ -57,8 +57,8 @@ def test_entries_of_one_sync_are_applied_as_one_run() -> None:
     run(work)
 
 
-def test_large_runs_are_applied_in_parts() -> None:
-    """The event loop serves other tasks between the parts, also during replay."""
+def test_large_batches_of_entries_are_applied_in_chunks() -> None:
+    """The event loop serves other tasks between the chunks, also during replay."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
         solo.node.executor.stalled = True
@@ -74,7 +74,7 @@ def test_large_runs_are_applied_in_parts() -> None:
     run(work)
 
 
-def test_an_empty_log_needs_bootstrap() -> None:
+def test_start_with_an_empty_log_fails_without_bootstrap() -> None:
     """The error says how to bootstrap. A second bootstrap does nothing, and a second member is refused."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
@@ -91,7 +91,7 @@ def test_an_empty_log_needs_bootstrap() -> None:
     run(work, started=False)
 
 
-def test_trimming_reaches_the_log() -> None:
+def test_trim_removes_old_log_segments() -> None:
     """A trim removes the whole segments below its index."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
@@ -106,7 +106,7 @@ def test_trimming_reaches_the_log() -> None:
     run(work)
 
 
-def test_stopping_syncs_what_was_appended() -> None:
+def test_stop_syncs_appended_entries_to_disk() -> None:
     """An appended entry survives a stop, although its client got no outcome."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:
@@ -120,7 +120,7 @@ def test_stopping_syncs_what_was_appended() -> None:
     run(work)
 
 
-def test_it_says_what_to_choose_instead_of_joining() -> None:
+def test_add_member_is_refused_with_advice_to_use_a_cluster() -> None:
     """Solo is one node; the error explains how to get a cluster."""
 
     async def work(cluster: ClusterUnderTest, solo: ClusterMember) -> None:

@@ -42,8 +42,8 @@ def agree_to_undo(tab: Tab, *texts: str) -> None:
     expect(tab.page.locator("#toast")).to_have_text("Undone.")
 
 
-def test_a_folder_shows_values_and_a_search_finds_them(tab: Tab, store: Store) -> None:
-    """A match in a long value is shown where it is."""
+def test_folder_view_shows_values_and_search_matches_them(tab: Tab, store: Store) -> None:
+    """A match in a long value is highlighted in its context."""
     store.put("web/replicas", "3")
     store.put("web/logo", b"\xff\x00")
     store.put("web/database", json.dumps({"padding": "x" * 500, "host": "DB-7.internal"}))
@@ -110,8 +110,8 @@ def test_saving_invalid_json_needs_confirmation(tab: Tab, store: Store) -> None:
     tab.shows("Details")
 
 
-def test_a_key_gets_and_loses_a_time_to_live(tab: Tab, store: Store) -> None:
-    """Its lease has a page that lists it."""
+def test_editor_sets_and_removes_a_keys_ttl(tab: Tab, store: Store) -> None:
+    """The key's lease has a page that lists the key."""
     store.put("brief", "x")
     tab.go("edit?key=brief")
     tab.field("Time to live").fill("soon")
@@ -172,8 +172,8 @@ def test_folder_rename_can_be_undone(tab: Tab, store: Store) -> None:
     assert (folder(store, "old/"), folder(store, "new/")) == (before, {})
 
 
-def test_a_copy_replaces_keys_only_if_asked(tab: Tab, store: Store) -> None:
-    """Its undo brings them back."""
+def test_folder_copy_overwrites_keys_only_if_requested(tab: Tab, store: Store) -> None:
+    """Undoing the copy restores the overwritten keys."""
     store.put_many(["staging/a", "staging/b", "staging/c", "live/c"], "new")
     store.put("live/a", "old")
     before = folder(store, "live/")
@@ -344,8 +344,8 @@ def test_export_can_be_imported_into_another_folder(tab: Tab, store: Store) -> N
     assert folder(store, "live-site/") == {"db/host": ('"b"', "application/json")}
 
 
-def test_one_key_is_renamed(tab: Tab, store: Store) -> None:
-    """Keys that begin with its name stay, and none is replaced unasked."""
+def test_renaming_a_key_moves_only_that_key(tab: Tab, store: Store) -> None:
+    """Keys that begin with its name are unchanged, and no key is overwritten without consent."""
     store.put("single/port", "1", **JSON)
     store.put("single/ports", "2", **JSON)
     tab.go("key?key=single/port")
@@ -383,8 +383,8 @@ def test_secrets_are_masked_until_a_click(tab: Tab, store: Store) -> None:
     tab.shows("pg://a:hunter2@b")
 
 
-def test_latest_changes_hide_job_runs_by_default(tab: Tab, store: Store) -> None:
-    """A link shows them, and a list shows a job's next run."""
+def test_history_hides_scheduler_job_updates_by_default(tab: Tab, store: Store) -> None:
+    """A link shows the hidden updates, and the key list shows a job's next run."""
     edit = store.put("timed/theme", "dark")
     for count in range(25):
         store.put("timed/beat", json.dumps({"last_run_at": "2030-01-01", "total_run_count": count}))

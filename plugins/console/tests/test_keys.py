@@ -153,8 +153,8 @@ def test_binary_keys_and_values_are_supported(tab: Tab, store: Store, tmp_path: 
     assert len(tab.main.text_content()) < 100_000
 
 
-def test_a_long_search_shows_progress_and_stops(tab: Tab, store: Store) -> None:
-    """It finds a part of a key below a folder. Once stopped it asks nothing, and it goes on where it was."""
+def test_long_search_shows_progress_and_can_be_stopped_and_resumed(tab: Tab, store: Store) -> None:
+    """The search finds a substring of a key below a folder, and sends no request while it is stopped."""
     store.put_many([f"many/{number:05}" for number in range(12_000)] + ["many/0/Needle", "many/z/a-needle-b"])
     held = []
     tab.page.route(re.compile("/v1/search.*after="), lambda route: held.append(route))  # noqa: PLW0108

@@ -20,8 +20,8 @@ def test_console_can_be_disabled() -> None:
     assert list(find_routes(Registry.discover(["console"]))) == []
 
 
-def test_the_linters_pins_work_with_any_registry() -> None:
-    """The lock file has checksums, and no URL."""
+def test_npm_lock_file_has_checksums_and_no_registry_urls() -> None:
+    """The linter's pinned versions therefore work with any registry."""
     lock = (FOLDER / "package-lock.json").read_text()
     assert '"integrity"' in lock
     assert "://" not in lock

@@ -107,8 +107,8 @@ def test_team_sees_only_what_its_token_permits(open_tab: Callable[[str], Tab], s
     assert tab.page.evaluate("sessionStorage.length") == 0
 
 
-def test_a_removed_token_ends_the_session(open_tab: Callable[[str], Tab], store: Store) -> None:
-    """What the page showed is gone with it."""
+def test_revoked_token_signs_the_user_out(open_tab: Callable[[str], Tab], store: Store) -> None:
+    """The data that the page showed is cleared."""
     store.add_name("leaving", read=["mine"])
     store.put("mine", "private")
     tab = open_tab(store.url).sign_in(store.tokens["leaving"])

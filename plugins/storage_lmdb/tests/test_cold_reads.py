@@ -67,8 +67,8 @@ def test_btree_reader_agrees_with_the_cursor(opens: Opens) -> None:
                 assert [(key, head[:1_000]) for key, head in heads] == [(key, row[:1_000]) for key, row in rows]
 
 
-def test_a_list_of_keys_leaves_large_values_unread(opens: Opens) -> None:
-    """The first shows that there are large ones. Attributes of any length come whole."""
+def test_keys_only_range_does_not_read_large_values(opens: Opens) -> None:
+    """The first row reveals that values are large. Attributes of any length are returned whole."""
     storage = opens()
     attributes = {b"a": None, b"b": {"x": "y" * 3_000}, b"c": {"x": "y"}, b"d": None}
     for key, each in attributes.items():
@@ -110,8 +110,8 @@ def test_btree_reader_detects_a_corrupt_page(opens: Opens, directory: Path) -> N
         list(txn.scan_heads("kv", b"", b"z", 100))
 
 
-def test_counts_from_leaves_agree_with_scans(opens: Opens) -> None:
-    """In a deep tree that grows between the counts, at random bounds."""
+def test_key_count_from_btree_leaves_matches_the_keys_in_range(opens: Opens) -> None:
+    """The tree is deep and grows between the counts, and the bounds are random."""
     storage, choice, keys = opens(), random.Random(1), set()
     for _ in range(3):
         keys |= (new := {choice.randbytes(choice.choice([2, 20, 400])) for _ in range(4_000)})
@@ -125,7 +125,7 @@ def test_counts_from_leaves_agree_with_scans(opens: Opens) -> None:
                 )
 
 
-def test_a_count_works_without_a_second_map(opens: Opens) -> None:
+def test_key_count_works_if_a_second_mmap_fails(opens: Opens) -> None:
     """Under `ulimit -v`, LMDB's own map may have taken the address space."""
     storage = opens()
     fill(storage, {"kv": {b"key-%05d" % number: b"row" for number in range(2_000)}})

@@ -105,7 +105,7 @@ def test_corrupt_current_file_is_refused(opens: Opens, directory: Path, current:
 
 
 @pytest.mark.usefixtures("filled")
-def test_the_first_sync_makes_a_commit_of_its_own(opens: Opens) -> None:
+def test_first_sync_after_open_forces_a_commit(opens: Opens) -> None:
     """Data that an earlier process failed to sync looks synced, and only another commit writes it to the disk."""
     storage = opens()
     commits = storage.figures()["commits"]

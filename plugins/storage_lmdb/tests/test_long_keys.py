@@ -16,8 +16,8 @@ from raftkv_testing.storage import contents, fill
 KEYS = [b"k" * length + last for length in (510, 511, 992, 993, 4_000) for last in (b"", b"a", b"b" * 100)]
 
 
-def test_deleted_keys_leave_no_rows(opens: Opens, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Neither branches nor pieces. The map is so small that the puts are repeated in a larger one."""
+def test_deleting_long_keys_leaves_no_internal_rows(opens: Opens, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No branch or chunk rows remain. The map is so small that the puts are repeated in a larger one."""
     storage = opens(map_size=1 << 17)
     monkeypatch.setattr(storage, "_growth_bytes", lambda *_arguments: 0)  # as on a full disk: rows are split
     for size in (20_000, 9_000):

@@ -53,7 +53,7 @@ def test_wrong_settings_are_refused(settings: dict[str, object]) -> None:
         msgspec.convert(settings, LmdbSettings)
 
 
-def test_commits_at_risk_follow_metasync(opens: Opens) -> None:
+def test_commits_at_risk_is_zero_only_with_metasync(opens: Opens) -> None:
     """The core uses this number to trim its log."""
     storage = opens(metasync=False)
     assert storage.commits_at_risk == 1
@@ -105,6 +105,6 @@ def test_metrics_match_the_stored_data(opens: Opens) -> None:
         assert storage.figures()["snapshots_open"] == 1
 
 
-def test_the_released_import_path_works() -> None:
+def test_previously_released_import_path_still_resolves() -> None:
     """A plugin that copied the released example still loads the storage."""
     assert pkgutil.resolve_name("raftkv_storage_lmdb.engine:LmdbStorage") is LmdbStorage

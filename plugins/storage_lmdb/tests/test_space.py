@@ -32,7 +32,9 @@ def _fill_up(storage: LmdbStorage, first: int = 0) -> int:
     raise AssertionError
 
 
-def test_a_removed_store_can_be_closed(opens: Opens, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_storage_closes_after_a_write_fails_on_a_removed_directory(
+    opens: Opens, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A write that cannot measure the free space leaves no transaction open, for which a close would wait."""
     storage = opens()
     with monkeypatch.context() as patch:
@@ -58,7 +60,7 @@ def test_full_store_refuses_puts_and_accepts_deletes(opens: Opens) -> None:
     assert len(contents(storage)["kv"]) == rows // 2 + 5
 
 
-def test_deletes_alone_empty_a_full_store(opens: Opens) -> None:
+def test_full_store_can_be_emptied_by_deletes(opens: Opens) -> None:
     """The reserved room is enough to delete everything in small steps, without releasing the reserve."""
     storage = opens(size_max=16 * MIB, reserve_bytes=MIB)
     rows = _fill_up(storage)
@@ -148,7 +150,7 @@ def test_oversized_transaction_changes_nothing(opens: Opens, directory: Path) ->
     fill(storage, {"kv": {b"next": b"2"}})
 
 
-def test_one_commit_may_exceed_the_limit(opens: Opens) -> None:
+def test_exceed_limit_lets_one_commit_pass_the_size_limit(opens: Opens) -> None:
     """The file grows only as far as that commit needs, and reopens with the same limit."""
     storage, rows = opens(size_max=8 * MIB), {b"%06d" % number: bytes(10_000) for number in range(1_000)}
     storage.exceed_limit()
@@ -279,7 +281,7 @@ print("done")
 
 
 @pytest.mark.needs("root", "mount")
-def test_a_start_with_one_free_page_is_no_io_error(tmp_path: Path) -> None:
+def test_first_sync_succeeds_on_a_disk_with_one_free_page(tmp_path: Path) -> None:
     """LMDB reports a commit that fits only in part as an I/O error. The first sync still succeeds, so that a node
     starts on a full disk."""
     on_a_small_disk(LAST_PAGE, tmp_path, 4_096)

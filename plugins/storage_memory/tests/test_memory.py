@@ -84,7 +84,7 @@ def test_free_space_respects_the_cgroup_limit(
 
 
 @pytest.mark.parametrize("name", ["meminfo", "missing"])
-def test_hidden_memory_counters_do_not_make_the_store_full(tmp_path, monkeypatch, name) -> None:
+def test_missing_meminfo_does_not_make_the_store_report_full(tmp_path, monkeypatch, name) -> None:
     """A sandbox may omit MemAvailable, or the whole file."""
     (tmp_path / "meminfo").write_text("MemTotal: 1024 kB\n")
     monkeypatch.setattr(memory, "_MEMINFO", tmp_path / name)

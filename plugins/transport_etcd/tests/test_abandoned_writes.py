@@ -41,8 +41,8 @@ def test_a_put_whose_connection_was_closed_is_dropped(server, etcd, resets):
     assert server.grpc()("KV/Range", key=b"old").count == 0
 
 
-def test_long_queued_connection_serves_reads_but_not_its_first_writes(server, monkeypatch):
-    """Its first writes may be older than the store promises, as after a worker was replaced."""
+def test_connection_delayed_in_the_accept_queue_has_early_writes_refused(server, monkeypatch):
+    """Reads are served. Early writes may be older than the store promises, as after a worker was replaced."""
     monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
     monkeypatch.setattr(client_socket, "DISTRUST_S", 3_600.0)
     for client in (server.grpc(), server.json()):

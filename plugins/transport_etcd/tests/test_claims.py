@@ -52,7 +52,7 @@ def test_reading_lock_claims_has_a_size_limit(server, etcd, monkeypatch):
         etcd("Election/Leader", name=b"x")
 
 
-def test_etcds_locks_and_ours_exclude_each_other(server, etcd):
+def test_etcd_locks_and_native_locks_exclude_each_other(server, etcd):
     """Each kind of lock blocks the other."""
     ours, run = Claims(server.store, b"locks"), server.host.loop.run
     claim = run(ours.claim("x", HolderInfo(), ttl_ms=60_000))
@@ -84,7 +84,7 @@ def test_cancelling_a_lock_call_keeps_the_claim_of_its_retry(server, etcd):
     assert next(again).key == b"locks/x/2"
 
 
-def test_a_waiter_whose_lease_has_ended_does_not_get_the_lock(server, etcd):
+def test_waiter_with_a_revoked_lease_does_not_get_the_lock(server, etcd):
     """A lease that never existed is refused, and a client without one gets one."""
     etcd("Lock/Lock", name=b"locks/x", lease=1)
     waiting = wait(server, etcd, 2)

@@ -49,8 +49,8 @@ def test_member_list_returns_advertised_client_urls(server, etcd, three):
         ({"bind": "0.0.0.0:1", "advertise": "other:2"}, "http://other:2"),
     ],
 )
-def test_the_published_url_is_one_that_clients_can_use(monkeypatch, settings, url):
-    """The URL never has a wildcard address, because Patroni connects to it."""
+def test_advertised_client_url_is_never_a_wildcard_address(monkeypatch, settings, url):
+    """Patroni connects to the advertised URL."""
     monkeypatch.setattr("socket.gethostname", lambda: "machine")
     assert EtcdSettings(**settings).client_url == url
 
@@ -64,7 +64,7 @@ def test_cluster_id_changes_when_terms_restart(server, etcd):
     assert 0 != before.cluster_id != after.cluster_id
 
 
-def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
+def test_move_leader_transfers_leadership_to_the_given_member(server, etcd, three):
     """An unknown id is refused, and a transfer to the current leader does nothing."""
     etcd("Maintenance/MoveLeader", targetID=id_of("node1"))
     with pytest.raises(Failed, match="9: etcdserver: bad leader transferee"):
@@ -74,8 +74,8 @@ def test_leadership_moves_to_the_member_with_that_id(server, etcd, three):
     assert [options["node_id"] for name, options in server.store.asked if name == "transfer_leadership"] == ["node2"]
 
 
-def test_clients_cannot_raise_or_disarm_alarms(server, etcd):
-    """Clients can neither raise nor disarm one."""
+def test_clients_cannot_activate_or_deactivate_alarms(server, etcd):
+    """The NOSPACE alarm follows the node's free space."""
     assert not etcd("Maintenance/Alarm").alarms
     server.store.facts["space"] = {"used_bytes": 1, "file_bytes": 4, "low": True}
     assert not etcd("Maintenance/Alarm", action="DEACTIVATE", alarm="NOSPACE").alarms

@@ -13,7 +13,7 @@ from raftkv_server.frontend.shared_metrics import SharedMetrics
 from raftkv_server.fsm.keys import writer
 
 
-def test_failing_metrics_and_logging_stop_no_request(etcd, monkeypatch, capsys):
+def test_metrics_and_logging_errors_do_not_fail_requests(etcd, monkeypatch, capsys):
     """Each call gets its answer although no counter can be raised and the log raises, and stderr has the cause."""
     read = SharedMetrics.__getitem__
     monkeypatch.setattr(SharedMetrics, "__getitem__", lambda own, name: -9 if "total" in name else read(own, name))
@@ -35,8 +35,8 @@ def test_corruption_is_logged_without_a_traceback(monkeypatch, kind, lines):
     assert logged.call_count == lines
 
 
-def test_a_delete_of_too_many_keys_names_the_remedy(server, etcd, monkeypatch):
-    """The remedy is in the text that clients show."""
+def test_error_for_deleting_too_many_keys_suggests_a_fix(server, etcd, monkeypatch):
+    """The advice is in the text that clients show."""
     monkeypatch.setattr(writer, "WIDE_KEYS_MAX", 1)
     server.put(b"a", b"b")
     with pytest.raises(Failed, match="raftkv delete --prefix"):

@@ -45,7 +45,7 @@ def filled(descriptor, depth=0):
     return arguments
 
 
-def test_every_message_is_converted_as_protobuf_does_it():
+def test_json_conversion_matches_protobuf_for_every_message():
     """Encoding and decoding agree with protobuf's converter, for both spellings of field names."""
     for name, descriptor in pb.DESCRIPTOR.message_types_by_name.items():
         message = getattr(pb, name)(**filled(descriptor))
@@ -105,7 +105,7 @@ def test_error_has_etcds_json_body_and_raftkv_headers(server):
 
 
 @pytest.mark.parametrize("headers", [{}, {"Authorization": "anything"}])
-def test_a_web_page_cannot_write_to_an_open_listener(server, headers):
+def test_cross_origin_post_to_an_unauthenticated_listener_is_refused(server, headers):
     """Any web page can make a browser send a POST to loopback, so the gateway refuses it."""
     assert ask(server, "POST", "/v3/kv/put", b'{"key":"YQ=="}', Origin="http://page.example", **headers).status == 403
     assert not server.store.commands
@@ -200,8 +200,8 @@ def test_encoding_a_long_response_yields_to_the_event_loop(server, etcd, monkeyp
     assert events == [1] * 301 + [0]
 
 
-def test_a_request_of_too_many_values_is_refused_at_once(server):
-    """Converting it would block the worker for seconds."""
+def test_json_request_with_too_many_elements_is_refused(server):
+    """Converting such a request would block the worker for seconds."""
     response = ask(server, "POST", "/v3/kv/txn", b'{"success":[%b{}]}' % (b"{}," * 500_000))
     assert "65536" in response.headers["raftkv-detail"]
 
@@ -225,8 +225,8 @@ def test_http_1_0_and_expect_continue_are_supported(server):
     ],
     ids=["long header", "long path", "two lengths", "proxy"],
 )
-def test_a_bad_request_ends_its_connection_with_the_reason(server, sent, status):
-    """The client gets a status, and nothing is proposed."""
+def test_malformed_request_gets_an_error_status_and_the_connection_closes(server, sent, status):
+    """Nothing is proposed."""
     assert until_closed(server, sent).startswith(b"HTTP/1.1 %d " % status)
     assert not server.store.commands
 
@@ -255,8 +255,8 @@ def test_half_closed_connection_gets_its_write_response(server):
 
 
 @pytest.mark.parametrize("blanks", [0, AHEAD_BYTES])
-def test_a_watch_ends_when_its_client_closes(server, blanks):
-    """Also if the end of its request was so far ahead that the worker stopped reading."""
+def test_watch_is_cancelled_when_its_client_disconnects(server, blanks):
+    """This holds even if the client had sent so much that the worker stopped reading."""
     body = b'{"create_request":{"key":"YQ=="}}' + b" " * blanks
     request = b"POST /v3/watch HTTP/1.1\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
     with open_socket(server.address) as connection:

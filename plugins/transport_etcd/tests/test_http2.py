@@ -130,7 +130,7 @@ def test_cancellation_stops_a_read_but_not_a_write(server, etcd):
     ],
     ids=["no message", "half a message", "two messages", "not protobuf", "compressed"],
 )
-def test_a_bad_message_ends_only_its_call(server, etcd, body, status, code):
+def test_malformed_grpc_message_fails_only_its_own_call(server, etcd, body, status, code):
     """The client gets the reason, and nothing is proposed."""
     stream = etcd.begin(path_of("KV/Put"))
     etcd.send(stream, body, end=True)
@@ -144,7 +144,7 @@ def test_a_bad_message_ends_only_its_call(server, etcd, body, status, code):
     [(b"\0\0\0\0\x05abc", "malformed"), (b"\0\xff\0\0\0", "command_too_large")],
     ids=["half", "huge"],
 )
-def test_a_bad_message_ends_a_stream(etcd, body, code):
+def test_malformed_grpc_message_closes_a_stream_with_an_error(etcd, body, code):
     """The client gets an error instead of a normal end of the stream."""
     stream = etcd.begin(path_of("Watch/Watch"))
     etcd.send(stream, body, end=True)
@@ -160,7 +160,7 @@ def test_a_bad_message_ends_a_stream(etcd, body, code):
         ("KV/Nothing", "unknown service or method"),
     ],
 )
-def test_unsupported_method_error_names_the_remedy(etcd, method, remedy):
+def test_unsupported_method_error_suggests_a_fix(etcd, method, remedy):
     """The server refuses an unsupported method without waiting for its request."""
     said = etcd.whole(etcd.begin(path_of(method))).headers
     assert said["grpc-status"] == "12"

@@ -308,7 +308,7 @@ def test_stalled_flow_control_window_closes_the_stream_with_an_error(server):
     wait_for(lambda: server.in_use() == {"connections": 1}, "the release of the answers")
 
 
-def test_a_socket_that_is_never_read_is_closed(server):
+def test_client_that_never_reads_is_disconnected(server):
     """The server drops a client that opens its windows but never reads its socket."""
     server.put(b"a", value=bytes(1 << 20))
     wide = frame(SETTINGS, 0, 0, b"\0\4" + number(1 << 30)) + frame(WINDOW_UPDATE, 0, 0, number(1 << 30))
@@ -334,8 +334,8 @@ def test_a_client_that_sends_nothing_is_closed_as_idle(server):
     assert not server.worker.metrics["connections_dropped_total"]
 
 
-def test_the_client_with_the_most_unread_answers_is_dropped(serve, monkeypatch):
-    """A client that is only a little behind keeps its answer."""
+def test_client_with_the_largest_unread_backlog_is_disconnected(serve, monkeypatch):
+    """A client that is only a little behind still gets its response."""
     server = serve(answers_bytes_max=4 << 20)
     monkeypatch.setattr(send_buffer_limit, "STALLED_S", 3_600.0)
     keys = [b"a", b"b", b"c", b"d", b"e"]

@@ -34,7 +34,7 @@ def expected(kvs, asked):
     return [(each.key, b"" if asked["keys_only"] else each.value) for each in chosen], len(chosen) < len(kvs), count
 
 
-def test_any_range_agrees_with_a_model(server, etcd, monkeypatch):
+def test_random_range_requests_match_a_reference_model(server, etcd, monkeypatch):
     """Random ranges match the model, across pages and inside a transaction."""
     monkeypatch.setattr(paging, "QUICK_ROWS", 2)
     monkeypatch.setattr(paging, "ROWS_MAX", 3)
@@ -117,7 +117,7 @@ def test_an_empty_store_reports_revision_one(server, etcd, method, fields):
     assert [(event.kv.key, event.kv.mod_revision) for event in next(watch).events] == [(b"a", 2)]
 
 
-def test_a_first_transaction_writes_revision_two(etcd):
+def test_first_transaction_on_an_empty_store_writes_revision_two(etcd):
     """Go's lock waits for keys up to the revision before its own, and 0 would mean all of them, its own included."""
     assert etcd("KV/Txn", success=[{"request_put": {"key": b"a"}}]).header.revision == 2
 
@@ -148,8 +148,8 @@ def test_lagging_member_refuses_a_repeated_compaction(server, etcd, monkeypatch)
         etcd("KV/Compact", revision=2)
 
 
-def test_concurrent_clients_create_one_first_revision(server, etcd):
-    """Concurrent reads of an empty store all report revision 1."""
+def test_concurrent_reads_of_an_empty_store_all_report_revision_one(server, etcd):
+    """Only one of the concurrent reads creates the first revision."""
     streams = [etcd.stream("KV/Range") for _ in range(5)]
     server.call(lambda: [stream.send(key=b"a", end=True) for stream in streams])
     assert [next(stream).header.revision for stream in streams] == [1] * 5
@@ -174,7 +174,7 @@ def test_a_put_can_keep_the_value_or_the_lease(etcd):
     assert (previous.value, previous.lease, previous.version) == (b"2", lease, 3)
 
 
-def test_a_prefix_of_many_keys_is_deleted_as_one_change(server, etcd):
+def test_prefix_delete_of_many_keys_uses_one_revision(server, etcd):
     """A range that ends before it starts deletes nothing."""
     many = [b"p/%04d" % number for number in range(1_500)]
     for part in (many[:750], many[750:]):
@@ -231,7 +231,7 @@ def test_key_length_error_states_raftkvs_limit(etcd):
 
 
 @pytest.mark.parametrize("letter", [b"k", b"\xff"])
-def test_a_key_that_is_too_long_to_exist_is_missing(server, etcd, letter):
+def test_oversized_key_is_treated_as_not_found(server, etcd, letter):
     """Reads, compares and deletes find nothing, as in etcd, and leave the keys that begin alike."""
     server.put(letter, letter * 480, b"l")
     key = letter * 5_000

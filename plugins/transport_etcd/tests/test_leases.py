@@ -36,7 +36,7 @@ def test_grant_returns_the_clamped_ttl(etcd):
         etcd("Lease/LeaseGrant", TTL=5, ID=7)
 
 
-def test_keep_alives_that_arrive_together_are_one_command(server, etcd):
+def test_batched_keepalives_are_proposed_as_one_command(server, etcd):
     """Each keep-alive gets its own response, in order. A TTL below a second is reported as 1, not as expired."""
     server.apply(commands.lease_grant(1, 5_000))
     server.apply(commands.lease_grant(2, 900))

@@ -87,7 +87,7 @@ def test_slow_range_reader_gets_one_revision_with_bounded_memory(server):
 
 
 @pytest.mark.parametrize(("revision", "code"), [(0, "overtaken"), (24, "compacted")])
-def test_a_compaction_during_the_answer_is_an_error(server, revision, code):
+def test_compaction_during_a_range_response_fails_the_call(server, revision, code):
     """The client gets no message at all, and so none that it could take for the whole range."""
     call = stalled_range(server, revision=revision)
     server.put(b"other")
@@ -229,8 +229,8 @@ def test_range_stream_pauses_for_a_slow_client(server):
 
 
 @pytest.mark.parametrize(("limit", "rows", "more"), [(0, 3, False), (2, 2, True), (3, 3, False)])
-def test_a_range_of_one_page_is_not_encoded_twice(serve, monkeypatch, limit, rows, more):
-    """Most ranges are such, and the way of long ones would cost them a tenth more."""
+def test_single_page_range_is_encoded_only_once(serve, monkeypatch, limit, rows, more):
+    """Most ranges fit in one page, and the code path for long ranges would make them a tenth slower."""
     server = serve()
     server.put(*KEYS[:3])
     monkeypatch.delattr(ranges, "encode_rows")

@@ -76,14 +76,14 @@ def test_node_without_data_is_live_and_refuses_reads_as_unavailable(serve):
     ("facts", "check"),
     [({"role": "learner"}, "non_learner"), ({"figures": {"digests": {"faulty": 1}}}, "data_corruption")],
 )
-def test_a_learner_and_a_faulty_node_are_not_ready(server, facts, check):
-    """The answer names the check that failed."""
+def test_readyz_fails_on_a_learner_or_faulty_node(server, facts, check):
+    """The response lists the check that failed."""
     server.store.facts |= facts
     status, text = get(server, "/readyz")
     assert (status, [line.split()[0] for line in text.splitlines() if "failed" in line]) == (503, [f"[-]{check}"])
 
 
-def test_an_observer_is_a_learner_that_is_ready(serve):
+def test_observer_reports_as_learner_and_passes_readyz(serve):
     """Its status and its metrics agree with the member list, and a load balancer still sends it clients."""
     server = serve()
     server.store.facts |= {"role": "observer"}

@@ -35,8 +35,8 @@ def etcd():
     return connected_clients.Streams(MEMBERS, [urlsplit("http://given:2379")], Credentials())
 
 
-def test_open_streams_count_until_their_member_reports_zero(pages, etcd):
-    """Watches and keep-alives count at a member that --from lacks, also while that does not answer."""
+def test_etcd_members_open_streams_are_counted_until_it_reports_zero(pages, etcd):
+    """Watches and keep-alives count at a member that --from lacks, also while that member is unreachable."""
     pages["b"] = metrics("b", watches=2, renewals=1)
     assert etcd.find_open() == "3 at b"
     del pages["b"]

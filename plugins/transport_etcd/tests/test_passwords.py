@@ -57,7 +57,7 @@ def tokens(server):
     return server.host.loop.run(Administration(server.store).list())["names"][0]["tokens"]
 
 
-def test_a_password_is_exchanged_for_one_token(server):
+def test_repeated_password_logins_return_the_same_token(server):
     """Neither the password nor its hash is a token, and further logins store nothing."""
     token = log_in(server)
     assert [works(server, each) for each in (token, "correct", HASH, f"ann {HASH}")] == [True, False, False, False]

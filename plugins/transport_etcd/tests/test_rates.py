@@ -71,8 +71,8 @@ def test_rate_limit_does_not_interrupt_a_paged_range(server):
         red("KV/Range", key=b"red/", range_end=b"red0")
 
 
-def test_a_call_over_the_rate_is_delayed(server, monkeypatch):
-    """etcd's clients would not retry it. It passes once the limit is raised, unless too many wait."""
+def test_call_over_the_rate_limit_is_delayed_instead_of_refused(server, monkeypatch):
+    """etcd's clients would not retry a refusal. The call passes once the limit is raised, unless too many wait."""
     for name, number in (("WRITE_S_MAX", 3_600), ("PAUSE_S_MAX", 0.01)):
         monkeypatch.setattr(rate_limit_delay, name, number)
     red = limited(server, write_bytes=1_000)
@@ -108,8 +108,8 @@ def test_watches_and_leases_count_towards_user_limits(server):
     assert (ended.watch_id, ended.cancel_reason) == (2, "etcdserver: too many requests")
 
 
-def test_new_connections_count_towards_the_users_stream_share(serve):
-    """The first stream of a connection counts towards its name's share too."""
+def test_per_user_stream_limit_applies_across_new_connections(serve):
+    """The first stream of a connection also counts towards its user's share."""
     server = serve(access="names", streams_max=30)
     names, run = Administration(server.store), server.host.loop.run
     red, blue = (run(names.add(name, write=["*"]))["token"] for name in ("red", "blue"))

@@ -37,7 +37,7 @@ def test_require_leader_calls_are_refused_without_a_leader(server, etcd, state, 
     etcd("KV/Put", key=b"a")
 
 
-def test_a_new_stream_waits_for_the_end_of_an_election(server, etcd, monkeypatch):
+def test_new_stream_waits_for_a_running_election_to_finish(server, etcd, monkeypatch):
     """The watches of a leader that stops move to a follower during the election that it causes."""
 
     class Election:
@@ -51,7 +51,7 @@ def test_a_new_stream_waits_for_the_end_of_an_election(server, etcd, monkeypatch
 
 
 @pytest.mark.parametrize("error", [node_stopping(), Unavailable("the node did not answer in time; retry")], ids=str)
-def test_only_leader_loss_reports_no_leader(server, etcd, error):
+def test_no_leader_error_is_returned_only_for_leader_loss(server, etcd, error):
     """Clients resume watches and keep-alives at another node after any other text."""
     server.store.error = error
     for method, request in CALLS.items():
@@ -60,8 +60,8 @@ def test_only_leader_loss_reports_no_leader(server, etcd, error):
 
 
 @pytest.mark.parametrize("method", ["Watch/Watch", "Lease/LeaseKeepAlive", "Election/Observe", "Lock/Lock"])
-def test_waiting_calls_end_when_the_node_is_cut_off(server, etcd, method):
-    """An election does not end them."""
+def test_waiting_calls_fail_with_no_leader_on_a_partitioned_node(server, etcd, method):
+    """An election does not abort the waiting calls."""
     for lease in (1, 2):
         server.apply(commands.lease_grant(lease, 60_000))
     etcd("Lock/Lock", name=b"x", lease=2)

@@ -216,8 +216,8 @@ def test_alternative_path_spellings_do_not_bypass_permissions(teams):
         assert {client.whole(each).headers["raftkv-code"] for each in streams} <= {"no_such_route", "unimplemented"}
 
 
-def test_a_login_needs_a_token_of_that_user(teams, server):
-    """The token that it returns works, also as a bearer token. An open listener says that it needs none."""
+def test_login_accepts_only_that_users_token_as_the_password(teams, server):
+    """The returned token works, also as a bearer token. An open listener reports that auth is not enabled."""
     login = partial(teams.client("unknown token"), "Auth/Authenticate")
     for name, password in [("owner", "guess"), ("owner", ""), ("boss", teams.tokens["owner"])]:
         with pytest.raises(Failed, match="3: etcdserver: authentication failed, invalid user ID or password"):

@@ -35,6 +35,6 @@ NUMBERS = st.integers(0, 3) | st.integers(0, 2**63 - 1) | st.integers(0, 62).map
 
 @given(st.lists(st.tuples(st.binary(min_size=1), st.builds(Record, NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.binary()))))
 @pytest.mark.long
-def test_mixed_rows_are_encoded_independently(rows) -> None:
+def test_rows_with_mixed_field_widths_match_protobufs_encoding(rows) -> None:
     """Rows are encoded together, whatever their widths, and whichever fields they lack."""
     assert encode_rows(rows) == pb.RangeResponse(kvs=[key_value(*row) for row in rows]).SerializeToString()

@@ -10,7 +10,7 @@ from raftkv_core.errors import Unavailable
 
 
 @pytest.mark.parametrize(("newest_sent", "floor", "failure"), [(5, 5, ""), (6, 5, "behind"), (5, 6, "behind")])
-def test_store_behind_an_earlier_response_is_unhealthy_but_alive(newest_sent, floor, failure, monkeypatch):
+def test_lagging_store_fails_the_serializable_read_check_but_not_liveness(newest_sent, floor, failure, monkeypatch):
     """A store at revision 5 fails the check if a client has seen a later one. A restart would not help."""
     monkeypatch.setattr("raftkv_transport_etcd.services.health.liveness_failure", lambda: "")
 

@@ -63,8 +63,8 @@ def test_converted_snapshot_keeps_keys_and_revisions(tmp_path, release):
 
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("widens", [True, False])
-def test_permission_is_widened_only_with_consent(tmp_path, release, widens):
-    """Each difference is listed. A range of whole prefixes is none."""
+def test_conversion_widens_permissions_only_with_consent(tmp_path, release, widens):
+    """Each difference is listed. A range of whole prefixes is no difference."""
     said = []
     with open_snapshot(unpack(tmp_path, release)) as snapshot:
         names = plan_users(
@@ -103,7 +103,7 @@ def test_roles_are_converted_with_exact_ranges(tmp_path, release, widens):
 
 
 @pytest.mark.parametrize(("count", "expected"), [(4, []), (5, ["later logins will fail"])])
-def test_check_includes_the_space_needed_for_logins(monkeypatch, count, expected):
+def test_user_size_check_includes_space_for_login_tokens(monkeypatch, count, expected):
     """Five users would fit into 900 bytes, but not with their logins."""
     monkeypatch.setattr("raftkv_transport_etcd.migration.users.VALUE_BYTES_MAX", 900)
     users = [pb.StoredUser(name=b"user%d" % number, password=b"$2a$04$" + b"." * 53) for number in range(count)]
@@ -122,7 +122,7 @@ def plan_name(user, *roles):
 @pytest.mark.parametrize(
     ("key", "end", "rules"), [(b"", b"\0", []), (b"", b"m", []), (b"", b"", []), (b"\0", b"\0", ["*"])]
 )
-def test_permission_from_the_empty_key_allows_nothing(key, end, rules):
+def test_permission_starting_at_the_empty_key_grants_no_access(key, end, rules):
     """Even with --accept, only a right from the zero byte on covers all keys."""
     role = pb.StoredRole(name=b"odd", keyPermission=[{"permType": "READWRITE", "key": key, "range_end": end}])
     name = plan_name(pb.StoredUser(name=b"ann", roles=[b"odd"]), role)
@@ -130,8 +130,8 @@ def test_permission_from_the_empty_key_allows_nothing(key, end, rules):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_user_without_a_password_gains_none(tmp_path, release):
-    """A hash that etcd has stored for a user with --no-password stays behind."""
+def test_passwordless_user_is_converted_without_a_password(tmp_path, release):
+    """A hash that etcd has stored for a user with --no-password is not migrated."""
     with open_snapshot(unpack(tmp_path, release)) as snapshot:
         users = {each.name: each for each in snapshot.users()}
     users[b"svc"].password = users[b"ann"].password
@@ -217,16 +217,16 @@ def test_a_bad_archive_is_refused_with_its_cause(tmp_path, kind):
         read_all(packed)
 
 
-def test_a_pipe_is_refused():
-    """As from `zcat`; the reader must jump between pages."""
+def test_snapshot_from_a_pipe_is_refused():
+    """The reader must seek between pages, which a pipe, as from `zcat`, does not allow."""
     reading, writing = os.pipe()
     os.close(writing)
     with os.fdopen(reading, "rb") as pipe, pytest.raises(StreamInvalid, match="plain file"):
         Bolt(pipe, "pipe")
 
 
-def test_each_flipped_bit_of_a_snapshot_is_found(tmp_path):
-    """In a member's file it may pass, but it causes no other error."""
+def test_flipped_bit_in_a_snapshot_is_detected(tmp_path):
+    """In a member's db file the flip may go undetected, but it causes no other error."""
     whole, draw = (path := unpack(tmp_path)).read_bytes(), random.Random(1)
     used = [at for at, byte in enumerate(whole[:-32]) if byte]
     for at in draw.sample(used, 20):

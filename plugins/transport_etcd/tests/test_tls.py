@@ -75,7 +75,7 @@ def test_certificate_of_a_user_with_a_password_is_refused_with_the_remedy(serve,
     assert etcd("KV/Put", key=b"a").header.revision == 1
 
 
-def test_a_failed_handshake_is_explained(serve, caplog):
+def test_failed_handshake_sends_an_alert_and_logs_the_reason(serve, caplog):
     """The client gets an alert, and the log says why."""
     server = serve(**TLS, tls_client_ca_file=CLIENTS)
     with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):

@@ -55,7 +55,7 @@ def test_nested_branches_are_one_command_and_one_revision(server, etcd):
     assert (len(server.store.commands), server.store.revision) == (1, 2)
 
 
-def test_each_operation_reports_the_revision_that_it_saw(server, etcd):
+def test_each_operation_reports_the_revision_at_its_execution(server, etcd):
     """Operations before the first change report the old revision. python-etcd3's locks use their put's revision."""
     server.put(b"a")
     done = etcd("KV/Txn", success=[get(b"a"), delete(b"x"), put(b"a", prev_kv=True), get(b"a"), delete(b"y")])
@@ -99,8 +99,8 @@ def test_invalid_transaction_is_not_proposed(server, etcd):
     ).succeeded
 
 
-def test_a_transaction_without_writes_is_a_read(server, etcd):
-    """It is not proposed, whatever it compares and however it is nested."""
+def test_read_only_transaction_is_not_proposed(server, etcd):
+    """This holds whatever the transaction compares and however it is nested."""
     server.put(b"a", b"b")
     every = Compare(key=b"a", range_end=b"z", target="VERSION", result="GREATER", version=0)
     answer = etcd("KV/Txn", compare=[every], success=[nested(success=[get(b"a", range_end=b"z")])])
@@ -122,8 +122,8 @@ def test_plain_transaction_has_the_48_mib_size_limit(server, etcd):
     assert deleted.header.revision == 52
 
 
-def test_transaction_of_gets_has_the_usual_response(server, etcd):
-    """They need no command, and get the same response as behind a compare that holds."""
+def test_transaction_of_only_gets_is_served_by_one_batched_read(server, etcd):
+    """The gets need no command, and return the same response as behind a compare that holds."""
     server.put(b"a", b"b")
     options = [{"key": b"a"}, {"key": b"none"}, {"key": b"b", "keys_only": True}, {"key": b"a", "count_only": True}]
     gets = [{"request_range": each} for each in [*options, {"key": b"a", "min_mod_revision": 2}]]
@@ -133,8 +133,8 @@ def test_transaction_of_gets_has_the_usual_response(server, etcd):
     assert [what for what, _options in server.store.asked] == ["get_many"]
 
 
-def test_the_limit_of_operations_is_a_setting(serve):
-    """Up to what the store takes."""
+def test_max_operations_per_transaction_is_configurable(serve):
+    """The limit can be raised up to what the store accepts."""
     etcd, puts = serve(txn_operations_max=1_024).grpc(), [put(b"%d" % number) for number in range(1_025)]
     assert len(etcd("KV/Txn", success=puts[1:]).responses) == 1_024
     with pytest.raises(Failed, match="too many operations"):

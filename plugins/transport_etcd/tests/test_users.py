@@ -89,7 +89,7 @@ def test_only_a_password_change_revokes_login_tokens(server, boss):
         ("RoleGrantPermission", {"name": "app", "perm": {"range_end": b"\0"}}, "invalid auth management"),
     ],
 )
-def test_a_refusal_gives_its_reason(boss, method, fields, error):
+def test_invalid_auth_request_error_states_the_reason(boss, method, fields, error):
     """The text is etcd's where etcd has the same error."""
     with pytest.raises(Failed, match=error):
         boss(f"Auth/{method}", **fields)
@@ -136,8 +136,8 @@ def test_user_table_reserves_space_for_every_users_login(server, boss, monkeypat
     log_in(server, "second")
 
 
-def test_own_permissions_appear_as_virtual_roles(server, boss):
-    """Only the user and admins can read them, and revoking one names the command that works."""
+def test_direct_user_permissions_are_listed_as_virtual_roles(server, boss):
+    """Only the user and admins can read these roles. Revoking one fails with the command that works."""
     add_token(server, "ann", write=["pay/*"], read=["motd"], backup=True)
     bob = server.grpc(token=add_token(server, "bob", read=["*"]))
     for client in boss, log_in(server):

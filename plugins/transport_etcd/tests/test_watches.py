@@ -59,7 +59,7 @@ def test_filters_and_prev_kv_apply_per_watch(server, stream):
     assert (found[2][0].type, found[2][0].kv.key) == (1, b"a")
 
 
-def test_a_key_put_and_deleted_in_one_revision_has_its_older_value_as_previous(server, stream):
+def test_delete_in_the_same_revision_as_a_put_has_the_earlier_prev_kv(server, stream):
     """etcd reads `prev_kv` at the revision before."""
     server.put(b"a", value=b"old")
     create(stream, **ALL, prev_kv=True, filters=["NOPUT"])
@@ -113,7 +113,7 @@ def test_event_is_read_and_encoded_once_for_all_watchers(server, stream, monkeyp
     assert len(server.store.asked) <= 6  # this store's watch reads again until it finds nothing
 
 
-def test_ids_are_chosen_refused_and_freed_as_in_etcd(server, stream):
+def test_watch_ids_are_assigned_and_validated_as_in_etcd(server, stream):
     """A refused or cancelled watch leaves the stream and the others as they are."""
     assert [create(stream, key=b"a", watch_id=wish).watch_id for wish in (1, 0, 0)] == [1, 0, 2]
     for fields, reason in [({"watch_id": 1}, "duplicate watch ID"), ({"range_end": b"a"}, "range is empty")]:
@@ -195,7 +195,7 @@ def test_watch_from_the_compacted_revision_gets_its_deletes_or_an_error(server, 
     assert (ended.watch_id, ended.canceled, ended.compact_revision) == (1, True, 4)
 
 
-def test_a_compaction_below_its_start_does_not_end_a_watch(server, stream):
+def test_compaction_below_the_start_revision_does_not_cancel_a_watch(server, stream):
     """A client has resumed on a node that lags, which then catches up."""
     create(stream, key=b"a", start_revision=5)
     store = server.store
@@ -360,7 +360,7 @@ def await_polls(monkeypatch):
 
 
 @pytest.mark.parametrize("limit", [{"history_revisions": 20}, {"history_bytes": 200_000}], ids=str)
-def test_idle_watch_gets_progress_before_its_revision_is_compacted(server, stream, await_polls, limit):
+def test_idle_watch_gets_a_progress_notification_before_compaction(server, stream, await_polls, limit):
     """It gets one notification for each half. A watch with recent events, or from a future revision, gets none."""
     value = bytes(10_000)
     server.apply(commands.settings(limit))
@@ -377,7 +377,7 @@ def test_idle_watch_gets_progress_before_its_revision_is_compacted(server, strea
     assert [(each.watch_id, each.header.revision) for each in responses] == [(0, 12), (0, 22)]
 
 
-def test_notifications_never_overtake_events(server, stream, await_polls):
+def test_progress_notifications_never_precede_earlier_events(server, stream, await_polls):
     """A client that resumes from any notification has all earlier events."""
     server.apply(commands.settings({"history_revisions": 8}))
     create(stream, key=b"rare")
@@ -391,8 +391,10 @@ def test_notifications_never_overtake_events(server, stream, await_polls):
 
 
 @pytest.mark.parametrize("is_left_to_clients", [False, True])
-def test_idle_watch_is_notified_after_an_early_compaction(server, stream, await_polls, is_left_to_clients):
-    """It is notified, unless the limits on the history are lifted."""
+def test_idle_watch_gets_a_progress_notification_after_early_compaction(
+    server, stream, await_polls, is_left_to_clients
+):
+    """The watch is notified unless the history limits are lifted."""
     if is_left_to_clients:
         server.apply(commands.settings({"history_revisions": 1 << 62, "history_bytes": 1 << 62}))
     create(stream, key=b"idle")

@@ -176,8 +176,8 @@ class TestLoad:
         largest = max(map(len, served.store.commands))
         assert 256 << 10 < largest < 300 << 10, "transactions are bounded, and not tiny"
 
-    def test_a_byte_order_mark_is_accepted_and_leased_keys_are_counted(self, served: Any) -> None:
-        """Editors on Windows add the mark. Keys with a lease are not imported, and the answer says so."""
+    def test_import_accepts_a_byte_order_mark_and_skips_leased_keys(self, served: Any) -> None:
+        """Editors on Windows add the mark. The response counts the skipped keys."""
         body = b'\xef\xbb\xbf{"key":"a","value":"1"}\n{"key":"b","value":"2","lease":"5d"}\n'
         assert load(served, body).json() == {"revision": 1, "written": 1, "skipped": 1}
 
@@ -235,7 +235,7 @@ class TestLoad:
         assert load(served, body).json()["written"] == 700
         assert served.get("/v1/kv?count&limit=0").json()["count"] == 700
 
-    def test_large_values_are_replaced_in_parts(self, served: Any) -> None:
+    def test_import_overwrites_large_values_in_several_batches(self, served: Any) -> None:
         """Small rows can replace more old data than one command may."""
         for number in range(20):
             served.request("PUT", f"/v1/kv/k{number:06}", b"v" * (1 << 20))

@@ -116,7 +116,7 @@ OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings:
         (HOST, 400, "bad_host"),
     ],
 )
-def test_early_refusals_keep_their_status(
+def test_error_status_is_unchanged_when_a_request_is_parsed_twice(
     served: Any, query: bytes, offer: bytes, header: bytes, status: int, code: str
 ) -> None:
     """The status is the same if an upgrade offer or UTF-8 in the query makes the server parse the request twice."""
@@ -178,8 +178,8 @@ def test_absolute_form_target_is_accepted(served: Any) -> None:
 class TestHeaders:
     """Request line and headers are bounded in size, number and time."""
 
-    def test_trailing_whitespace_is_stripped_from_a_field(self, served: Any) -> None:
-        """Trailing blanks are not part of the value."""
+    def test_trailing_whitespace_in_protocol_headers_is_ignored(self, served: Any) -> None:
+        """Trailing blanks are not part of the value of Host, Origin, Expect or Transfer-Encoding."""
         fields = b"Host: localhost \r\nOrigin: http://localhost \r\nExpect: 100-continue \r\n"
         head = b"PUT /v1/kv/a HTTP/1.1\r\n" + fields
         chunked = served.raw(head + b"Transfer-Encoding: chunked \r\n\r\n1\r\nx\r\n0\r\n\r\n")
@@ -509,7 +509,7 @@ class TestConnections:
             assert len(json.loads(response.read())["rows"]) == 16
 
     @pytest.mark.parametrize("tls", [{}, {"tls_cert_file": CERTIFICATE, "tls_key_file": CERTIFICATE}])
-    def test_a_steady_reader_is_not_cut_off(
+    def test_slow_but_steady_reader_is_not_disconnected(
         self, serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch, tls: dict[str, str]
     ) -> None:
         """A client gets the whole answer although it reads far less per timeout than the kernel's buffer holds."""
@@ -569,8 +569,10 @@ class TestConnections:
         wait_for(lambda: served.connections() == 0, "its end")
         assert served.store.commands == []
 
-    def test_long_queued_connection_may_only_read(self, served: Any, monkeypatch: Any) -> None:
-        """Its writes may be older than the store promises, as after a worker was replaced."""
+    def test_connection_delayed_in_the_accept_queue_has_its_writes_refused(
+        self, served: Any, monkeypatch: Any
+    ) -> None:
+        """Its writes may be older than the store promises, as after a worker was replaced. Reads are served."""
         monkeypatch.setattr(accepting, "PAUSE_MIN_S", -1.0)
         rest = b" HTTP/1.1\r\n" + HOST + b"Content-Length: 20000\r\n\r\n" + bytes(20_000)
         for request in (b"PUT /v1/kv/a", b"POST /v1/import"):
@@ -580,7 +582,7 @@ class TestConnections:
         assert (served.store.commands, served.call(lambda: served.state.bodies_bytes)) == ([], 0)
 
     @pytest.mark.parametrize(("closes", "statuses"), [(False, [404, 204]), (True, [404, 503])])
-    def test_a_write_that_waited_long_in_a_pipeline_needs_an_open_connection(
+    def test_delayed_pipelined_write_is_dropped_if_the_client_has_closed(
         self, served: Any, monkeypatch: Any, closes: bool, statuses: list[int]
     ) -> None:
         """A client that has closed may have given up, and written something newer elsewhere."""
@@ -715,8 +717,8 @@ class TestConnections:
         assert_goes_on(served)
 
     @pytest.mark.long
-    def test_idle_connections_block_a_worker_only_while_open(self, serve: Callable[..., Any]) -> None:
-        """They fill the worker, but only block it while they are open."""
+    def test_worker_at_the_connection_limit_recovers_when_connections_close(self, serve: Callable[..., Any]) -> None:
+        """Idle connections fill the worker, which responds with 503 only while they are open."""
         served = serve(connections_max=1_000, header_timeout_s=60.0)
         held = [served.connect() for _ in range(1_000)]
         try:
@@ -730,7 +732,7 @@ class TestConnections:
 
 
 @pytest.mark.parametrize("step_s", [-1e9, 1e30])
-def test_failing_metrics_and_logging_stop_no_request(
+def test_metrics_and_logging_errors_do_not_fail_requests(
     served: Any, step_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A connection answers each request although the clock gives impossible durations and the log raises."""

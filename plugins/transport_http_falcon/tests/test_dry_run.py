@@ -48,7 +48,7 @@ def check(folder: Path, plugin: str = PLUGIN, gunicorn: str = "", **environ: str
     return done.returncode, done.stderr.decode()
 
 
-def test_correct_files_get_no_warning(tmp_path: Path) -> None:
+def test_valid_gunicorn_config_file_causes_no_warning(tmp_path: Path) -> None:
     """gunicorn's file may have hooks, imports, helpers, and features that are off."""
     assert check(tmp_path, gunicorn="import syslog\nDSN = 1\ndaemon = False\ndef post_fork(a, b): ...") == (0, "")
 
@@ -96,7 +96,7 @@ def test_gunicorn_cmd_args_causes_a_warning(tmp_path: Path) -> None:
     assert "warning: GUNICORN_CMD_ARGS is ignored" in check(tmp_path, GUNICORN_CMD_ARGS="--workers 3")[1]
 
 
-def test_on_reload_gets_a_warning(tmp_path: Path) -> None:
+def test_on_reload_hook_in_the_gunicorn_config_causes_a_warning(tmp_path: Path) -> None:
     """A file with `on_reload` loads, although that hook never runs."""
     status, text = check(tmp_path, gunicorn="def on_reload(server): ...")
     assert status == 0

@@ -100,8 +100,8 @@ def test_state_machine_refusals_are_reported_by_every_write_route(served: Any, s
         assert problem["retryable"] == (REFUSED[status] in (429, 503))
 
 
-def test_unknown_outcome_status_counts_as_a_refusal(served: Any) -> None:
-    """An unknown status, from a newer release, also counts as a refusal."""
+def test_unrecognized_state_machine_status_returns_409(served: Any) -> None:
+    """A status from a newer release counts as a refusal."""
     served.store.outcome = Outcome(99, 7, None)
     served.request("PUT", "/v1/kv/a", b"x").assert_problem(409, "refused")
 

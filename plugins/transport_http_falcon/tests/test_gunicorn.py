@@ -358,8 +358,8 @@ class TestRefusals:
 
     @pytest.mark.parametrize("module", ["httptools", "uvloop"])
     @pytest.mark.long
-    def test_missing_fast_library_fails_the_start(self, module: str, tmp_path: Path) -> None:
-        """If a fast library is missing, the start fails instead of using a slow one."""
+    def test_start_fails_if_an_accelerator_library_is_missing(self, module: str, tmp_path: Path) -> None:
+        """The server does not fall back to a slow library."""
         resolved = tmp_path / "resolved.json"
         resolved.write_text('{"storage": {"name": "memory"}, "consensus": {"name": "solo"}, "transports": []}')
         (tmp_path / f"{module}.py").write_text("raise ImportError('not here')")
@@ -405,7 +405,7 @@ def test_info_lines_of_hooks_are_logged(gunicorn: Start, tmp_path: Path) -> None
 
 
 @pytest.mark.long
-def test_user_signals_harm_no_process(tmp_path: Path) -> None:
+def test_sigusr1_and_sigusr2_terminate_no_process(tmp_path: Path) -> None:
     """After SIGUSR1 and SIGUSR2 to every process of a node, the same processes serve."""
     with Deployment(tmp_path, storage="memory").started() as node:
         pids = {node.process.pid, *node.pids()}
@@ -431,7 +431,7 @@ def test_a_worker_that_cannot_boot_stops_the_master(gunicorn: Start, tmp_path: P
 
 
 @pytest.mark.long
-def test_a_replacement_that_cannot_boot_is_retried(gunicorn: Start, tmp_path: Path) -> None:
+def test_replacement_worker_that_fails_to_boot_is_retried(gunicorn: Start, tmp_path: Path) -> None:
     """A hook or middleware that fails for a while does not stop a running node, even if it leaves a thread."""
     (needed := tmp_path / "needed").touch()
     (file := tmp_path / "gunicorn.conf.py").write_text(

@@ -30,7 +30,7 @@ def test_value_survives_a_round_trip(served: Any) -> None:
     assert answer.headers["raftkv-node"] == "node1"
 
 
-def test_raw_values_cannot_attack_a_browser(served: Any) -> None:
+def test_raw_value_response_has_browser_security_headers(served: Any) -> None:
     """A browser neither sniffs, runs nor caches a stored page."""
     served.request("PUT", "/v1/kv/page", b"<script>alert(1)</script>", {"Content-Type": "text/html"})
     headers = served.get("/v1/kv/page").headers
@@ -61,7 +61,7 @@ def test_raw_values_cannot_attack_a_browser(served: Any) -> None:
         ("%2e%2E", b".."),
     ],
 )
-def test_nothing_in_a_key_is_normalised(served: Any, path: str, key: bytes) -> None:
+def test_keys_in_the_url_path_are_not_normalised(served: Any, path: str, key: bytes) -> None:
     """Slashes, dots and plus signs are ordinary bytes, and percent-encoding is decoded once."""
     assert served.request("PUT", f"/v1/kv/{path}", b"x").status == 204
     assert served.store.commands[-1] == commands.put(key, b"x")
@@ -132,7 +132,7 @@ class TestConditions:
     @pytest.mark.parametrize(
         "tag", ['"0"', '"01"', '"x"', "1", 'W/"1"', '"-1"', '"' + "9" * 30 + '"', '"9223372036854775808"']
     )
-    def test_a_tag_that_no_key_can_have_never_matches(self, served: Any, tag: str) -> None:
+    def test_if_match_with_an_impossible_etag_gets_412(self, served: Any, tag: str) -> None:
         """This includes "0", the revision of a missing key, which therefore cannot create one."""
         served.request("PUT", "/v1/kv/a", b"1")
         for key in ("a", "missing"):
@@ -141,7 +141,7 @@ class TestConditions:
         assert served.get("/v1/kv/a").body == b"1"
         assert served.get("/v1/kv/missing").status == 404
 
-    def test_if_match_star_needs_a_key(self, served: Any) -> None:
+    def test_if_match_star_requires_an_existing_key(self, served: Any) -> None:
         """`If-Match: *` changes existing keys and never creates one."""
         served.request("PUT", "/v1/kv/a", b"1", {"If-Match": "*"}).assert_problem(412, "precondition_failed")
         served.request("PUT", "/v1/kv/a", b"1")
@@ -181,7 +181,7 @@ class TestConditions:
         assert answer.assert_problem(412, "precondition_failed")["detail"] == "the key does not exist"
         assert "etag" not in answer.headers
 
-    def test_a_repeated_refusal_has_the_current_etag(self, served: Any) -> None:
+    def test_replayed_412_response_has_the_current_etag(self, served: Any) -> None:
         """Storage may show the first attempt's revision and still lack writes that were acknowledged since."""
         headers = {"If-Match": '"99"', "Idempotency-Key": "once"}
         served.request("PUT", "/v1/kv/a", b"1")
@@ -248,8 +248,8 @@ def test_compressed_bodies_are_refused(served: Any) -> None:
     assert served.request("PUT", "/v1/kv/a", b"x", {"Content-Encoding": "identity"}).status == 204
 
 
-def test_retry_of_the_latest_sequenced_write_is_replayed(served: Any) -> None:
-    """A retry of the latest write gets the same answer, until the next write."""
+def test_retry_of_the_latest_sequenced_write_returns_the_same_response(served: Any) -> None:
+    """The response is replayed only until the next write."""
 
     def add(turn: int) -> Any:
         return served.request("POST", "/v1/counters/n", b"", {"Idempotency-Key": f"c;turn={turn}"})
@@ -317,8 +317,8 @@ def test_partial_upload_is_refused(served: Any) -> None:
     assert served.get("/v1/kv/a").body == b"0123456789"
 
 
-def test_conditions_are_never_ignored(served: Any) -> None:
-    """On every route of both listeners, a change with a condition respects it or is refused."""
+def test_conditional_headers_are_refused_on_other_write_routes(served: Any) -> None:
+    """On both listeners, every write route but /v1/kv/{key} refuses If-Match and If-None-Match with 400."""
     for route in ROUTES:
         endpoint = served if route.listener == "http" else served.management
         path = route.path.replace("{key}", "a").replace("{lease}", "1").replace("{name}", "a")
@@ -330,8 +330,8 @@ def test_conditions_are_never_ignored(served: Any) -> None:
     assert served.store.commands == []
 
 
-def test_other_methods_are_405(served: Any) -> None:
-    """The answer lists the allowed methods."""
+def test_unsupported_methods_get_405(served: Any) -> None:
+    """The response lists the allowed methods."""
     for method in ("POST", "PATCH", "TRACE", "PROPFIND"):
         answer = served.request(method, "/v1/kv/a", b"")
         answer.assert_problem(405, "method_not_allowed")
@@ -381,8 +381,8 @@ def test_staleness_bound_reaches_the_store(served: Any) -> None:
         served.get(f"/v1/kv/a?{query}").assert_problem(400, "bad_parameter")
 
 
-def test_a_weak_etag_is_explained(served: Any) -> None:
-    """nginx with `gzip on` weakens ETags; the 412 names that cause."""
+def test_weak_etag_gets_412_that_blames_a_compressing_proxy(served: Any) -> None:
+    """nginx with `gzip on` weakens ETags."""
     etag = served.request("PUT", "/v1/kv/a", b"1").headers["etag"]
     refused = served.request("PUT", "/v1/kv/a", b"2", {"If-Match": f"W/{etag}"})
     assert "a proxy that compresses" in refused.assert_problem(412, "precondition_failed")["detail"]

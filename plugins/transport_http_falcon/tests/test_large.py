@@ -46,8 +46,8 @@ def test_large_document_is_identical_whether_chunked_or_not(
     assert ask() == (small[0], accept, False)
 
 
-def test_a_large_revision_is_encoded_once_and_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is too large for the cache, and one of its watchers leaves meanwhile."""
+def test_large_revision_is_encoded_once_and_incrementally(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The revision is too large for the cache, and one of its watchers disconnects meanwhile."""
     page = ChangesPage([Change(7, sub, b"key%d" % sub, None, None) for sub in range(10_000)], 7)
     turns: list[int] = [0]
     encoded: Counter[int] = Counter()

@@ -116,8 +116,8 @@ def test_retried_addition_returns_the_original_sum(served: Any) -> None:
     assert served.get("/v1/kv/n").body == b"6"
 
 
-def test_a_counter_is_an_ordinary_value(served: Any) -> None:
-    """It can be set, added to and read. Other values stay unchanged."""
+def test_counter_is_readable_and_writable_as_an_ordinary_key(served: Any) -> None:
+    """Adding to a value that is no integer, or beyond 64 bits, is refused and leaves the value unchanged."""
     assert served.request("POST", "/v1/counters/n").body == b"1\n"
     assert served.request("POST", "/v1/counters/n?add=%2B41").body == b"42\n"
     assert served.request("POST", "/v1/counters/n?add=-43").body == b"-1\n"

@@ -109,7 +109,7 @@ def test_media_type_parameters_do_not_matter(served: Any) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?", "?key", "?key=", "?other=a", "?key=" + "k" * 4_097])
-def test_keys_that_cannot_exist_are_not_found(served: Any, query: str) -> None:
+def test_legacy_get_of_a_missing_or_invalid_key_returns_key_not_found(served: Any, query: str) -> None:
     """This covers missing, empty and too long keys."""
     answer = served.get(f"/get-val{query}")
     assert (answer.status, answer.body) == (200, b"Key Not Found")

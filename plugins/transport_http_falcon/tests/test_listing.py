@@ -175,7 +175,7 @@ def test_count_covers_the_whole_remaining_range(filled: Any) -> None:
         assert filled.get(f"/v1/kv?prefix=a&after={after}&count").json()["count"] == left
 
 
-def test_large_values_make_short_pages(serve: Callable[..., Any]) -> None:
+def test_large_values_reduce_the_rows_per_page(serve: Callable[..., Any]) -> None:
     """A page ends at `page_bytes_max`, has one revision, and never needs much more memory."""
     served = serve(page_bytes_max=1 << 20)
     for number in range(60):
@@ -205,8 +205,10 @@ def test_large_page_is_read_in_chunks(serve: Callable[..., Any], monkeypatch: py
     assert {options["revision"] for options in pieces[1:]} == {200}
 
 
-def test_many_small_rows_come_in_one_page(serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pieces that are read form a single page."""
+def test_small_rows_read_in_several_chunks_form_one_page(
+    serve: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The page has as many rows as `limit` allows, and the count of the whole range."""
     monkeypatch.setattr(paging, "PIECE_BYTES", 1_000)
     served = serve()
     served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(700)}))
@@ -283,7 +285,7 @@ class TestDelete:
             filled.request("DELETE", f"/v1/kv{query}").assert_problem(400, "whole_store")
         assert filled.request("DELETE", "/v1/kv?all=true").json()["deleted"] == 5
 
-    def test_too_many_keys_are_refused(self, serve: Callable[..., Any]) -> None:
+    def test_range_delete_of_too_many_keys_gets_413(self, serve: Callable[..., Any]) -> None:
         """A command affects up to 1,024 keys. With more, nothing is removed."""
         served = serve()
         served.call(lambda: served.store.set_up(**{f"k{number:04}": b"v" for number in range(1_030)}))

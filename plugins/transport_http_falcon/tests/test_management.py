@@ -36,8 +36,8 @@ def test_follower_status_has_the_leader_address(served: Any) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_solo_cannot_be_joined(served: Any, method: str) -> None:
-    """The answer is the engine's error, as text."""
+def test_join_is_refused_by_the_single_node_engine(served: Any, method: str) -> None:
+    """The response is the engine's error, as text."""
     answer = served.management.request(method, "/join?peerID=node2&peerAddress=10.0.0.2:8088")
     assert answer.status == 400
     assert b"cannot be joined" in answer.body
@@ -196,13 +196,13 @@ def test_join_token_file_protects_only_the_management_listener(serve: Callable[.
     assert served.get("/v1/status", Authorization="Bearer join-secret").status == 401
 
 
-def test_a_web_page_cannot_join_a_node(served: Any) -> None:
+def test_cross_origin_join_request_is_refused(served: Any) -> None:
     """A GET can change members here, so cross-site GETs of browsers are refused, too."""
     answer = served.management.get("/join?peerID=a&peerAddress=b:1", Sec_Fetch_Site="cross-site")
     answer.assert_problem(403, "cross_origin")
 
 
-def test_settings_are_shown_and_changed(served: Any) -> None:
+def test_cluster_settings_can_be_read_and_updated(served: Any) -> None:
     """Changes go through the log. Other settings stay, and one unknown name prevents all changes."""
     before = served.management.get("/v1/settings").json()["settings"]
     headers = {"Content-Type": "application/json"}

@@ -128,10 +128,10 @@ def test_adding_at_an_existing_member_address_suggests_a_replacement(served: Any
         ("node2:1", True, []),
     ],
 )
-def test_only_a_live_learner_delays_a_node_that_takes_an_address(
+def test_replacing_join_is_blocked_only_by_a_reachable_learner(
     served: Any, address: str, is_reachable: bool, asked: list[str]
 ) -> None:
-    """A learner that was lost while it joined leaves with the member at its address."""
+    """A learner that was lost while it joined is removed with the member at its address."""
     calls = _changeable(served, "node1 node2 node3", away="node3")
     listed = served.store.members
 
@@ -144,8 +144,8 @@ def test_only_a_live_learner_delays_a_node_that_takes_an_address(
     assert calls == asked
 
 
-def test_old_member_stays_if_the_new_one_does_not_catch_up(served: Any) -> None:
-    """If the new member does not catch up, the old one stays."""
+def test_replace_keeps_the_old_member_if_the_new_one_does_not_catch_up(served: Any) -> None:
+    """The request fails with 503 as not applied."""
     calls = _changeable(served, "node1 node3")
 
     async def add(_member: Member, *, timeout_s: float) -> None:
@@ -157,7 +157,7 @@ def test_old_member_stays_if_the_new_one_does_not_catch_up(served: Any) -> None:
     assert calls == []
 
 
-def test_old_member_stays_if_the_quorum_needs_it(served: Any) -> None:
+def test_replace_keeps_the_old_member_if_the_quorum_needs_it(served: Any) -> None:
     """If the new member is down again, the old one stays, because the others would have no majority."""
     calls = _changeable(served, "node1 node3 node4", away="node4")
     answer = served.management.request("POST", "/v1/members?node_id=node4&replaces=node3")

@@ -101,7 +101,7 @@ def test_refused_request_gets_no_100_continue(serve: Any) -> None:
         assert b"x-seen: yes\r\n" in lines
 
 
-def test_the_final_method_and_path_are_authorized(serve: Any) -> None:
+def test_authorization_uses_the_rewritten_method_and_path(serve: Any) -> None:
     """A rewrite gains no permission, and cannot turn a cross-origin read into a write."""
     served = serve(Obedient(), access="names")
     reader, writer = served.add_name("reader", read=["a"]), served.add_name("writer", write=["*"])
@@ -135,7 +135,7 @@ def test_a_rewrite_never_changes_a_key_or_loses_a_body(serve: Any) -> None:
     assert served.get("/api/v1/kv/a%25").body == b"1"
 
 
-def test_host_is_checked_for_a_response_of_middleware(serve: Any) -> None:
+def test_host_header_is_validated_before_a_middleware_response(serve: Any) -> None:
     """A cache in middleware does not open the store to DNS rebinding."""
     served = serve(Obedient())
     assert served.get("/v1/kv/a", X_Cached="1").body == b"cached"
@@ -166,7 +166,7 @@ class Cache:
 
 
 @pytest.mark.parametrize("hook", ["request", "resource", "response"])
-def test_a_cached_response_is_authorized(serve: Any, hook: str) -> None:
+def test_cached_middleware_response_requires_authorization(serve: Any, hook: str) -> None:
     """Whichever hook supplies it, only a caller with the permission gets its body and headers."""
     served = serve(Cache(hook), access="names")
     reader, auditor = served.add_name("reader", read=["a"]), served.add_name("auditor", read=["*"])
@@ -194,8 +194,8 @@ def test_middleware_can_authorize_its_own_response(serve: Any) -> None:
     assert (served.get("/private").status, recorder.calls[-1]) == (401, "a 401 False")
 
 
-def test_a_rewrite_may_also_change_the_scope(serve: Any) -> None:
-    """The final path counts also if middleware keeps ASGI's scope in step with the request."""
+def test_path_rewrite_applies_if_middleware_also_updates_the_asgi_scope(serve: Any) -> None:
+    """The request is routed by the final path."""
 
     class Tenant:
         async def process_request(self, req: Any, resp: Any) -> None:
@@ -207,8 +207,8 @@ def test_a_rewrite_may_also_change_the_scope(serve: Any) -> None:
 
 
 @pytest.mark.parametrize("line_break", ["%0D", "%0A"])
-def test_an_echoed_path_cannot_add_a_header(serve: Any, line_break: str) -> None:
-    """A line break in a header of middleware fails the request."""
+def test_line_break_in_a_middleware_header_cannot_inject_a_header(serve: Any, line_break: str) -> None:
+    """The request fails with 500."""
 
     class Echo:
         async def process_request(self, req: Any, resp: Any) -> None:
@@ -318,7 +318,9 @@ class Refuser:
         (falcon.HTTPUnauthorized(), {}, "www-authenticate", "Bearer"),
     ],
 )
-def test_refusal_keeps_its_headers(serve: Any, error: Exception, headers: Any, name: str, value: str) -> None:
+def test_error_response_headers_override_other_headers(
+    serve: Any, error: Exception, headers: Any, name: str, value: str
+) -> None:
     """A header of the error wins over one of the response, and both win over the default."""
     assert serve(Refuser("request", error, headers)).get("/v1/kv/a").headers[name] == value
 
@@ -334,7 +336,7 @@ def test_refusal_keeps_its_headers(serve: Any, error: Exception, headers: Any, n
         ("response", 429, "GET", {}, "not_applied", False),
     ],
 )
-def test_refusal_is_retryable_only_before_the_responder(
+def test_middleware_error_is_retryable_only_before_the_responder_runs(
     serve: Any, *, hook: str, status: int, method: str, headers: Any, outcome: str, retryable: bool
 ) -> None:
     """Middleware's 429 and 503 are retryable unless the responder has run or the request has written."""
@@ -352,7 +354,7 @@ def test_refusal_is_retryable_only_before_the_responder(
     ],
 )
 @pytest.mark.parametrize("is_raised", [False, True])
-def test_error_response_after_a_write_is_unknown(
+def test_middleware_error_after_a_write_reports_an_unknown_outcome(
     serve: Any, status: int, text: str, kept: dict[str, Any], is_raised: bool
 ) -> None:
     """Middleware's own error response gets the outcome `unknown` after a write, and is otherwise unchanged."""

@@ -63,8 +63,8 @@ def test_token_can_be_created_rotated_and_removed(served: Any) -> None:
 
 
 @pytest.mark.parametrize("query", ["id=", "read=", "admin=false", "subject=0", "token=1", "id=a&id=b", "write=%FF"])
-def test_a_removal_that_selects_nothing_is_refused(served: Any, query: str) -> None:
-    """An empty variable in a script must not remove the whole name."""
+def test_user_delete_with_an_empty_or_invalid_selector_gets_400(served: Any, query: str) -> None:
+    """An empty variable in a script must not remove the whole user."""
     add(served, "deploy", {"admin": True})
     before = listed(served)
     assert served.management.request("DELETE", f"/v1/names/deploy?{query}", None, BOSS).status == 400
@@ -93,8 +93,8 @@ def test_forbidden_error_reports_user_permission_and_key(served: Any) -> None:
     assert (problem["status"], problem["line"], problem["written"], problem["rule"]) == (403, 3, 2, "other")
 
 
-def test_a_large_body_is_refused_before_it_arrives(served: Any) -> None:
-    """A caller without the route's right takes no memory for bodies."""
+def test_forbidden_request_is_refused_before_its_body_is_read(served: Any) -> None:
+    """A caller without the route's permission uses no memory for bodies."""
     header = served.add_name("deploy")["Authorization"].encode()
     with served.management.connect() as connection:
         head = b"PUT /v1/settings HTTP/1.1\r\nHost: a\r\nAuthorization: %b\r\nContent-Length: 2000000\r\n\r\n"

@@ -61,7 +61,7 @@ def test_described_parameters_match_the_accepted_ones(shared: Any, route: Any, m
         assert not described or route.path in ("/get-val", "/join", "/remove"), answer
 
 
-def test_every_code_is_described() -> None:
+def test_every_error_code_is_in_the_openapi_description() -> None:
     """Each error code of the transport is described under its status."""
     texts = {status: text for statuses, text in ERRORS for status in statuses}
     for source in SOURCES:
@@ -132,7 +132,7 @@ def test_a_generated_client_puts_and_gets(served: Any, tmp_path: Path) -> None:
     assert served.get("/v1/kv/app/a%20b").body == bytes(range(256))
 
 
-def test_generated_clients_get_wide_numbers_and_typed_bodies(shared: Any) -> None:
+def test_schema_has_64_bit_numbers_and_typed_msgpack_bodies(shared: Any) -> None:
     """Each number has a 64-bit format, and msgpack has the schema of its JSON alternative."""
     for endpoint in (shared, shared.management):
         parts: list[dict[str, Any]] = []

@@ -136,8 +136,8 @@ class TestCounters:
         assert counters.acquire(3) == slot
         assert sum(counters.totals()) == 2
 
-    def test_extra_workers_share_a_counter_array(self) -> None:
-        """Additional workers share an array."""
+    def test_surplus_workers_share_a_metrics_slot(self) -> None:
+        """Workers beyond the number of slots share an array of counters."""
         counters = Counters(["none"], 1)
         slots = [counters.acquire(age) for age in range(1, 6)]
         assert set(slots) == {0, 1}

@@ -38,7 +38,7 @@ def test_entry_point_registers_the_transport_and_its_commands() -> None:
     assert (row.distribution, row.status) == ("raftkv", "ok")
 
 
-def test_registering_imports_no_library() -> None:
+def test_registering_the_plugin_imports_no_heavy_dependency() -> None:
     """This keeps `raftkv --help` fast, and a broken library only affects its users."""
     code = (
         "import sys, raftkv_transport_http_falcon.plugin as p; p.raftkv_register_transport(print);"
@@ -82,8 +82,8 @@ def test_listeners_report_their_address_and_protection(
     assert listeners[0].bind == "127.0.0.1:8080"
 
 
-def test_insecure_is_per_listener() -> None:
-    """Allowing insecure access to one does not affect the other."""
+def test_insecure_setting_applies_per_listener() -> None:
+    """Allowing insecure access to one listener does not affect the other."""
     transport = registered(plugin.raftkv_register_transport)[0]
     settings = HttpSettings(bind="0.0.0.0:1", management_insecure=True, advertise="host:1")
     clients, management = transport.listeners(settings)

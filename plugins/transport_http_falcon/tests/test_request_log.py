@@ -70,7 +70,7 @@ def test_long_poll_is_not_logged_as_slow(serve: Any, monkeypatch: pytest.MonkeyP
         (["10.0.0.1"], "10.0.0.1", "", "10.0.0.1"),
     ],
 )
-def test_forwarded_for_counts_only_from_trusted_proxies(
+def test_x_forwarded_for_is_used_only_from_trusted_proxies(
     proxies: list[str], peer: str, header: str, client: str
 ) -> None:
     """The client is the last address in X-Forwarded-For that is not a trusted proxy."""
@@ -78,7 +78,7 @@ def test_forwarded_for_counts_only_from_trusted_proxies(
     assert log.client_of({"client": (peer, 1), "headers": [(b"x-forwarded-for", header.encode())]}) == client
 
 
-def test_a_trusted_proxy_must_be_an_address() -> None:
+def test_trusted_proxies_setting_rejects_non_addresses() -> None:
     """gunicorn's `*` is refused, with the valid forms."""
     with pytest.raises(ValueError, match=r"trusted_proxies: .*10\.0\.0\.0/24"):
         HttpSettings(trusted_proxies=["*"])

@@ -145,8 +145,8 @@ def test_leaderless_node_refuses_tokens_except_for_monitoring(fresh: Teams) -> N
         ("red", ("metrics", "backup", "admin")),
     ],
 )
-def test_user_with_another_permission_is_refused(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
-    """No right includes another, except that `write` includes `read`, and `admin` all."""
+def test_user_without_the_required_permission_is_refused(teams: Teams, caller: str, needs: tuple[str, ...]) -> None:
+    """No permission includes another, except that `write` includes `read`, and `admin` includes all."""
     for name, row in rows(*needs):
         assert_forbidden(teams.ask(name, row, teams.tokens[caller]), caller, name)
 

@@ -56,7 +56,7 @@ def test_search_reads_each_key_once_in_bounded_steps(
     assert all(step["searched"] <= 6 and len(step["rows"]) <= limit for step in steps)
 
 
-def test_long_keys_shorten_a_step(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_scans_fewer_keys_per_request_if_keys_are_long(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "_READ_BYTES", 1_000)
     served.call(lambda: served.store.set_up(**{f"{number:0400}": b"" for number in range(40)}))
     assert [step["searched"] for step in pages(served, "/v1/search?contains=x")] == [30, 10]

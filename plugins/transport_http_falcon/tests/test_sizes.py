@@ -36,15 +36,15 @@ def test_single_key_range_works_for_the_longest_key(served: Any) -> None:
     served.get(f"/v1/changes?{query}%00").assert_problem(400, "key_too_long")
 
 
-def test_a_page_continues_with_the_keys_that_extend_its_last_one(served: Any) -> None:
+def test_next_page_includes_keys_prefixed_by_the_previous_last_key(served: Any) -> None:
     """A key of 480 bytes was the longest, so that the next key could not begin with it."""
     last = b"k" * KEY_BYTES_MAX
     put(served, last + b"\0", b"next")
     assert [row["value"] for row in served.get(f"/v1/kv?after={quote(last)}").json()["rows"]] == ["next"]
 
 
-def test_a_delete_in_parts_needs_no_long_keys(served: Any) -> None:
-    """Not even if a part ends with the longest key that every store takes."""
+def test_batched_delete_does_not_raise_the_key_size_limit(served: Any) -> None:
+    """This holds even if a batch ends with the longest key that every store accepts."""
     stored = [b"a" * KEY_BYTES_MAX, b"b" * KEY_BYTES_MAX, b"c"]
     for key in stored:
         put(served, key)
@@ -64,8 +64,8 @@ def test_an_export_of_the_largest_row_can_be_imported(served: Any, byte: bytes) 
     assert served.get(f"/v1/kv/{quote(STEM)}").body == byte * LARGE_VALUE_BYTES_MAX
 
 
-def test_a_revert_takes_one_large_value_in_each_part(served: Any) -> None:
-    """Each part makes progress, although one such value exceeds what a part usually writes."""
+def test_revert_of_maximum_size_values_restores_one_per_batch(served: Any) -> None:
+    """Each batch makes progress, although one such value exceeds what a batch usually writes."""
     stored = [STEM + b"1", STEM + b"2"]
     for value in (b"v" * LARGE_VALUE_BYTES_MAX, b""):
         for key in stored:

@@ -43,7 +43,7 @@ def ask(served: Any, context: ssl.SSLContext) -> bytes:
     ],
     ids=["missing", "expired", "untrusted"],
 )
-def test_a_refused_client_gets_an_alert(
+def test_rejected_client_gets_a_tls_alert(
     serve: Callable[..., Any],
     caplog: Any,
     monkeypatch: Any,
@@ -90,7 +90,7 @@ def test_new_ca_applies_from_the_next_connection(serve: Callable[..., Any], tmp_
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_session_does_not_outlast_its_certificate(
+def test_tls_session_is_not_resumed_after_its_certificate_expires(
     serve: Callable[..., Any], monkeypatch: Any, caplog: Any, version: Any
 ) -> None:
     """There are no tickets. TLS 1.2 resumes without one, until the certificate expires."""
@@ -128,8 +128,10 @@ def test_valid_clients_and_port_checks_are_not_logged(serve: Callable[..., Any],
     assert caplog.messages == []
 
 
-def test_plain_http_and_distrusting_clients_are_logged(serve: Callable[..., Any], caplog: Any) -> None:
-    """A client speaks plain HTTP, or does not trust the node."""
+def test_plain_http_and_clients_that_reject_the_certificate_are_logged(
+    serve: Callable[..., Any], caplog: Any
+) -> None:
+    """The log reports a client that speaks plain HTTP, or that does not trust the node."""
     served = serve(**TLS)
     assert not served.raw(REQUEST).startswith(b"HTTP")
     with pytest.raises(ssl.SSLCertVerificationError):

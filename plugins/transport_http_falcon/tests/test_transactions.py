@@ -95,8 +95,8 @@ def test_msgpack_carries_raw_bytes_in_both_directions(served: Any) -> None:
     assert msgspec.msgpack.decode(answer.body)["results"][1]["rows"][0]["value"] == b"\x00"
 
 
-def test_a_retry_applies_once(served: Any) -> None:
-    """With an idempotency key, a retry is applied once."""
+def test_retried_transaction_with_an_idempotency_key_is_applied_once(served: Any) -> None:
+    """Repeating the request does not apply its operations again."""
     document = {"then": [{"op": "put", "key": "a", "value": "1"}]}
     first = send(served, document, Idempotency_Key="k").json()
     assert send(served, document, Idempotency_Key="k").json() == {**first, "replayed": True}
@@ -189,8 +189,8 @@ def test_brackets_in_strings_do_not_count_as_containers(served: Any) -> None:
     assert served.get("/v1/kv/a").body == value.encode()
 
 
-def test_a_transaction_without_writes_is_a_read(served: Any) -> None:
-    """It is not proposed, and a retry reads again. Only an empty one uses up its idempotency key."""
+def test_read_only_transaction_is_not_proposed(served: Any) -> None:
+    """A retry reads again. Only an empty transaction uses up its idempotency key."""
     reading = {"then": [{"op": "get", "key": "a"}]}
     assert send(served, reading, Idempotency_Key="k").json()["results"] == [{"op": "get", "rows": []}]
     assert served.store.commands == []

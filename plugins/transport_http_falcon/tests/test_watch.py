@@ -91,7 +91,7 @@ def test_previous_parameter_adds_the_old_row(served: Any) -> None:
         assert stream.event()[1]["previous"]["value"] == "new"
 
 
-def test_a_change_that_many_watch_is_encoded_once(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_event_is_encoded_once_for_all_watchers(served: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Further clients only cost a copy."""
     encoded: list[bytes] = []
 
@@ -333,7 +333,7 @@ class TestChanges:
             page = served.get(f"/v1/changes?after=0&wait_s=20&limit={limit}").json()
             assert (len(page["changes"]), page["revision"]) == expected
 
-    def test_page_includes_events_already_sent_to_watchers(
+    def test_changes_page_includes_events_already_sent_to_watchers(
         self, served: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """It waits for storage to show them. A long poll does not, because it continues with a watch."""

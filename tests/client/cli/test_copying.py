@@ -82,7 +82,7 @@ def test_dry_run_lists_the_keys_that_would_be_overwritten(run: Run, db: Client) 
     ("meanwhile", "left"),
     [("a/1", {"a/1": b"new"}), ("b/1", {"a/1": b"1", "b/1": b"new"}), ("a/2", {"a/2": b"new", "b/1": b"1"})],
 )
-def test_a_move_loses_no_concurrent_write(
+def test_mv_does_not_lose_a_concurrent_write(
     run: Run, db: Client, monkeypatch: pytest.MonkeyPatch, meanwhile: str, left: dict[str, bytes]
 ) -> None:
     """Another client writes between the reading and the move, which then does not claim to be done."""
@@ -120,8 +120,8 @@ def test_interrupted_move_can_be_repeated(run: Run, db: Client, monkeypatch: pyt
 
 
 @pytest.mark.long
-def test_the_largest_values_are_moved(run: Run, db: Client) -> None:
-    """Each takes a transaction of its own."""
+def test_mv_moves_values_of_the_maximum_size(run: Run, db: Client) -> None:
+    """Each value of the maximum size needs its own transaction."""
     large = bytes(LARGE_VALUE_BYTES_MAX)
     db.put_many({"a/1": large, "a/2": large})
     assert b"in 2 transactions" in run("mv", "a/", "b/").stdout

@@ -39,7 +39,7 @@ class Cluster:
         return [(each["check"], each["severity"], each["node_id"]) for each in found]
 
 
-def test_findings_are_sorted_by_severity_and_share_remedies(served: Any) -> None:
+def test_findings_are_sorted_by_severity_and_grouped_by_remedy(served: Any) -> None:
     """The limits for lag are exact, and the exit code is 1."""
     cluster = Cluster(served)
     cluster.lags.update(node1=10_000, node2=10_001)
@@ -61,7 +61,7 @@ def test_findings_are_sorted_by_severity_and_share_remedies(served: Any) -> None
     assert json.loads(cluster.run("status", "--json")[1])["cluster"]["state"] == "critical"
 
 
-def test_digest_mismatch_needs_equal_indexes_and_blames_the_minority(served: Any) -> None:
+def test_digests_are_compared_only_at_equal_applied_indexes(served: Any) -> None:
     """A member that is one entry ahead is fine. Of two that differ, neither is to be replaced."""
     cluster = Cluster(served)
     cluster.statuses["node3"].update(applied_index=10, digest="later")
@@ -70,7 +70,7 @@ def test_digest_mismatch_needs_equal_indexes_and_blames_the_minority(served: Any
     assert cluster.findings() == [("digests", "critical", None)]
 
 
-def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
+def test_digest_alarm_raised_by_every_node_yields_one_finding(served: Any) -> None:
     """Under load only the nodes' own comparison finds a difference, and each of them raises the alarm. It counts only
     while it names a member."""
     cluster = Cluster(served)
@@ -87,7 +87,7 @@ def test_the_alarm_about_digests_is_reported_once(served: Any) -> None:
 
 
 @pytest.mark.parametrize("is_older", [False, True])
-def test_a_full_disk_is_not_blamed_on_the_member_that_reports_it(served: Any, is_older: bool) -> None:
+def test_low_disk_alarm_is_not_attributed_to_the_member_that_relays_it(served: Any, is_older: bool) -> None:
     """Members answer at different moments, so one may raise the alarm before the full one's status shows why."""
     cluster = Cluster(served)
     summary = "only deletes and locks are accepted: node node2 is low on space"
@@ -115,7 +115,7 @@ def test_plugin_disk_finding_stays_attributed_to_its_node(served: Any) -> None:
 
 
 @pytest.mark.parametrize(("count", "code", "severities"), [(1, 0, ["note"]), (2, 1, ["warning"]), (4, 0, ["note"])])
-def test_member_count_findings_have_the_right_severity(
+def test_finding_severity_depends_on_the_member_count(
     served: Any, count: int, code: int, severities: list[str]
 ) -> None:
     """Notes do not fail the command."""
@@ -124,7 +124,7 @@ def test_member_count_findings_have_the_right_severity(
     assert cluster.run("doctor")[0] == code
 
 
-def test_single_voter_finding_accounts_for_observers(served: Any) -> None:
+def test_single_voter_is_reported_when_other_members_are_observers(served: Any) -> None:
     """The observers have the data too, and can be promoted."""
     cluster = Cluster(served)
     roles = {"node1": "leader", "node2": "observer", "node3": "observer"}
@@ -192,14 +192,14 @@ def test_control_characters_from_nodes_are_escaped(served: Any, command: str) ->
     assert "\\x1b[2Jgone" in cluster.run(command)[1]
 
 
-def test_url_of_the_wrong_listener_is_one_finding(served: Any) -> None:
-    """It is one finding, and the members are still checked through the other URL."""
+def test_url_of_the_wrong_listener_yields_one_warning(served: Any) -> None:
+    """The members are still checked through the other URL."""
     cluster = Cluster(served)
     cluster.url = f"http://127.0.0.1:{served.management.port},{cluster.url}"
     assert cluster.findings() == [("url", "warning", None)]
 
 
-def test_backups_are_shown_and_must_run_on_every_member(served: Any) -> None:
+def test_status_shows_backups_and_doctor_reports_members_without_them(served: Any) -> None:
     """`status` has the leader's figures. A member that has only just started may not have told its own yet."""
     cluster = Cluster(served)
     assert "backups" not in cluster.run("status")[1]

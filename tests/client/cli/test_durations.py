@@ -33,7 +33,7 @@ def test_all_duration_options_accept_units(options) -> None:
     ("text", "seconds"),
     [("10m", 600), ("1h30m", 5_400), ("1.5s", 1.5), ("500ms", 0.5), ("2 Days", 172_800), ("7", 7), (".5", 0.5)],
 )
-def test_durations_become_seconds(options, text: str, seconds: float) -> None:
+def test_durations_are_parsed_into_seconds(options, text: str, seconds: float) -> None:
     """Fractions are kept, with a unit and without."""
     parsed = {(each.opts[0], each.process_value(CONTEXT, text)) for each in options if each.metavar == "DURATION"}
     assert parsed == {(flag, seconds) for flag in ("--timeout", "--ttl", "--wait", "--quiet", "--linger")}

@@ -89,7 +89,9 @@ def test_untyped_import_does_not_convert_values(name: str, text: str, expected: 
         ("a.json", '{"end":true,"revision":4,"rows":0}', {}),
     ],
 )
-def test_untidy_files_parse_like_clean_ones(name: str, text: str, expected: dict[str, str]) -> None:
+def test_files_with_irregular_formatting_parse_to_the_same_values(
+    name: str, text: str, expected: dict[str, str]
+) -> None:
     """Commas in a TSV, quoted spaces, joined files and settings on one line give what a clean file gives."""
     assert read(name, text) == expected
 
@@ -236,7 +238,7 @@ def test_yaml_export_quotes_ambiguous_scalars(text: str) -> None:
         ("a.toml", "a = 0o644\nb = 1_0.10\nc = 07:32:00\nd = false", '420|10.10|"07:32:00"|false'),
     ],
 )
-def test_typed_values_are_json(name: str, text: str, expected: str) -> None:
+def test_typed_import_encodes_values_as_json(name: str, text: str, expected: str) -> None:
     """Numbers keep their digits where JSON can spell them, and dates become text."""
     assert (
         b"|".join(row.value for row in formats.read(text.encode(), name, None, typed=True).rows).decode() == expected
@@ -246,14 +248,14 @@ def test_typed_values_are_json(name: str, text: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("name", "text"), [("a.yaml", "a: no"), ("a.yaml", "a: [010]"), ("a.toml", "a = inf"), ("a.json", '{"a": NaN}')]
 )
-def test_an_uncertain_type_is_not_guessed(name: str, text: str) -> None:
+def test_typed_import_rejects_values_of_ambiguous_type(name: str, text: str) -> None:
     """As text, a flag `no` would be true for a program; as a truth value, a country would be lost."""
     with pytest.raises(BadFile, match="of 'a' is ambiguous"):
         formats.read(text.encode(), name, None, typed=True)
 
 
 @pytest.mark.parametrize("chosen", [Format.json, Format.yaml, Format.toml])
-def test_a_typed_export_has_the_same_types_and_digits(chosen: Format) -> None:
+def test_typed_export_round_trips_types_and_numeric_precision(chosen: Format) -> None:
     """Text that looks like something else stays text, and a stored object becomes part of the document."""
     values = [b'"true"', b"true", b'"1.10"', b"1.10", b"1e3", b"1" * 30, b'[{"a": [1, "1"]}]', b"{}", b'"a\\nb"']
     rows = [Row(b"x/%d" % number, value) for number, value in enumerate(values)]
@@ -263,14 +265,14 @@ def test_a_typed_export_has_the_same_types_and_digits(chosen: Format) -> None:
 
 
 @pytest.mark.parametrize("value", [b"Summer sale", b"", b"NaN", b"1 2", b'"\\ud800"', b"[null]"])
-def test_a_typed_export_names_a_value_that_it_cannot_hold(value: bytes) -> None:
-    """It is no JSON, or TOML lacks it."""
+def test_typed_export_error_reports_the_key_of_an_unsupported_value(value: bytes) -> None:
+    """The value is not JSON, or TOML cannot represent it."""
     with pytest.raises(Unfit) as raised:
         formats.write([Row(b"a", b"1"), Row(b"b", value)], Format.toml, typed=True)
     assert raised.value.key == b"b"
 
 
-def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_yaml_library_error_names_the_extra_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client may have been installed with typer alone."""
     monkeypatch.delitem(sys.modules, f"{formats.__name__}.yaml_file", raising=False)
     monkeypatch.setitem(sys.modules, "yaml", None)

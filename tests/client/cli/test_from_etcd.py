@@ -25,8 +25,10 @@ def export(count: int, revision: int = 502, indent: int | None = None) -> bytes:
 
 
 @pytest.mark.parametrize("options", [(), ("--prefix", "")])
-def test_revisions_continue_above_etcds(run: Run, db: Client, options: tuple[str, ...]) -> None:
-    """Only in a store without keys, but the same import may be repeated. Leased keys are named."""
+def test_continue_revisions_option_starts_above_the_etcd_revision(
+    run: Run, db: Client, options: tuple[str, ...]
+) -> None:
+    """The option needs an empty store, but the same import may be repeated. Leased keys are reported."""
     words = ("import", "--continue-revisions", *options)
     assert run(*words, "--dry-run", stdin=export(3)).returncode == db.txn().revision == 0
     assert b"with its header" in run(*words, stdin=b'{"key":"a","value":"b"}\n').stderr
@@ -41,8 +43,8 @@ def test_revisions_continue_above_etcds(run: Run, db: Client, options: tuple[str
 
 
 @pytest.mark.long
-def test_a_long_file_is_checked_before_it_is_written(run: Run, db: Client) -> None:
-    """Then it takes several transactions, but one for a few changes."""
+def test_large_import_is_validated_before_the_first_write(run: Run, db: Client) -> None:
+    """A large import takes several transactions, but only one if few keys have changed."""
     data = export(1_100)
     for bad, cause in (
         (data[:-30], b"is truncated"),

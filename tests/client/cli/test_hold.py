@@ -46,7 +46,7 @@ def started(tmp_path: Path) -> Path:
     return tmp_path / "started"
 
 
-def test_a_command_runs_under_a_lock(run: Run, tmp_path: Path) -> None:
+def test_lock_runs_the_command_and_returns_its_exit_status(run: Run, tmp_path: Path) -> None:
     """The command gets the token, its exit status is passed on, and then the lock is free."""
     out = tmp_path / "out"
     result = run("lock", "job", "--", "sh", "-c", f"echo $RAFTKV_LOCK_TOKEN >{out}; exit 3")
@@ -275,7 +275,7 @@ def test_command_gets_ctrl_c_once_from_the_terminal(served: Any) -> None:
     assert b"got 1 " in shown
 
 
-def test_a_key_stays_for_as_long_as_a_command_runs(
+def test_lease_keeps_its_key_until_the_command_exits(
     run: Run, served: Any, started: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The key is set again if its lease was lost. The command's exit status is passed on."""
@@ -326,7 +326,7 @@ def test_lease_restores_its_key_after_a_second_instance_exits(db: Client, served
 
 
 @pytest.mark.parametrize("keeps_lease", [False, True])
-def test_lease_leaves_a_key_deleted_after_an_edit(db: Client, keeps_lease: bool) -> None:
+def test_lease_does_not_restore_a_key_that_was_edited_and_deleted(db: Client, keeps_lease: bool) -> None:
     """An operator who drains a service and then deletes its key is not mistaken for a second instance."""
     with db.lease(600) as held:
         db.put("web", "up", lease=held)

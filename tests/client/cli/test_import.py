@@ -43,7 +43,7 @@ def test_import_writes_only_changed_keys(run: Run, db: Client) -> None:
     assert found == [("app/a", "1", 3, "text/plain"), ("app/b", "2", 2, ""), ("app/c", "3", 3, "")]
 
 
-def test_streamed_lines_are_written_only_where_they_differ(run: Run, db: Client) -> None:
+def test_ndjson_import_skips_unchanged_keys(run: Run, db: Client) -> None:
     """A content type, a lease and an earlier line for the same key are differences, and a dry run agrees."""
     db.put_many({"same": "1", "value": "0", "twice": "1"})
     db.put("type", "1", content_type="text/plain")
@@ -66,7 +66,7 @@ def test_ndjson_import_is_one_transaction_if_it_fits(run: Run) -> None:
 
 
 @pytest.mark.parametrize("options", [(), ("--prefix", "")])
-def test_keys_that_look_like_base64_stay_as_they_are(run: Run, db: Client, options: tuple[str, ...]) -> None:
+def test_keys_that_look_like_base64_are_not_decoded(run: Run, db: Client, options: tuple[str, ...]) -> None:
     """An export is never in doubt. Other lines may be etcd's, so they get a warning unless --format decides."""
     keys = {b64encode(b"user-%04d" % number).decode(): b"\xff" for number in range(21)}
     db.put_many(keys)
@@ -80,7 +80,7 @@ def test_keys_that_look_like_base64_stay_as_they_are(run: Run, db: Client, optio
     assert run("import", *options, "--format", "ndjson", stdin=line).stderr == b""
 
 
-def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
+def test_prune_dry_run_lists_the_changes_of_the_real_run(run: Run, db: Client) -> None:
     """Keys outside the prefix and keys with a lease stay, even if the file names them."""
     db.put_many({"app/a": "0", "app/old": "\x1b", "apple": "1"})
     for key in ("app/alive", "app/held"):
@@ -122,8 +122,8 @@ def test_a_dry_run_shows_what_prune_then_does(run: Run, db: Client) -> None:
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_a_refused_file_changes_nothing(run: Run, db: Client, words: Any, file: bytes, message: str) -> None:
-    """All of it is checked before the first write."""
+def test_invalid_file_is_rejected_without_writes(run: Run, db: Client, words: Any, file: bytes, message: str) -> None:
+    """The whole file is validated before the first write."""
     db.put("app/old", "1")
     result = run(*words, "--yes", stdin=file)
     assert (result.returncode, stored(db)) == (ExitCode.CONFIGURATION, {"app/old": b"1"})
@@ -131,7 +131,7 @@ def test_a_refused_file_changes_nothing(run: Run, db: Client, words: Any, file: 
 
 
 @pytest.mark.parametrize("file", [b"", b"\n", b"# nothing yet\n", b"{}"])
-def test_an_empty_file_can_be_allowed(run: Run, db: Client, file: bytes) -> None:
+def test_empty_file_requires_the_allow_empty_option(run: Run, db: Client, file: bytes) -> None:
     """The refusal names the option. With it nothing is written, and only --prune removes keys."""
     db.put("app/old", "1")
     assert b"--allow-empty" in run("import", stdin=file).stderr
@@ -196,7 +196,7 @@ def test_import_is_one_transaction_if_it_fits(run: Run) -> None:
     assert b"in parts" in larger.stderr
 
 
-def test_a_failure_between_parts_says_what_was_written(
+def test_partly_failed_import_reports_how_many_changes_were_written(
     run: Run, db: Client, served: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A store with lower limits gets smaller parts; removals come last, and a second run does the rest."""
@@ -225,7 +225,7 @@ def test_a_failure_between_parts_says_what_was_written(
         *(pytest.param(name, marks=pytest.mark.long) for name in ("env", "json", "toml", "tsv", "consul", "etcd")),
     ],
 )
-def test_an_export_restores_its_prefix(run: Run, db: Client, chosen: str) -> None:
+def test_importing_an_export_with_prune_restores_the_prefix(run: Run, db: Client, chosen: str) -> None:
     """The same prefix on both sides gives the same keys, and a key with a lease never becomes a lasting one."""
     keys = {"app/a": b"=1.10 \r\n", "app/b": "'é'".encode()}
     db.put_many(keys)

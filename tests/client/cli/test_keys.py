@@ -74,8 +74,8 @@ def test_counter_increments_and_decrements(run: Run) -> None:
     assert run("incr", "n").returncode == ExitCode.ERROR
 
 
-def test_a_transaction_from_a_file(run: Run, tmp_path: Path) -> None:
-    """It can also come from a pipe. The exit code tells whether the conditions held."""
+def test_txn_reads_a_transaction_from_a_file_or_stdin(run: Run, tmp_path: Path) -> None:
+    """The exit code indicates whether the conditions held."""
     compare = {"key": "a", "target": "version", "operator": "=", "value": 0}
     (tmp_path / "txn").write_text(
         json.dumps({"compare": [compare], "then": [{"op": "put", "key": "a", "value": "1"}]})
@@ -88,7 +88,7 @@ def test_a_transaction_from_a_file(run: Run, tmp_path: Path) -> None:
     assert run("txn", str(tmp_path / "nothing")).returncode == ExitCode.CONFIGURATION
 
 
-def test_a_key_with_a_time_to_live(run: Run, served: Any) -> None:
+def test_put_with_ttl_attaches_a_lease(run: Run, served: Any) -> None:
     """`--ttl` gives the key its own lease."""
     run("put", "a", "1", "--ttl", "600")
     assert "lease" in served.get("/v1/kv?prefix=a").json()["rows"][0]
@@ -247,7 +247,7 @@ def test_ls_continues_after_its_idle_connection_is_closed(
     assert run_at(f"http://127.0.0.1:{served.port}", "ls").stdout == b"a\nb\nc\n"
 
 
-def test_command_name_of_another_store_suggests_ours(run: Run) -> None:
+def test_unknown_command_error_suggests_the_equivalent_command(run: Run) -> None:
     """For `set`, the error suggests `put`, although `get` is spelt more alike."""
     for word, meant in ((b"set", b"put"), (b"rm", b"delete"), (b"list", b"ls")):
         assert run(
@@ -385,7 +385,7 @@ def test_response_from_another_kind_of_server_is_reported(answer: bytes) -> None
     ("arguments", "code"),
     [(("put", "a", "1"), ExitCode.OUTCOME_UNKNOWN), (("get", "a"), ExitCode.ERROR), (("status",), ExitCode.ERROR)],
 )
-def test_proxy_failure_is_unknown_only_for_a_write(arguments: tuple[str, ...], code: int) -> None:
+def test_proxy_error_gives_an_unknown_outcome_only_for_writes(arguments: tuple[str, ...], code: int) -> None:
     """The proxy may have forwarded the write."""
     with answering(b"HTTP/1.1 500 Internal Server Error\r\nContent-Length: 0\r\n\r\n") as url:
         assert run_at(url, *arguments).returncode == code
@@ -488,7 +488,7 @@ def test_unusable_certificate_file_is_named(tmp_path: Path) -> None:
     assert re.search(rb"RAFTKV_CERT_FILE .*missing", result.stderr)
 
 
-def test_export_and_import(run: Run, served: Any, tmp_path: Path) -> None:
+def test_exported_keys_can_be_imported_from_a_file_or_stdin(run: Run, served: Any, tmp_path: Path) -> None:
     """Any amount of exported data can be imported, from a file or a pipe."""
     served.call(lambda: served.store.set_up(**{f"k{number:05}": b"v" * 100 for number in range(1_100)}, other=b"x"))
     exported = run("export", "k").stdout
@@ -502,7 +502,7 @@ def test_export_and_import(run: Run, served: Any, tmp_path: Path) -> None:
     assert b"no key begins with 'backup.ndjson'" in run("export", "backup.ndjson").stderr  # who wants a file
 
 
-def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
+def test_import_reports_the_number_of_skipped_leased_keys(run: Run) -> None:
     """Keys with a time to live are not dropped in silence. A byte order mark is accepted, in a transaction too."""
     run("put", "a", "1", "--ttl", "600")
     run("put", "b", "2")
@@ -514,7 +514,7 @@ def test_an_import_counts_the_keys_that_it_skips(run: Run) -> None:
 
 @pytest.mark.parametrize("words", [("export",), ("status",)])
 @pytest.mark.long
-def test_a_full_disk_is_not_blamed_on_the_node(run: Run, served: Any, words: tuple[str, ...]) -> None:
+def test_full_disk_on_stdout_is_reported_as_a_local_error(run: Run, served: Any, words: tuple[str, ...]) -> None:
     """The error is the system's, in one line; raw output and printed text end alike."""
     with Path("/dev/full").open("wb") as full:
         command = [*RAFTKV, *words, "--url", f"http://127.0.0.1:{served.port}"]

@@ -28,7 +28,7 @@ def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:
     return Cluster(served, tmp_path)
 
 
-def test_an_admin_downloads_a_backup_that_restores(cluster: Cluster, tmp_path: Path) -> None:
+def test_backup_downloaded_by_an_admin_can_be_restored(cluster: Cluster, tmp_path: Path) -> None:
     """The file is private and dated, and the audit log names who took it. Other names get none."""
     file = tmp_path / "backup"
     cluster.add("ops", "--admin")
@@ -44,10 +44,10 @@ def test_an_admin_downloads_a_backup_that_restores(cluster: Cluster, tmp_path: P
 
 
 @pytest.mark.parametrize("fault", ["node lost", "cut short", "damaged"])
-def test_a_broken_download_leaves_the_old_file(
+def test_failed_backup_download_keeps_the_existing_file(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
-    """Also if the answer itself looks complete, as it may behind a proxy."""
+    """This holds even if the response looks complete, as it may behind a proxy."""
     whole = BackupStream.chunks
 
     async def broken(stream: BackupStream) -> Any:
@@ -65,10 +65,10 @@ def test_a_broken_download_leaves_the_old_file(
     assert [each.read_bytes() for each in tmp_path.glob("backup*")] == [b"precious"]
 
 
-def test_a_node_without_a_majority_gives_a_backup_only_on_request(
+def test_backup_without_a_quorum_requires_the_stale_option(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The file then says that it may lack writes."""
+    """A backup taken with --stale records that it may lack writes."""
 
     async def cut_off(*_arguments: object, **_options: object) -> None:
         raise Unavailable("no leader")

@@ -81,8 +81,8 @@ def test_long_names_and_addresses_are_not_truncated(run: Run, cluster: list[Memb
     assert all(address in shown for address in addresses), shown
 
 
-def test_options_before_the_command_are_refused(served: Any, run: Run) -> None:
-    """They would be ignored, and the change would be made on another cluster."""
+def test_options_before_the_subcommand_are_rejected(served: Any, run: Run) -> None:
+    """Such options would be ignored, and the change would be made on another cluster."""
     result = run("--url", "http://127.0.0.1:1", "remove", "node3")
     assert result.returncode == ExitCode.CONFIGURATION
     assert "write --url after the command: raftkv members remove" in result.stderr
@@ -151,8 +151,8 @@ def test_add_waits_for_a_long_snapshot_with_little_output(
     assert 3 <= len(lines) <= 4
 
 
-def test_adding_waits_for_a_node_that_is_starting(served: Any, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The command says why it waits, and asks again."""
+def test_add_retries_while_the_new_node_is_starting(served: Any, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The command prints the reason for the retry."""
     failures = [Unavailable("node4 does not answer")]
 
     async def add(member: Member, *, timeout_s: float) -> None:
@@ -221,8 +221,8 @@ def test_interrupted_replacement_resumes(
     assert (result.returncode, result.stdout.startswith("node4 has replaced")) == (0, True), result
 
 
-def test_remove_and_transfer(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
-    """Each sends one request. The new leader can be named or left open."""
+def test_remove_and_transfer_each_send_one_request(served: Any, run: Run, cluster: list[MemberStatus]) -> None:
+    """The new leader can be specified or omitted."""
     asked: list[Any] = []
 
     async def remove(node_id: str, *, timeout_s: float) -> None:
@@ -255,7 +255,7 @@ def test_membership_changes_print_json(served: Any, run: Run, cluster: list[Memb
     assert len(cluster) == 3
 
 
-def test_terminal_shows_the_running_step(
+def test_remove_and_transfer_show_progress_on_a_terminal(
     served: Any, cluster: list[MemberStatus], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A terminal shows the running step, because a change may take half a minute."""
@@ -309,7 +309,7 @@ def test_exit_codes_distinguish_not_applied_from_unknown(
     assert (result.returncode, result.stderr) == (code, f"raftkv: {error}\n")
 
 
-def test_change_at_the_client_listener_names_the_management_listener(served: Any) -> None:
+def test_change_on_the_client_port_fails_and_suggests_the_management_port(served: Any) -> None:
     """The clients' listener lists members but cannot change them. The error names the right one."""
     assert run_at(served.port, "list").returncode == 0
     for words in (("add", "n", "a:1"), ("transfer",)):

@@ -19,7 +19,9 @@ class Terminal(io.StringIO):
 @pytest.mark.parametrize(
     ("unit", "figures"), [("bytes", r"3 MiB of 900 MiB, "), ("keys", "3,145,728 keys of 943,718,400 keys, ")]
 )
-def test_a_terminal_sees_amount_rate_and_time_left(monkeypatch: pytest.MonkeyPatch, unit: str, figures: str) -> None:
+def test_progress_bar_shows_amount_rate_and_remaining_time(
+    monkeypatch: pytest.MonkeyPatch, unit: str, figures: str
+) -> None:
     """The title stays text, whatever it contains."""
     monkeypatch.setattr(sys, "stderr", terminal := Terminal())
     monkeypatch.setattr("rich.console.monotonic", itertools.count().__next__)

@@ -24,8 +24,8 @@ def cluster(serve: Callable[..., Any], tmp_path: Path) -> Cluster:
     return Cluster(serve(token_file=str(tmp_path / "boss")), tmp_path)
 
 
-def test_a_team_gets_its_quotas_and_sees_only_those(cluster: Cluster) -> None:
-    """It cannot change them. A write beyond one has its own exit code, and a limit that is left out stays."""
+def test_team_is_limited_by_its_quotas_and_lists_only_its_own(cluster: Cluster) -> None:
+    """A team cannot change its quotas. Exceeding one has its own exit code. An omitted limit is kept."""
     cluster.add("red", "--team", "red")
     assert cluster.run("quota", "set", "", "--keys", "100")[0] == 0
     assert cluster.run("quota", "set", "red/", "--team", "red", "--keys", "1", "--bytes", "1KiB")[0] == 0
@@ -70,7 +70,7 @@ def test_sizes_have_binary_and_decimal_units() -> None:
 
 
 @pytest.mark.parametrize("page", ["PAGE_KEYS", "PAGE_FOLDERS", "PAGE_S"])
-def test_du_adds_up_its_pages(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, page: str) -> None:
+def test_du_sums_usage_across_pages(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, page: str) -> None:
     """Each limit ends a page. Sums equal those of a quota, and names stay text."""
     monkeypatch.setattr(f"raftkv_server.fsm.storage.prefix_usage.{page}", -1 if page == "PAGE_S" else 2)
     keys = {b"r/a": b"1", b"r/b/1": b"22", b"r/b/c/2": b"", b"r/c": b"333", b"r/\x1b\xff/1": b"x" * 50, b"s": b"4"}
@@ -107,7 +107,7 @@ def test_exceeded_quota_raises_quota_exceeded(db: Client, served: Any) -> None:
     assert asyncio.run(manage()) == ([Usage("a/", 1, 4)], [Quota("", 1, 4, 2, None, False)], [True, False])
 
 
-def test_metrics_name_only_prefixes_with_a_quota(db: Client, served: Any) -> None:
+def test_quota_metrics_cover_only_prefixes_with_a_quota(db: Client, served: Any) -> None:
     """A limit that is not set has no sample, and no two prefixes have the same label."""
     db.put_many({"red/a": "1", "blue/a": "1"})
     assert b"raftkv_quota" not in served.get("/metrics").body
@@ -122,8 +122,8 @@ def test_metrics_name_only_prefixes_with_a_quota(db: Client, served: Any) -> Non
     ]
 
 
-def test_a_request_without_a_prefix_sets_no_quota(served: Any) -> None:
-    """It would limit everybody."""
+def test_quota_request_without_a_prefix_is_rejected(served: Any) -> None:
+    """A quota without a prefix would limit every client."""
     served.request("PUT", "/v1/quotas", b"{}", {"Content-Type": "application/json"}).assert_problem(
         400, "bad_parameter"
     )

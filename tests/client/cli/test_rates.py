@@ -30,8 +30,8 @@ def limit(cluster: Cluster, *options: str) -> dict[str, Any]:
     return {"urls": cluster.url, "token_file": str(cluster.folder / "red"), "timeout": DEADLINE_S}
 
 
-def test_limits_are_set_shown_and_lifted(cluster: Cluster) -> None:
-    """Those that are not named stay. Only an admin may, and wrong ones change nothing."""
+def test_token_limit_sets_lists_and_removes_rate_limits(cluster: Cluster) -> None:
+    """Omitted limits are kept. Only an admin may set limits, and invalid limits change nothing."""
     limit(cluster, "--writes", "200/s", "--write-bytes", "100KiB/s", "--reads", "2000", "--watches", "0")
     rest = "200 writes/s, 100 KiB/s written, 0 watches"
     assert cluster.run("token", "limit", "red", "--reads", "none") == (0, f"red may use {rest}\n", "")

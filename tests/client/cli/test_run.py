@@ -31,7 +31,7 @@ def execute(monkeypatch):
     return mock
 
 
-def test_later_prefixes_and_existing_variables_win(run, db, execute, monkeypatch):
+def test_later_prefixes_override_earlier_ones_but_not_existing_env_vars(run, db, execute, monkeypatch):
     """Names become upper case, folder markers are skipped, and only typed strings lose their quotes."""
     monkeypatch.setenv("APP_SET", "")
     db.put_many({"a/app/pool-size": "1", "a/app/set": "1", "a/app/quoted": '"x"', "a/app/": "", "a/": ""})
@@ -75,7 +75,7 @@ def test_all_prefixes_are_read_at_one_revision(run, db, execute, monkeypatch):
         ),
     ],
 )
-def test_unusable_keys_are_refused(run, db, execute, prefix, keys, message):
+def test_keys_unusable_as_environment_variables_are_rejected(run, db, execute, prefix, keys, message):
     """The command does not run, and the error shows no value."""
     for key, value in keys.items():
         db.put(key, json=value)
@@ -96,7 +96,7 @@ def test_command_replaces_the_process(db, served):
     assert "environment is too large" in raftkv(*words, "true").stderr
 
 
-def test_plugins_own_run_command_wins(tmp_path):
+def test_plugin_can_override_the_run_command(tmp_path):
     """A plugin that registers `run` is not reported as a conflict."""
     (tmp_path / "own_run.py").write_text(PLUGIN)
     result = run_here("run", environ={"RAFTKV_PLUGINS__FILES": str(tmp_path / "own_run.py")})

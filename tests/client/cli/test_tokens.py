@@ -101,7 +101,7 @@ def test_permission_error_suggests_no_wildcard_for_a_key_with_a_star(cluster: Cl
     assert "token add" not in cluster.run("put", "a*", "1", caller="deploy")[2]
 
 
-def test_the_client_raises_forbidden_and_reads_the_writer(cluster: Cluster) -> None:
+def test_client_exposes_forbidden_details_and_the_last_writer(cluster: Cluster) -> None:
     """The error has name, right and key. Every kind of read says which name wrote last."""
     cluster.add("deploy", "--write", "app/*")
     with Client(cluster.url, token_file=str(cluster.folder / "deploy")) as db:
@@ -133,8 +133,8 @@ def test_token_commands_work_with_config_instead_of_a_token(tmp_path: Path) -> N
     assert (stopped.returncode, "no node runs" in stopped.stderr) == (ExitCode.NOT_APPLIED, True)
 
 
-def test_a_team_gets_its_keys_locks_elections_and_semaphores(cluster: Cluster) -> None:
-    """It gets nothing of a team whose name only begins alike, and `remove --team` takes it all back."""
+def test_team_token_grants_only_the_teams_keys_and_locks(cluster: Cluster) -> None:
+    """Elections and semaphores are included, similar team names are not, and `remove --team` revokes all."""
     cluster.add("ci", "--team", "red")
     with Client(cluster.url, token_file=str(cluster.folder / "ci")) as db:
         db.put("red/a", "1")
@@ -177,12 +177,12 @@ def test_invalid_team_or_duration_creates_no_user(cluster: Cluster, options: tup
         (" green/*", "spaces"),
     ],
 )
-def test_a_misleading_rule_gets_a_warning(rule: str, meant: str) -> None:
+def test_misleading_permission_rule_causes_a_warning(rule: str, meant: str) -> None:
     """The warning names the rule that was probably meant."""
     assert meant in warning_for(rule)
 
 
-def test_warnings_leave_the_token_alone_on_standard_output(cluster: Cluster) -> None:
+def test_token_add_prints_only_the_token_to_stdout_despite_warnings(cluster: Cluster) -> None:
     """The rule is added as it was given, and rules that mean what they say get no warning."""
     fine = ["*", "motd", "app*", "app/*", "locks/*", "locks/red-*", "locks/red%2Fjob/*", *team_rules(["red"])]
     status, token, said = cluster.run("token", "add", "ci", "--read=green/", *(f"--write={rule}" for rule in fine))

@@ -76,7 +76,7 @@ def test_sigterm_stops_the_watch_whatever_the_command_returns(run, tmp_path, opt
     assert out.read_text() == "\n" * runs
 
 
-def test_state_is_printed_at_the_start(run: Run, db: Client) -> None:
+def test_state_option_prints_the_current_keys_at_startup(run: Run, db: Client) -> None:
     """Keys are relative, values stay text, and a prefix without keys is an empty object."""
     words = ("watch", "app/", "--state", "--limit", "1")
     assert run(*words).stdout == b"{}\n"
@@ -85,7 +85,7 @@ def test_state_is_printed_at_the_start(run: Run, db: Client) -> None:
     assert run(*words, "--after", "0").returncode == ExitCode.CONFIGURATION
 
 
-def test_state_retries_a_failed_command(run: Run, db: Client, tmp_path: Path, monkeypatch: Any) -> None:
+def test_state_option_retries_a_failed_command(run: Run, db: Client, tmp_path: Path, monkeypatch: Any) -> None:
     """The command gets the same state again, although no key has changed."""
     monkeypatch.setattr(watch, "_STATE_INTERVAL_S", 0.01)
     db.put("a", "1")

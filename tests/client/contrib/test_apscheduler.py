@@ -85,10 +85,10 @@ def test_jobs_are_shared_between_processes(start: Start) -> None:
     assert first.get_jobs() == []
 
 
-def test_a_job_of_another_process_wakes_the_leader(
+def test_job_added_by_another_scheduler_wakes_the_leader(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would otherwise sleep for an hour here."""
+    """The leader would otherwise sleep for its poll interval, which is an hour here."""
     monkeypatch.setattr("raftkv_client.contrib.apscheduler_due_jobs.POLL_INTERVAL_S", 3_600)
     leader = start(BackgroundScheduler)
     leader.add_job(JOB, id="first")
@@ -98,8 +98,8 @@ def test_a_job_of_another_process_wakes_the_leader(
     assert [*db.range("jobs/")] == []
 
 
-def test_a_former_leader_runs_nothing(start: Start, db: Client, runs: Queue[Any]) -> None:
-    """It has not noticed that its claim is gone, as after a pause."""
+def test_deposed_leader_runs_no_jobs(start: Start, db: Client, runs: Queue[Any]) -> None:
+    """The former leader has not noticed that its claim is gone, as after a pause."""
     first, second = start(), start()
     first.turn()
     db.delete_range("elections/")
@@ -168,7 +168,7 @@ def test_calendar_interval_does_not_restart_each_day(start: Start) -> None:
     assert later.get_job("job").next_run_time == due
 
 
-def test_a_stop_amid_many_due_jobs_loses_none(
+def test_shutdown_with_several_due_jobs_loses_no_job(
     start: Start, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`shutdown` sets the state at once, and then waits for the turn, in which APScheduler may raise."""
@@ -185,8 +185,8 @@ def test_a_stop_amid_many_due_jobs_loses_none(
     assert [*runs.queue] == [(first, "a"), (second, "b"), (second, "c")]
 
 
-def test_a_large_job_runs(start: Start, runs: Queue[Any]) -> None:
-    """Its old and its new value would not fit into one transaction."""
+def test_job_with_large_arguments_runs(start: Start, runs: Queue[Any]) -> None:
+    """The old and the new value of the job would not fit into one transaction."""
     scheduler = start()
     scheduler.add_job("builtins:len", "interval", args=[bytes(1_200_000)], hours=1, id="job", next_run_time=now())
     scheduler.turn()
@@ -220,7 +220,7 @@ def test_started_runs_match_recorded_runs_despite_jitter(
     assert ([*runs.queue], scheduler.get_job("job").next_run_time) == ([(scheduler, "job")], late + 2 * HOUR)
 
 
-def test_an_event_loop_does_not_wait_for_the_election(
+def test_leader_election_does_not_block_the_event_loop(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """During an outage, every worker would otherwise stop serving."""
@@ -316,10 +316,10 @@ def test_the_command_lists_jobs(start: Start, db: Client, served: Any) -> None:
     assert "interval[1:00:00]" in said_here("jobs", "jobs/", url).stdout
 
 
-def test_deleted_job_offer_is_recreated(
+def test_job_is_offered_to_other_schedulers_again_if_its_offer_is_deleted(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A revert of the folder removes it, for example."""
+    """A revert of the folder deletes the offer, for example."""
     monkeypatch.setattr("raftkv_client.contrib.apscheduler_due_jobs._SKIP_S", 0.01)
     old, new = start(), start()
     new.add_executor("debug", "mail")
@@ -340,7 +340,7 @@ def test_jobs_without_an_id_for_different_dates_are_all_kept(db: Client) -> None
     assert [job.next_run_time.day for job in scheduler.get_jobs()] == [1, 2]
 
 
-def test_a_module_that_exits_fails_only_its_job(
+def test_system_exit_on_import_of_a_job_module_fails_only_that_job(
     start: Start, runs: Queue[Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A script may call `sys.exit` when it is imported. The log names its job."""
@@ -410,7 +410,7 @@ def test_scheduler_does_not_recreate_a_removed_directory(tmp_path: Path, caplog:
 
 
 @pytest.mark.parametrize("remedy", ["delete", "resume_job"])
-def test_future_run_is_reported_with_a_working_remedy(start, db, store_url, caplog, remedy) -> None:
+def test_last_run_in_the_future_logs_a_working_remedy(start, db, store_url, caplog, remedy) -> None:
     """A clock was eight hours ahead for one run. Only the user moves the next run back."""
     scheduler = start()
     job = scheduler.add_job(JOB, "interval", hours=1, id="job", next_run_time=now() + 9 * HOUR)
@@ -428,7 +428,7 @@ def test_future_run_is_reported_with_a_working_remedy(start, db, store_url, capl
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_job_whose_record_a_proxy_fails_does_not_stop_other_jobs(
+def test_proxy_error_while_recording_one_job_does_not_stop_other_jobs(
     start: Start, db: Client, runs: Queue[Any], monkeypatch: pytest.MonkeyPatch, is_applied: bool
 ) -> None:
     """A proxy that cannot buffer to its disk fails only large requests."""

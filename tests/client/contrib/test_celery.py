@@ -58,7 +58,7 @@ def hosts(db: Client) -> Iterator[Hosts]:
 
 
 @pytest.mark.parametrize("schedule", [lambda: 3_600, lambda: crontab(0, 22)], ids=["interval", "crontab"])
-def test_a_takeover_neither_postpones_nor_repeats_a_run(hosts: Hosts, schedule: Callable[[], Any]) -> None:
+def test_leader_failover_neither_delays_nor_repeats_a_run(hosts: Hosts, schedule: Callable[[], Any]) -> None:
     """The run is due at 13:00, while nobody leads. The successors started later, and have no memory of their own."""
     first = hosts.start(schedule())
     hosts.tick(0, first, hosts.start(schedule()))
@@ -93,8 +93,8 @@ def test_takeover_keeps_the_time_zone_of_an_entry(hosts: Hosts) -> None:
     assert len(hosts.sent) == 1
 
 
-def test_a_former_leader_sends_nothing(hosts: Hosts) -> None:
-    """It has not noticed that its claim is gone, as after a pause."""
+def test_deposed_leader_sends_no_tasks(hosts: Hosts) -> None:
+    """The former leader has not noticed that its claim is gone, as after a pause."""
     first, second = hosts.start(), hosts.start()
     hosts.tick(0, first, second)
     (claim,) = (each.key for each in hosts.db.range("elections/"))
@@ -130,7 +130,7 @@ def test_corrupt_record_is_reset(hosts: Hosts, caplog: pytest.LogCaptureFixture)
     assert hosts.sent == [beat]
 
 
-def test_leader_resigns_without_its_broker(
+def test_leader_resigns_when_its_broker_is_unreachable(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The due run is not lost, and the standby has said whom it waited for."""
@@ -182,8 +182,8 @@ def test_records_of_the_previous_release_are_used(hosts: Hosts) -> None:
 
 
 @pytest.mark.parametrize("handover", [40, 61], ids=["before the run", "after the run"])
-def test_interim_leader_with_old_code_loses_and_repeats_no_run(hosts: Hosts, handover: int) -> None:
-    """It lacks the task."""
+def test_interim_leader_with_old_code_causes_no_lost_or_duplicate_run(hosts: Hosts, handover: int) -> None:
+    """The schedule of the interim leader lacks the task."""
     first, old = hosts.start(), hosts.start(86_400, task="other")
     hosts.tick(0, first)
     hosts.tick(30 if handover < 60 else 0)
@@ -279,7 +279,7 @@ def test_beat_does_not_recreate_a_removed_directory(tmp_path: Path, caplog: pyte
 
 
 @pytest.mark.parametrize("fails_over", [False, True])
-def test_future_run_is_reported_with_a_working_remedy(hosts, store_url, caplog, fails_over) -> None:
+def test_last_run_in_the_future_logs_a_working_remedy(hosts, store_url, caplog, fails_over) -> None:
     """A clock was ten hours ahead for one run. The task waits until the user deletes its record."""
     beat = hosts.start()
     hosts.tick(0, beat)
@@ -300,7 +300,7 @@ def test_future_run_is_reported_with_a_working_remedy(hosts, store_url, caplog, 
 
 
 @pytest.mark.parametrize(("status", "expected"), [(500, ["report"]), (502, [])])
-def test_task_whose_record_a_proxy_fails_does_not_stop_other_tasks(
+def test_proxy_error_while_recording_one_task_does_not_stop_other_tasks(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch, status: int, expected: list[str]
 ) -> None:
     """A proxy that cannot reach the store affects all tasks, so then the leader resigns."""

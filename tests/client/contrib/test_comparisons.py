@@ -155,8 +155,10 @@ def random_field(random: Random, depth: int, base: Any = None) -> tuple[Any, Any
     return model, {name: fields[name][1] for name in random.sample([*fields], random.randint(1, 3))}
 
 
-def test_typed_settings_are_those_of_the_json_file(seed: int, db: Client, served: Any, tmp_path: Path) -> None:
-    """For random models, each imported over the last. Invalid files have the same faults."""
+def test_typed_settings_source_matches_pydantics_json_file_source(
+    seed: int, db: Client, served: Any, tmp_path: Path
+) -> None:
+    """Random models are imported, each over the last. Invalid files give the same errors in both sources."""
     random, file, sources = Random(seed), tmp_path / "app.json", []
 
     class Base(BaseSettings, validate_default=False):

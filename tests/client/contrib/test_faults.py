@@ -218,7 +218,7 @@ def test_workers_of_gunicorn_run_each_job_once(store: LocalCluster, tmp_path: Pa
         assert gaps(disturb(store, tmp_path)) <= 1
 
 
-def test_a_worker_that_was_forked_during_a_request_adds_jobs(store: LocalCluster, tmp_path: Path) -> None:
+def test_worker_forked_during_a_request_can_add_jobs(store: LocalCluster, tmp_path: Path) -> None:
     """As with `gunicorn --preload`: the scheduler's thread stays in the parent, which runs the job."""
     with program(store, tmp_path, PRELOADED, "shop.py") as parent:
         assert wait_for(lambda: runs_in(tmp_path), "a run") == [(parent.pid, parent.pid)]
@@ -232,7 +232,7 @@ def test_exiting_process_resigns_while_it_waits_for_a_job(store: LocalCluster, t
         assert process.poll() is None
 
 
-def test_live_settings_follow_through_a_pause_and_a_lost_leader(store: LocalCluster, tmp_path: Path) -> None:
+def test_live_settings_keep_updating_after_sigstop_and_leader_failure(store: LocalCluster, tmp_path: Path) -> None:
     """Keys that change together are never seen apart."""
 
     def change(number: int) -> None:

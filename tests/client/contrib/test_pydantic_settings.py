@@ -56,8 +56,8 @@ def test_slashes_in_keys_map_to_nested_fields(db: Client, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("stored", "banner"), [('"Summer sale"', "Summer sale"), ('"null"', "null"), ("null", None)])
-def test_typed_values_are_json(db: Client, stored: str, banner: str | None) -> None:
-    """Text without quotes is named with its key."""
+def test_typed_source_decodes_values_as_json(db: Client, stored: str, banner: str | None) -> None:
+    """For unquoted text, the error reports the key."""
     db.put_many({"shop/banner": stored, "shop/database/port": "1", "shop/database/host": '"db"'})
     settings = settings_of(db, "shop/", typed=True)
     assert (settings().banner, settings().database) == (banner, Database(host="db", port=1))
@@ -178,8 +178,8 @@ def test_keys_without_a_field_are_reported(db: Client, caplog: pytest.LogCapture
     assert f"Did you mean the prefix '{name}/'" in caplog.text
 
 
-def test_an_import_that_drops_types_warns(db: Client, served: Any) -> None:
-    """The next start would fail."""
+def test_untyped_import_over_typed_values_warns(db: Client, served: Any) -> None:
+    """The next start of the program would fail."""
     db.put("shop/banner", json="old")
     done = run_here(
         "import", "--prefix=shop/", f"--url=127.0.0.1:{served.port}", environ={}, stdin=b'{"banner": "a"}'
@@ -187,8 +187,8 @@ def test_an_import_that_drops_types_warns(db: Client, served: Any) -> None:
     assert (done.returncode, b"again with --typed" in done.stderr) == (0, True)
 
 
-def test_an_async_callback_runs_on_its_loop(db: Client) -> None:
-    """It can use the program's queues and connections."""
+def test_async_callback_runs_on_the_event_loop_that_registered_it(db: Client) -> None:
+    """The callback can therefore use the program's queues and connections."""
 
     async def serve() -> None:
         seen: asyncio.Queue[Any] = asyncio.Queue()
@@ -251,8 +251,8 @@ def test_size(raftkv):
 
 
 @pytest.mark.long
-def test_settings_made_at_import_are_testable(tmp_path: Path) -> None:
-    """With one line of configuration, even if `conftest.py` imports them."""
+def test_settings_created_at_import_time_work_under_pytest(tmp_path: Path) -> None:
+    """One line of configuration is enough, even if `conftest.py` imports the settings."""
     (tmp_path / "pytest.ini").write_text("[pytest]\nraftkv_at_import = true")
     (tmp_path / "conftest.py").write_text("import test_project")
     (tmp_path / "test_project.py").write_text(PROJECT)

@@ -60,7 +60,7 @@ def test_invalid_size_is_refused_with_an_example(written: object) -> None:
         convert_value(FIELDS["map_size"], written)
 
 
-def test_only_sizes_have_units() -> None:
+def test_unit_suffix_is_rejected_for_non_size_options() -> None:
     """A number of workers cannot have a unit of bytes."""
     with pytest.raises(ValueError, match="an integer at least 1"):
         convert_value(FIELDS["workers"], "2KiB")
@@ -107,7 +107,7 @@ def test_toml_value_of_the_wrong_type_is_refused(key: str, value: object, words:
         convert_value(FIELDS[key], value)
 
 
-def test_a_pair_without_a_value_is_refused() -> None:
+def test_table_entry_without_a_value_is_rejected() -> None:
     """`RAFTKV_…=a=1,b` is a mistake, not an empty value."""
     with pytest.raises(ValueError, match="a table, each value an integer"):
         convert_value(FIELDS["peers"], "a=1,b", text=True)
@@ -133,7 +133,7 @@ def test_unknown_key_error_suggests_the_nearest_key() -> None:
         convert_table(Example, {"workers": "x"}, "storage.x")
 
 
-def test_every_key_is_listed_with_its_path() -> None:
+def test_leaves_lists_nested_keys_with_their_full_paths() -> None:
     """Nested tables come after the keys of their parent table."""
     paths = [".".join(path) for path, _field in leaves(Example, ("transport", "x"))]
     assert paths[0] == "transport.x.map_size"

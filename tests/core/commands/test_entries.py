@@ -58,7 +58,7 @@ def test_entry_holds_1_to_256_commands() -> None:
             encode_entry(HISTORY, proposal, [b"x"] * count)
 
 
-def test_every_flipped_bit_is_found_before_the_entry_is_appended() -> None:
+def test_every_single_bit_flip_fails_the_entry_check() -> None:
     """Each single bit, the checksum's own included, is noticed by the engine's check."""
     for at in range(len(SAMPLE)):
         for bit in range(8):
@@ -83,7 +83,7 @@ def test_truncated_or_extended_entry_is_refused() -> None:
 
 
 @pytest.mark.parametrize("at", range(4))
-def test_an_unknown_format_kind_or_flag_is_refused_by_name(at: int) -> None:
+def test_unknown_format_kind_or_flag_is_rejected_with_upgrade_advice(at: int) -> None:
     """An entry of a newer release stops the node with the advice to upgrade, right checksum or not."""
     newer = SAMPLE[:at] + bytes([SAMPLE[at] + entries.NEWEST_FORMAT - 1]) + SAMPLE[at + 1 :]
     with pytest.raises(MachineFault, match="upgrade"):
@@ -164,7 +164,7 @@ def test_command_before_genesis_is_a_machine_fault(node: Node, first: bytes) -> 
     unchanged_by(node, node.entry([commands.put(b"a", b"1"), genesis()]))
 
 
-def test_entries_that_were_applied_are_skipped(begun: Node) -> None:
+def test_already_applied_entries_are_skipped(begun: Node) -> None:
     """Entries that are handed over again, all or some, change nothing and yield no outcome."""
     for number in range(5):
         begun.do(commands.put(b"a", b"%d" % number))
@@ -195,7 +195,7 @@ def test_entry_result_has_the_proposal_id_and_outcomes(begun: Node) -> None:
 
 @given(long_lists(actions, 30))
 @examples(60)
-def test_no_command_replaces_more_than_its_weight(storages: Storages, plan: list) -> None:
+def test_command_weight_bounds_the_number_of_replaced_records(storages: Storages, plan: list) -> None:
     """Below the heaviest class, a command replaces at most as many records as it weighs."""
     sender = Sender(small_model())
     with small_bounds(keys=1_024, size=16 << 20), Node(storages) as node:

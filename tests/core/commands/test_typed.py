@@ -25,7 +25,7 @@ from tests.support.operations import KEY, encode, example_of
 
 
 @pytest.mark.parametrize("kind", TYPES.values())
-def test_each_argument_is_checked(kind):
+def test_decoding_rejects_a_float_in_any_argument(kind):
     """A number with a fraction is refused in every place of every operation."""
     decode_command(encode(example_of(kind)))
     for name in kind.__struct_fields__:
@@ -33,7 +33,7 @@ def test_each_argument_is_checked(kind):
             decode_command(encode(example_of(kind, **{name: 1.5})))
 
 
-def test_an_operation_without_a_description_fails_at_import(monkeypatch):
+def test_opcode_without_an_operation_class_fails_at_import(monkeypatch):
     """The error names the operation and the place for its class."""
     monkeypatch.delitem(TYPES, Op.ADD)
     with pytest.raises(TypeError, match=r"Op\.ADD has no operation class; add one to raftkv_core/commands/typed"):

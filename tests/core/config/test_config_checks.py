@@ -21,7 +21,7 @@ from tests.core.config.resolving import RAFT, refusal, registry, resolve
 MEMBERS = "cluster.members = { node1 = '127.0.0.1:8088', node2 = '127.0.0.1:8089' }\n"
 
 
-def test_several_members_need_an_engine_that_replicates(tmp_path: Path) -> None:
+def test_multiple_members_require_a_replicating_consensus_engine(tmp_path: Path) -> None:
     """Three nodes on solo would be three stores that do not know of each other."""
     assert refusal(tmp_path, MEMBERS) == (
         "cluster.members (FILE:1) names 2 members, but consensus 'solo' does not replicate; choose an engine that "
@@ -31,7 +31,7 @@ def test_several_members_need_an_engine_that_replicates(tmp_path: Path) -> None:
     assert resolve(tmp_path, "cluster.members = { node1 = '127.0.0.1:1' }").config.cluster.members
 
 
-def test_solo_cannot_join(tmp_path: Path) -> None:
+def test_join_addr_is_rejected_for_the_solo_engine(tmp_path: Path) -> None:
     """JOIN_ADDR would be ignored, and the node would be alone."""
     assert "consensus 'solo' does not replicate, so the node cannot" in refusal(tmp_path, "node.join_addr = 'a:6000'")
 
@@ -375,8 +375,8 @@ def test_one_error_lists_all_variables_that_a_container_lacks() -> None:
 
 
 @pytest.mark.sidecar
-def test_the_sidecars_ports_are_checked_like_listeners() -> None:
-    """They must not open a way around names, nor take the port of another listener."""
+def test_sidecar_ports_are_checked_for_authentication_and_conflicts() -> None:
+    """The ports must neither bypass user authentication nor conflict with another listener."""
 
     def load(**more: str) -> Resolution:
         environ = {f"RAFTKV_{key}": value for key, value in more.items()}

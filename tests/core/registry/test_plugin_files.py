@@ -145,8 +145,10 @@ def test_every_process_of_a_node_loads_the_plugin_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("named", "message"), [("my_plugin.py", "next to the plugin.*PYTHONPATH"), (".", "is a directory")]
 )
-def test_errors_explain_a_sibling_module_and_a_directory(tmp_path: Path, named: str, message: str) -> None:
-    """Neither is reported as missing."""
+def test_sibling_import_or_directory_as_plugin_gets_a_specific_error(
+    tmp_path: Path, named: str, message: str
+) -> None:
+    """Neither the sibling module nor the directory is reported as missing."""
     (tmp_path / "my_plugin.py").write_text("import my_helpers\n" + PLUGIN)
     (tmp_path / "my_helpers.py").touch()
     (tmp_path / "raftkv.toml").write_text(f'plugins = ["{named}"]')

@@ -156,7 +156,7 @@ def test_hook_with_wrong_arguments_is_reported() -> None:
     assert "\n" not in row.reason
 
 
-def test_a_hook_for_a_later_release_may_be_optional() -> None:
+def test_unknown_hook_is_accepted_if_marked_optional() -> None:
     """`hookimpl(optionalhook=True)` is how a plugin uses a hook that an older core does not have."""
 
     @hookimpl(optionalhook=True)
@@ -330,7 +330,7 @@ def test_disabling_an_unknown_plugin_is_reported() -> None:
     assert registry.unknown_disabled == ["lmbd"]
 
 
-def test_one_of_a_distributions_plugins_is_disabled_by_its_package() -> None:
+def test_bundled_plugin_can_be_disabled_by_its_package_name() -> None:
     """`raftkv-storage-lmdb`, once a separate distribution and now part of `raftkv`, still names its plugin."""
     entry = PluginEntryPoint("lmdb", "raftkv", "1.0", lambda: pytest.fail("imported"), package="raftkv_storage_lmdb")
     registry = Registry([BUILTIN, entry], disabled=["raftkv-storage-lmdb"])
@@ -355,7 +355,7 @@ def test_settings_are_parsed_into_the_plugin_schema() -> None:
         registry.settings(plugin, {"map_sise": 5})
 
 
-def test_load_imports_what_the_descriptor_names() -> None:
+def test_load_returns_the_class_referenced_by_the_descriptor() -> None:
     """The engine is imported when it is asked for."""
     registry = registry_of(storage())
     assert registry.load(registry.storage("lmdb")) is MemoryStorage

@@ -92,7 +92,7 @@ def run_job(monkeypatch):
 
 
 @pytest.mark.parametrize("pods", [5, 4, 3, 1])
-def test_scale_down_removes_members_and_volumes_without_pods(run_job, pods):
+def test_scale_down_removes_members_and_volumes_whose_pods_are_gone(run_job, pods):
     """After `kubectl scale` or an uninstall, some of five members have no pod."""
     run_job(site := Site(members=5, pods=pods))
     assert site.members == site.volumes == ["c-0", "c-1", "c-2"]

@@ -37,14 +37,14 @@ def held(tmp_path):
             shell.terminate()
 
 
-def test_held_container_starts_the_node_and_forwards_sigterm(held, tmp_path):
-    """The container waits for the node, and ends with its status."""
+def test_container_on_debug_hold_starts_the_node_once_the_hold_is_removed(held, tmp_path):
+    """The container forwards SIGTERM, waits for the node, and exits with its status."""
     (tmp_path / "hold").rename(tmp_path / "mended")
     assert held.stdout.readline() == "serving\n"
     held.terminate()
     assert (held.stdout.read(), held.wait()) == ("stopped\n", 7)
 
 
-def test_a_held_container_ends_on_sigterm(held):
+def test_container_on_debug_hold_exits_on_sigterm(held):
     held.terminate()
     assert held.wait() == 0

@@ -48,8 +48,8 @@ def test_only_expiring_certificates_are_renewed(days, changed):
     assert not run_job(namespace)
 
 
-def test_a_new_host_gets_into_the_certificate():
-    """The hosts of the pods stay in it."""
+def test_new_hostname_is_added_to_the_certificate():
+    """The certificate keeps the hostnames of the pods."""
     namespace = made_days_ago(0)
     assert run_job(namespace, "kv.example.org") == {"tls/node.pem"}
     certificate = x509.load_pem_x509_certificate(b64decode(namespace.objects["secret/c-tls"]["data"]["node.pem"]))
@@ -58,8 +58,8 @@ def test_a_new_host_gets_into_the_certificate():
 
 
 @pytest.mark.parametrize("lost", [["credentials"], ["tls", "authority"]])
-def test_a_lost_secret_is_not_replaced_under_running_nodes(lost):
-    """It is once they have stopped."""
+def test_missing_secret_is_not_regenerated_while_nodes_run(lost):
+    """The Secret is regenerated once the nodes have stopped."""
     namespace = made_days_ago(0)
     namespace.objects["statefulset/c"] = {"status": {"readyReplicas": 3}}
     for suffix in lost:
@@ -71,8 +71,8 @@ def test_a_lost_secret_is_not_replaced_under_running_nodes(lost):
 
 
 @pytest.mark.parametrize("is_missing", [True, False])
-def test_a_certificate_is_renewed_only_by_its_own_authority(is_missing):
-    """Without it, or with another, the certificate stays."""
+def test_certificate_is_renewed_only_by_its_issuing_ca(is_missing):
+    """Without the issuing CA, or with another CA, the certificate is kept."""
     namespace = made_days_ago(250)
     before = namespace.get("secret/c-tls")
     namespace.objects["secret/c-authority"] = {} if is_missing else made_days_ago(0).get("secret/c-authority")
@@ -81,7 +81,7 @@ def test_a_certificate_is_renewed_only_by_its_own_authority(is_missing):
     assert namespace.get("secret/c-tls") == before
 
 
-def test_a_new_authority_signs_once_the_nodes_trust_it():
+def test_certificate_is_reissued_by_a_new_ca_once_nodes_trust_it():
     """The certificate is not due, but the old root can only go after it."""
     namespace, new = made_days_ago(0), made_days_ago(0).get("secret/c-authority")
     tls = namespace.objects["secret/c-tls"]["data"]

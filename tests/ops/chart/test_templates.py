@@ -70,8 +70,8 @@ def test_chart_package_is_reproducible(tmp_path):
 
 
 @needs_helm
-def test_the_package_renders_like_the_folder(tmp_path):
-    """Neither has a Secret, or a number of pods."""
+def test_packaged_chart_renders_the_same_as_the_source_directory(tmp_path):
+    """Neither output has a Secret or a replica count."""
     objects = render(EVERYTHING, package(ROOT, tmp_path))
     assert objects == render(EVERYTHING)
     assert "Secret" not in objects
@@ -79,7 +79,7 @@ def test_the_package_renders_like_the_folder(tmp_path):
 
 
 @needs_helm
-def test_scaling_leaves_the_pods_as_they_are():
+def test_changing_replicas_does_not_change_the_pod_template():
     """The Job may delete only the volumes beyond the wanted number."""
     assert pod_template({"replicas": 5}) == pod_template({})
     rules = [rule for role in render({"replicas": 5})["Role"] for rule in role["rules"]]
@@ -133,7 +133,7 @@ def test_values_of_an_older_chart_give_the_same_pods():
 
 
 @needs_helm
-def test_a_parent_chart_can_leave_the_user_to_the_platform(tmp_path):
+def test_parent_chart_can_unset_the_pod_user_and_group(tmp_path):
     """The other protections stay. Helm 4 drops a null in a parent's values, so it is an empty string."""
     shutil.copytree(ROOT / CHART, tmp_path / "charts/raftkv")
     parent = {"apiVersion": "v2", "name": "parent", "version": "1.0.0"}
@@ -154,14 +154,14 @@ def test_a_parent_chart_can_leave_the_user_to_the_platform(tmp_path):
 
 
 @needs_helm
-def test_every_job_gets_the_annotations_for_jobs():
+def test_job_annotations_are_applied_to_every_job():
     objects = render({"jobs": {"annotations": {"team": "red"}}})
     for job in (*objects["Job"], objects["CronJob"][0]["spec"]["jobTemplate"]):
         assert job["metadata"]["annotations"]["team"] == "red"
 
 
 @needs_helm
-def test_no_annotation_replaces_or_repeats_one_of_the_chart():
+def test_user_annotations_do_not_override_chart_annotations():
     """Kustomize, and so Flux, refuses a key that occurs twice."""
     values = {
         "jobs": {"annotations": {"argocd.argoproj.io/sync-wave": "mine"}},
@@ -173,7 +173,7 @@ def test_no_annotation_replaces_or_repeats_one_of_the_chart():
 
 
 @needs_helm
-def test_a_number_in_an_annotation_keeps_its_digits():
+def test_numeric_annotation_is_rendered_with_its_exact_digits():
     """Helm reuses a time from `--set` as a float, and another spelling would restart all pods."""
     assert pod_template({"podAnnotations": {"at": 1798629795}}) == pod_template(
         {"podAnnotations": {"at": "1798629795"}}
@@ -182,7 +182,7 @@ def test_a_number_in_an_annotation_keeps_its_digits():
 
 @needs_helm
 @pytest.mark.sidecar
-def test_a_node_accepts_the_options(tmp_path):
+def test_rendered_config_is_a_valid_node_configuration(tmp_path):
     """The values' lists and the chart's are joined, and a large integer stays one."""
     given = {"limits": {"queue_bytes": 1 << 30, "request_timeout_s": 2.5}, "transport": {"use": ["http"]}}
     (path := tmp_path / "raftkv.toml").write_text(options({**EVERYTHING, "config": given}))

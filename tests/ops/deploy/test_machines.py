@@ -58,7 +58,7 @@ def test_manually_installed_cluster_counts_as_bootstrapped(plan: Plan) -> None:
     assert plan(1, {}).count("its data is gone") == 2
 
 
-def test_an_interrupted_first_run_can_be_finished(plan: Plan, tmp_path: Path) -> None:
+def test_interrupted_first_deploy_can_be_resumed(plan: Plan, tmp_path: Path) -> None:
     """Once there is a leader, the operator must say that the last node is new. That starts none that has run."""
     assert "node3 on kv3: start" in plan(1, DEPLOYED)
     assert "If it has never run, pass --start node3" in plan(2, DEPLOYED)
@@ -68,15 +68,15 @@ def test_an_interrupted_first_run_can_be_finished(plan: Plan, tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_a_new_observer_waits_for_the_upgrade(plan: Plan, tmp_path: Path) -> None:
-    """Admitting it would fail, and end each deployment before the voters get the release that it needs."""
+def test_new_observer_is_not_admitted_before_the_voters_are_upgraded(plan: Plan, tmp_path: Path) -> None:
+    """Admission would fail, and abort each deployment before the voters get the release that it needs."""
     init(tmp_path, "--add", "kv4", "--observer")
     said = plan(3, DEPLOYED)
     assert ("admit" in said, "finish-upgrade" in said, said.count(": restart")) == (False, True, 3)
 
 
 @pytest.mark.long
-def test_a_hung_host_of_a_new_node_is_not_waited_for(
+def test_hung_host_of_a_new_node_is_treated_as_unreachable(
     plan: Plan, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A take-over turns a hung observer into such a node, and the zone's other hosts must still become voters."""
@@ -127,7 +127,7 @@ def test_deploy_skips_a_new_host_that_hangs_after_locking(
     assert "node4 on kv4: it cannot be read" in plan(3, DEPLOYED)
 
 
-def test_a_removed_host_that_hangs_is_not_waited_for(
+def test_removing_a_node_times_out_if_its_host_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`deploy` advises to remove such a host, and then tries to stop its node."""
@@ -177,7 +177,7 @@ def test_secret_fingerprints_are_kept_if_no_host_is_reachable(
 
 
 @pytest.mark.parametrize("step", ["inspect", "check"])
-def test_only_a_voters_broken_host_blocks_a_deployment(
+def test_broken_host_blocks_a_deployment_only_if_it_runs_a_voter(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], step: str
 ) -> None:
     """The host takes the lock, but its files cannot be read, or the new ones cannot be tried."""

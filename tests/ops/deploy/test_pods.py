@@ -63,7 +63,7 @@ def site(tmp_path, monkeypatch):
     return kubernetes, first, shutil.copytree(first, tmp_path / "second")
 
 
-def test_rotated_token_is_redeployed_only_explicitly(site):
+def test_outdated_token_is_redeployed_only_on_explicit_request(site):
     """Kubernetes keeps the history, so even a copy that has not pulled is refused."""
     kubernetes, first, second = site
     (first / "admin.token").write_bytes(new := b"the-new-token-of-the-admin\n")
@@ -75,7 +75,7 @@ def test_rotated_token_is_redeployed_only_explicitly(site):
     assert kubernetes.file("credentials", "admin.token") == (second / "admin.token").read_bytes()
 
 
-def test_a_second_admin_needs_no_keys(site):
+def test_deploy_works_from_a_folder_without_private_keys(site):
     """A copy without keys and Secrets changes no object."""
     kubernetes, _first, second = site
     for name in ("node.key", "ca.key", "kubernetes/tls.yaml", "kubernetes/credentials.yaml", "kubernetes/.written"):
@@ -157,7 +157,7 @@ def test_config_check_pod_satisfies_a_limit_range(site, monkeypatch, resources):
     assert kubernetes.file("credentials", "admin.token") == new
 
 
-def test_a_folder_from_before_a_rotation_is_refused(site, tmp_path):
+def test_deploy_refuses_a_folder_from_before_a_backup_key_rotation(site, tmp_path):
     """The pods would encrypt backups for the retired key again. A rotation of its own lets the folder pass."""
     kubernetes, first, _second = site
     init(first, "--backup", "s3://bucket")
@@ -183,8 +183,8 @@ def test_outdated_backup_recipient_is_refused(site):
         deploy(first)
 
 
-def test_a_folder_is_refused_once_the_chart_has_taken_over(site):
-    """A second admin may not know of that, and the folder does not know the members that have joined since."""
+def test_deploy_refuses_a_cluster_managed_by_the_helm_chart(site):
+    """A second admin may not know of the chart, and the folder lacks the members that have joined since."""
     kubernetes, _first, second = site
     kubernetes.objects["statefulset/c"]["metadata"]["annotations"] = {"raftkv/job": "c-rollout-1"}
     del kubernetes.objects["configmap/c-nodes"]

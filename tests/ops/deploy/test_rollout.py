@@ -71,7 +71,7 @@ def test_down_members_are_deployed_first_and_the_leader_last(states: str, order:
 
 
 @pytest.mark.parametrize("states", ["++-", "+--"])
-def test_no_node_stops_unless_the_others_are_healthy(states: str) -> None:
+def test_no_node_is_stopped_unless_the_other_members_are_healthy(states: str) -> None:
     """The error says what keeps the others down."""
     plan, nodes, events = planned(states)
     for node in nodes:
@@ -91,8 +91,8 @@ def test_failed_node_is_rolled_back_and_stops_the_rollout() -> None:
 
 
 @pytest.mark.parametrize("states", ["+", "++", "+++"])
-def test_outage_is_announced_and_needs_consent(states: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """With that, one or two nodes restart too."""
+def test_rollout_that_causes_downtime_requires_confirmation(states: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """With confirmation, a cluster of one or two nodes is restarted too."""
     plan, _nodes, events = planned(states)
     assert not plan.confirm(dry_run=True, yes=True)
     assert ("OUTAGE" in capsys.readouterr().out) == (len(states) < 3)
@@ -157,7 +157,7 @@ def test_promotions_come_before_demotions() -> None:
     assert events == [*(f"promote node{n}" for n in (4, 5, 6)), *(f"demote node{n}" for n in (2, 3, 1))]
 
 
-def test_a_new_voter_waits_for_no_new_observer(capsys: pytest.CaptureFixture[str]) -> None:
+def test_new_voters_are_admitted_before_new_observers(capsys: pytest.CaptureFixture[str]) -> None:
     """A distant observer's copy may take hours, or fail."""
     nodes, _events = two_sites()
     for node, observes in zip(nodes[4:], (True, False), strict=True):
@@ -208,8 +208,8 @@ def test_removed_member_is_recognized_after_ctrl_c() -> None:
     assert (events, plan.removed) == (["remove node6"], {"node6": "node6"})
 
 
-def test_observers_neither_block_nor_make_a_majority(capsys: pytest.CaptureFixture[str]) -> None:
-    """One that cannot be reached is named. With a voter down, no other voter is stopped."""
+def test_observers_neither_block_a_rollout_nor_count_towards_quorum(capsys: pytest.CaptureFixture[str]) -> None:
+    """An unreachable observer is reported. With a voter down, no other voter is stopped."""
     nodes, events = two_sites()
     nodes[5].obstacle, nodes[5].is_up = "it cannot be reached", False
     (plan := Rollout("c", nodes)).carry_out()

@@ -103,8 +103,8 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Sites:
 @pytest.mark.parametrize("step", ["_record_choice", "_rewrite_folder", "_recover", "wait_until"])
 @pytest.mark.parametrize("is_forgotten", [False, True], ids=["old site in the folder", "old site removed"])
 @pytest.mark.long
-def test_an_interrupted_take_over_is_finished(sites: Sites, step: str, is_forgotten: bool) -> None:
-    """The same command finishes it, and only one node is recovered."""
+def test_interrupted_failover_can_be_resumed(sites: Sites, step: str, is_forgotten: bool) -> None:
+    """The same command finishes the failover, and only one node is recovered."""
     if is_forgotten:
         init(sites.folder, "--remove", "kv1")
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
@@ -114,7 +114,7 @@ def test_an_interrupted_take_over_is_finished(sites: Sites, step: str, is_forgot
     assert sites.is_finished()
 
 
-def test_another_admin_can_finish_a_take_over(sites: Sites, tmp_path: Path) -> None:
+def test_another_admin_can_resume_an_interrupted_failover(sites: Sites, tmp_path: Path) -> None:
     """The first admin's changes to the folder are lost, and the recovered node leads already."""
     shutil.copytree(sites.folder, other := tmp_path / "other")
     sites.take_over()
@@ -135,7 +135,7 @@ def test_a_stopped_node_is_not_recovered_twice(sites: Sites, tmp_path: Path) -> 
 
 
 @pytest.mark.long
-def test_a_stopped_node_takes_over_after_a_second_disaster(sites: Sites) -> None:
+def test_previously_recovered_node_is_recovered_again_in_a_new_failover(sites: Sites) -> None:
     """The zone's only node was recovered once, and has been an observer again since."""
     init(sites.folder, "--remove", "kv2")
     init(sites.folder, "--remove", "kv4")
@@ -145,7 +145,7 @@ def test_a_stopped_node_takes_over_after_a_second_disaster(sites: Sites) -> None
 
 
 @pytest.mark.long
-def test_partly_recorded_choice_creates_no_third_cluster(sites: Sites) -> None:
+def test_partly_recorded_recovery_choice_does_not_recover_a_second_node(sites: Sites) -> None:
     """The first run recorded node2 on one host. The second did not reach that host, and recovered node3."""
     sites.records = {"kv2": b"old node2", "kv3": b"old node3", "kv4": b"old node3"}
     sites.recovered, sites.running = ["node3"], set()
@@ -170,7 +170,7 @@ def test_record_of_an_earlier_failover_is_ignored(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
+def test_choice_of_an_aborted_failover_does_not_override_a_newer_log(sites: Sites) -> None:
     """A run chose node2 and was interrupted. The voters returned, and node3 is ahead at the next disaster."""
     sites.records = dict.fromkeys(("kv2", "kv3", "kv4"), b"old node2")
     sites.take_over()
@@ -178,8 +178,8 @@ def test_an_abandoned_choice_does_not_recover_older_data(sites: Sites) -> None:
 
 
 @pytest.mark.long
-def test_overruled_choice_creates_no_third_cluster(sites: Sites) -> None:
-    """Its run ended before the recovery. Another admin then chose node2, and may have recovered it."""
+def test_resumed_failover_aborts_if_another_admin_chose_a_different_node(sites: Sites) -> None:
+    """The first run stopped before the recovery. Another admin then chose node2, and may have recovered it."""
     with pytest.MonkeyPatch.context() as patched, pytest.raises(KeyboardInterrupt):  # noqa: PT012
         patched.setattr(site_failover, "_recover", Mock(side_effect=KeyboardInterrupt))
         sites.take_over()
@@ -191,7 +191,7 @@ def test_overruled_choice_creates_no_third_cluster(sites: Sites) -> None:
 
 @pytest.mark.parametrize("running", [{"node3"}, set()], ids=["restarted", "still stopped"])
 @pytest.mark.long
-def test_a_repeat_recovers_no_node_that_has_a_leader_again(
+def test_resumed_failover_aborts_if_the_chosen_node_has_a_leader_again(
     sites: Sites, monkeypatch: pytest.MonkeyPatch, running: set[str]
 ) -> None:
     """The run ended before the recovery. The old site has returned since, and the chosen node follows it."""
@@ -208,7 +208,7 @@ def test_a_repeat_recovers_no_node_that_has_a_leader_again(
     assert sites.recovered == []
 
 
-def test_an_empty_zone_is_refused(sites: Sites) -> None:
+def test_empty_zone_name_is_rejected(sites: Sites) -> None:
     """A script's unset variable must not choose the hosts that have no zone."""
     sites.unreachable.clear()
     with pytest.raises(ConfigError, match="the zones are: west"):
@@ -287,8 +287,8 @@ def test_repeated_take_over_asks_for_confirmation_again(sites: Sites, capsys: py
 
 
 @pytest.mark.long
-def test_revision_is_printed_without_separators(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
-    """It has no commas."""
+def test_revision_is_printed_without_thousands_separators(sites: Sites, capsys: pytest.CaptureFixture[str]) -> None:
+    """The printed revision has no commas."""
     sites.take_over()
     assert capsys.readouterr().out.count("up to revision 1234") == 2
 

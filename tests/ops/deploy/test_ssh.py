@@ -15,7 +15,7 @@ from raftkv_testing.waiting import wait_for
 
 
 @pytest.mark.long
-def test_unresponsive_holder_loses_the_lock_once_its_installer_exits(tmp_path, monkeypatch):
+def test_silent_holder_loses_the_deploy_lock_once_its_installer_exits(tmp_path, monkeypatch):
     """Until then the refusal names the holder. If the holder returns, it can run nothing."""
 
     def command(_ssh, script):
@@ -108,7 +108,7 @@ def test_hung_host_times_out_with_an_ssh_control_master(tmp_path, monkeypatch, a
         ("echo Warning >&2; echo Please login as admin", "^Please login as admin"),
     ],
 )
-def test_a_failed_login_says_why(monkeypatch, script, reason):
+def test_failed_ssh_login_reports_the_reason(monkeypatch, script, reason):
     """ssh gives its reason on stderr, and a cloud image on stdout."""
     monkeypatch.setattr(ssh.Ssh, "_command", lambda _ssh, _script: ["sh", "-c", script])
     with closing(ssh.Ssh("kv1", "")) as host, pytest.raises(CommandFailed, match=reason):

@@ -49,7 +49,7 @@ def test_a_stale_file_is_refused_even_after_an_edit(site, content):
     site.deploy(NEW + b"another-token\n")
 
 
-def test_stale_secret_is_detected_from_hosts_or_folder_alone(site):
+def test_stale_secret_is_detected_from_either_host_or_local_history(site):
     """The folder protects new hosts after a total loss, and the hosts protect against a folder without the record."""
     site.refuses(OLD, ["node4"])
     site.record.unlink()
@@ -78,7 +78,7 @@ def test_secret_history_survives_a_cluster_secret_rotation(site):
         site.deploy(NEW, ["node4"])
 
 
-def test_fingerprint_record_is_keyed_and_bounded(site, tmp_path):
+def test_fingerprints_are_cluster_specific_and_not_duplicated_on_redeploy(site, tmp_path):
     """Another cluster with the same token has no line in common with it."""
     before, other = site.record.read_text(), Site(tmp_path / "other")
     for content in (OLD, NEW):
@@ -111,7 +111,7 @@ def test_a_secret_may_begin_with_a_hash_sign(site):
 
 
 @pytest.mark.parametrize("form", [b'{\n"region": "%s",\n"key": "%d"\n}', b"-----BEGIN %s KEY-----\n%d"])
-def test_new_key_document_may_share_a_line_with_an_old_one(site, form):
+def test_new_key_file_sharing_a_line_with_an_old_one_is_not_stale(site, form):
     """A new key in JSON or PEM passes, although it shares a line with one that was replaced."""
     for number, kind in enumerate((b"RSA", b"EC", b"RSA")):
         site.deploy(form % (kind, number), name="bucket.key")

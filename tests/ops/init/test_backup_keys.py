@@ -44,7 +44,7 @@ def test_key_rotation_reaches_existing_added_and_restored_nodes(tmp_path: Path, 
 
 
 @pytest.mark.long
-def test_pods_get_the_new_key(tmp_path: Path) -> None:
+def test_key_rotation_removes_the_old_key_from_kubernetes_manifests(tmp_path: Path) -> None:
     """Only the key file and the list of former keys still name the old one."""
     init(folder := tmp_path / "kv", "--kubernetes", "--backup", "s3://bucket")
     init(folder, "--rotate-backup-key")
@@ -102,8 +102,8 @@ def test_restore_keeps_the_key_from_the_given_key_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: Path) -> None:
-    """Its owner cannot bring it back in place of the new key."""
+def test_rotation_retires_and_reports_a_second_recipient_in_the_key_file(tmp_path: Path) -> None:
+    """The owner of the retired key cannot bring it back in place of the new key."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [first], (private_key, other), file = (
         recipients(folder / "node1"),
@@ -118,7 +118,7 @@ def test_a_rotation_names_and_retires_a_second_recipient_in_the_file(tmp_path: P
 
 
 @pytest.mark.long
-def test_a_rotation_reaches_a_linked_key_file(tmp_path: Path) -> None:
+def test_rotation_writes_through_a_symlinked_key_file(tmp_path: Path) -> None:
     """The vault gets the new key, and the link stays."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     (folder / "backup.key").symlink_to((folder / "backup.key").rename(vault := tmp_path / "vault.key"))
@@ -154,7 +154,7 @@ def test_documented_drill_cluster_makes_no_backups(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.parametrize("command", ["verify", pytest.param("restore", marks=pytest.mark.long)])
-def test_the_key_may_come_through_a_pipe(tmp_path: Path, command: str) -> None:
+def test_backup_key_can_be_read_from_a_pipe(tmp_path: Path, command: str) -> None:
     """As with `--key-file <(pass show backups)`, `verify` succeeds, and a restore's folder gets the key."""
 
     async def back_up() -> Rig:
@@ -332,7 +332,7 @@ def test_plugin_removal_takes_effect_during_a_key_replacement(tmp_path: Path) ->
 
 
 @pytest.mark.long
-def test_another_admins_key_file_retires_no_key(tmp_path: Path) -> None:
+def test_init_with_another_admins_key_file_keeps_all_recipients(tmp_path: Path) -> None:
     """The first admin can still read later backups."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [first], (private_key, other) = recipients(folder / "node1"), cli_operations.make_key()
@@ -344,7 +344,7 @@ def test_another_admins_key_file_retires_no_key(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_restore_with_a_new_key_keeps_its_other_options(tmp_path: Path) -> None:
+def test_restore_with_a_new_key_also_applies_the_storage_option(tmp_path: Path) -> None:
     """Both the key and `--storage` change the shared file."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--backup", "/mnt/backups")
     [lost], (private_key, new) = recipients(folder / "node1"), cli_operations.make_key()

@@ -19,7 +19,7 @@ def names_in(chain: str) -> set[str]:
 
 
 @pytest.mark.long
-def test_renewals_and_new_nodes_keep_extra_hosts(tmp_path: Path) -> None:
+def test_renewed_and_new_certificates_keep_extra_hostnames(tmp_path: Path) -> None:
     """A renewal can add further names, and a bad name is refused."""
     init(folder := tmp_path / "kv", "--hosts=kv1", "--extra-hosts=Proxy.example.org")
     init(folder, "--renew", "--extra-hosts=10.0.0.9")
@@ -31,7 +31,7 @@ def test_renewals_and_new_nodes_keep_extra_hosts(tmp_path: Path) -> None:
         assert names_in(chain) == {f"kv{number}", "proxy.example.org", "10.0.0.9"}
 
 
-def test_pods_get_extra_hosts(tmp_path: Path) -> None:
+def test_kubernetes_certificate_includes_extra_hostnames(tmp_path: Path) -> None:
     """The certificate in the Secret has the name, also after a renewal."""
     init(folder := tmp_path / "kv", "--kubernetes", "--extra-hosts=etcd.default.svc")
     init(folder, "--renew")

@@ -53,8 +53,8 @@ def test_generated_configuration_is_secure(cluster: Path) -> None:
     assert len(set(keys.values())) == 4
 
 
-def test_the_audit_log_is_on_and_can_be_written(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It lies beside the configuration, or in the data directory if a unit has made that folder read-only."""
+def test_audit_log_is_enabled_at_a_writable_path(cluster: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log is beside the configuration, or in the data directory if a unit made that folder read-only."""
     folder = cluster / "node1"
     assert configuration(folder).security.audit_file == str(folder / "audit.jsonl")
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
@@ -62,7 +62,7 @@ def test_the_audit_log_is_on_and_can_be_written(cluster: Path, monkeypatch: pyte
 
 
 @pytest.mark.needs("systemd")
-def test_the_unit_is_hardened(cluster: Path) -> None:
+def test_systemd_unit_is_hardened(cluster: Path) -> None:
     """systemd rates its exposure at 3 or less, and it has no setting that breaks Python, Go or outgoing https."""
     unit = cluster / "node1/raftkv.service"
     command = ["systemd-analyze", "security", "--offline=true", "--threshold=30", unit]
@@ -72,7 +72,7 @@ def test_the_unit_is_hardened(cluster: Path) -> None:
     assert not settings & {"MemoryDenyWriteExecute", "ProcSubset", "PrivateNetwork", "IPAddressDeny"}
 
 
-def test_the_admins_environment_works_from_any_folder(cluster: Path) -> None:
+def test_admin_env_works_from_any_directory(cluster: Path) -> None:
     """A shell reads the paths as they are, whatever letters they have."""
     script = '. "$1"; echo "$RAFTKV_URL"; echo "$ETCDCTL_USER"; cat "$RAFTKV_TOKEN_FILE" "$RAFTKV_CA_FILE"'
     said = subprocess.check_output(["sh", "-ec", script, "sh", cluster / "admin.env"], cwd="/", text=True)
@@ -97,8 +97,8 @@ def test_added_node_gets_a_new_id(cluster: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_removed_host_is_forgotten(cluster: Path) -> None:
-    """It leaves admin.env, where the operator's lines stay, and gets no certificate. Its id is not given again."""
+def test_removed_host_is_dropped_from_admin_env_and_renewals(cluster: Path) -> None:
+    """The operator's lines in admin.env are kept, and the id of the removed node is not reused."""
     environment = cluster / "admin.env"
     environment.write_text(re.sub("_TOKEN_FILE=.*", "_TOKEN_FILE=mine\n# my note", environment.read_text()))
     before = contents(cluster)
@@ -175,8 +175,8 @@ def test_printed_path_is_safe_for_scp(parent: str, tmp_path: Path, monkeypatch: 
     assert f"source ./{parent}/c/admin.env" in steps
 
 
-def test_two_hosts_get_a_warning(tmp_path: Path) -> None:
-    """They survive no loss. All ports follow --http-port."""
+def test_two_host_cluster_gets_a_fault_tolerance_warning(tmp_path: Path) -> None:
+    """A cluster of two survives the loss of no node. All ports follow --http-port."""
     done = said_here("init", tmp_path / "two", "--hosts", "127.0.0.2,127.0.0.3", "--http-port", "9080")
     assert "a cluster of 2 survives the loss of no node" in done.stderr
     assert configuration(tmp_path / "two/node2").cluster.members["node2"] == "127.0.0.3:9088"

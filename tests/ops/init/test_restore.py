@@ -60,7 +60,7 @@ def test_restore_into_the_old_folder_keeps_client_credentials(tmp_path: Path) ->
     assert variable(folder, "RAFTKV_CA_FILE") == str(folder / "ca.pem")
 
 
-def test_a_smaller_cluster_gets_a_warning(tmp_path: Path) -> None:
+def test_restore_warns_if_the_cluster_has_fewer_members_than_the_backup(tmp_path: Path) -> None:
     """The backup names its members. A trial is restored where it lies."""
     with Node(Storages("memory", tmp_path)) as node:
         node.begin()
@@ -136,7 +136,7 @@ def test_refused_restore_changes_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("place", [("--hosts", HOSTS), ("--kubernetes",)], ids=["machines", "kubernetes"])
 @pytest.mark.long
-def test_nodes_get_the_credentials_and_never_the_private_key(tmp_path: Path, place: tuple[str, ...]) -> None:
+def test_nodes_get_bucket_credentials_but_not_the_private_backup_key(tmp_path: Path, place: tuple[str, ...]) -> None:
     """The same whether backups come with the cluster or later. Nothing here contacts the bucket."""
     folder, address = tmp_path / "kv", "s3://bucket/prod"
     init(folder, *place)
@@ -168,15 +168,15 @@ def test_nodes_get_the_credentials_and_never_the_private_key(tmp_path: Path, pla
     ]
 
 
-def test_the_unit_may_write_to_a_folder_with_any_name(tmp_path: Path) -> None:
-    """systemd would split it at the space, and expand the percent sign."""
+def test_systemd_unit_escapes_special_characters_in_the_backup_path(tmp_path: Path) -> None:
+    """systemd would otherwise split the path at the space, and expand the percent sign."""
     init(tmp_path / "c", "--hosts", HOSTS, "--backup", '/mnt/50% "a\\b"')
     assert 'ReadWritePaths="-/mnt/50%% \\"a\\\\b\\""\n' in (tmp_path / "c/node2/backup.conf").read_text()
     assert configuration(tmp_path / "c/node2").extensions["service"][0].settings["target"] == '/mnt/50% "a\\b"'
 
 
-def test_up_keeps_its_data_until_the_backup_is_fetched(tmp_path: Path) -> None:
-    """And it refuses to run with settings that would upload."""
+def test_up_fresh_keeps_existing_data_if_the_backup_cannot_be_fetched(tmp_path: Path) -> None:
+    """`up` also refuses to run with settings that would upload backups."""
     init(tmp_path / "c", "--hosts", HOSTS, "--backup", tmp_path)
     (kept := tmp_path / "data/node1/raftkv.toml").parent.mkdir(parents=True)
     kept.touch()

@@ -36,7 +36,7 @@ def share(folder: Path) -> None:
 
 
 @pytest.mark.long
-def test_later_nodes_get_options_files_and_plugins(tmp_path: Path) -> None:
+def test_added_nodes_inherit_shared_options_files_and_plugins(tmp_path: Path) -> None:
     """Another service does not displace the backups, and what the folder drops leaves the nodes."""
     init(folder := tmp_path / "c", "--hosts", "kv1", "--storage", "memory", "--backup", "/mnt/b")
     share(folder)
@@ -88,7 +88,7 @@ def test_per_node_config_edits_are_kept(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", ["0.1.4", pytest.param("0.1.3", marks=pytest.mark.long)])
 @pytest.mark.long
-def test_an_older_folder_is_adopted(tmp_path: Path, version: str) -> None:
+def test_folder_of_an_older_release_is_migrated_to_shared_config(tmp_path: Path, version: str) -> None:
     """Its nodes count as begun and get today's unit and installer, and their common edits become shared."""
     init(folder := tmp_path / "c", "--hosts", "kv1")
     today = contents(folder / "node1")
@@ -133,7 +133,7 @@ def test_gitignore_excludes_secrets(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "a.b.c = 1", "a = { b = { c = 1 } }", "[a]\nx = 1\n[z]\ny = 2\n[a.b]\nc = 1", 'plugins = ["./p.py"]']
 )
-def test_any_toml_syntax_can_be_edited(text: str) -> None:
+def test_config_edit_handles_every_toml_table_syntax(text: str) -> None:
     """Dotted keys, inline tables, tables out of order, and the short form of plugins."""
     changes = {
         ("a", "use"): ["b"],

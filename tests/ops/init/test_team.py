@@ -24,7 +24,7 @@ def folder(tmp_path):
     return tmp_path / "c"
 
 
-def test_the_admins_environment_moves_with_its_folder(folder):
+def test_admin_env_still_works_after_its_folder_is_moved(folder):
     """A copy that lacks the file gets it again."""
     (folder / "admin.env").unlink()
     init(folder, "--update")
@@ -32,8 +32,8 @@ def test_the_admins_environment_moves_with_its_folder(folder):
     assert {read_admin_env(moved, each)["RAFTKV_CA_FILE"] for each in ("sh", "bash")} == {str(moved / "ca.pem")}
 
 
-def test_a_stale_or_missing_backup_key_changes_nothing(folder):
-    """It neither allows a rotation nor becomes the recipient again. A lost key can still be replaced."""
+def test_rotation_is_refused_with_a_stale_or_missing_backup_key(folder):
+    """A stale key does not become the recipient again. A lost key can still be replaced."""
     stale = (key := folder / "backup.key").read_bytes()
     init(folder, "--rotate-backup-key")
     key.unlink()
@@ -80,8 +80,8 @@ def test_doctor_suggests_init_and_deploy_commands_for_a_folder(folder, monkeypat
 
 
 @pytest.mark.parametrize("remedy", ["Run `raftkv init FOLDER --remove HOST`", "Run `raftkv deploy FOLDER`"])
-def test_the_doctor_names_the_folder_in_a_remedys_text(folder, monkeypatch, remedy):
-    """Not only in its command."""
+def test_doctor_substitutes_the_folder_path_into_remedy_text(folder, monkeypatch, remedy):
+    """The path appears in the text of the remedy, not only in its command."""
     monkeypatch.setenv("RAFTKV_CA_FILE", str(folder / "ca.pem"))
     finding = {"check": "urls", "remedy": remedy, "command": ""}
     use_folder({"cluster_id": Cluster.read(folder).choices.id, "findings": [finding]})

@@ -83,7 +83,7 @@ def test_clients_share_one_store(scheme: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_kill_loses_nothing(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_a_kill(tmp_path: Path) -> None:
     """The next process finds every write that a killed one had acknowledged."""
     url = f"file:{tmp_path}"
     code = "import sys, raftkv_client\ndb = raftkv_client.Client(sys.argv[1])\nwhile True: print(db.add('count'))"
@@ -134,7 +134,7 @@ def test_a_killed_server_is_replaced(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_removed_lock_files_let_no_second_writer_in(tmp_path: Path) -> None:
+def test_deleting_lock_files_does_not_allow_a_second_writer(tmp_path: Path) -> None:
     """Windows refuses to remove them; elsewhere the second process shares the store as usual."""
     with Client(url := f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.add("count")
@@ -147,7 +147,7 @@ def test_removed_lock_files_let_no_second_writer_in(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_store_starts_small_and_grows(tmp_path: Path) -> None:
+def test_store_size_on_disk_starts_small_and_grows_with_the_data(tmp_path: Path) -> None:
     """Neither writes nor restarts enlarge a small store much, and the log's reserve follows a large one."""
     db = Client(f"file:{tmp_path}", timeout=DEADLINE_S)
     for _ in range(4):
@@ -194,8 +194,8 @@ def test_commands_accept_a_file_url(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_up_serves_the_folder(tmp_path: Path) -> None:
-    """It has the keys and the console, and ends on SIGTERM. Off Linux it needs no option."""
+def test_up_serves_an_existing_file_store_over_http(tmp_path: Path) -> None:
+    """The node serves the keys and the console, and exits on SIGTERM. Off Linux, `up` needs no option."""
     port, options = free_port(), ["--single-process"] * IS_LINUX
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.add("count")
@@ -218,7 +218,7 @@ def test_up_serves_the_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_clusters_are_refused_in_one_line(tmp_path: Path) -> None:
+def test_unsupported_cluster_commands_fail_with_a_one_line_error(tmp_path: Path) -> None:
     """Nothing is created."""
     commands = [["up", "--single-process", "--nodes=3", "--data-dir"], *([] if IS_LINUX else [["serve"], ["init"]])]
     for words in commands:
@@ -229,8 +229,8 @@ def test_clusters_are_refused_in_one_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_the_fixture_runs_a_node(raftkv: Any) -> None:
-    """It keeps its keys over a restart, and clients find it behind an address that refuses."""
+def test_pytest_fixture_runs_a_restartable_node(raftkv: Any) -> None:
+    """The node keeps its keys over a restart, and clients fail over to it from an address that refuses."""
     raftkv.client.add("count")
     raftkv.nodes[0].kill()
     raftkv.start()

@@ -100,8 +100,8 @@ def test_gets_are_consistent_during_writes_and_closes(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_signal_handler_may_write(tmp_path: Path) -> None:
-    """It interrupts a get, which holds nothing that the node needs."""
+def test_signal_handler_can_write_during_a_direct_read(tmp_path: Path) -> None:
+    """The handler interrupts a get, which holds nothing that the node needs."""
     code = """if True:
         import signal, sys, raftkv_client
         db = raftkv_client.Client(sys.argv[1], timeout=3_600)

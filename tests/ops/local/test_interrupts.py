@@ -33,7 +33,7 @@ def interrupt_after_mutex(number, function):
     return False
 
 
-def test_an_interrupted_connect_leaves_no_mutex_taken(tmp_path):
+def test_interrupted_connect_leaves_no_mutex_locked(tmp_path):
     """Another thread can connect after each such interrupt."""
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.put("a", "1")

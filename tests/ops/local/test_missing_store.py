@@ -35,7 +35,7 @@ def test_reads_of_a_missing_store_warn_and_create_nothing(tmp_path, command, cod
     assert f"there is no store in {tmp_path}/stroe" in errors
 
 
-def test_status_shows_no_port(tmp_path):
+def test_status_of_a_file_store_shows_no_address(tmp_path):
     """Nothing listens for a `file:` store, which `put` creates without a warning."""
     environ = {"RAFTKV_URL": f"file:{tmp_path}"}
     assert run_here("put", "a", "1", environ=environ).stderr == b""
@@ -43,7 +43,7 @@ def test_status_shows_no_port(tmp_path):
     assert [member["address"] for member in found["cluster"]["members"]] == ["-"]
 
 
-def test_a_store_may_have_its_data_elsewhere(tmp_path):
+def test_store_with_a_custom_data_directory_is_recognized(tmp_path):
     """A folder without `node1/data` counts as a store only if its configuration names another place."""
     environ, config = {"RAFTKV_URL": f"file:{tmp_path}"}, tmp_path / "node1/raftkv.toml"
     run_here("put", "a", "1", environ=environ)

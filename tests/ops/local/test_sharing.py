@@ -78,8 +78,8 @@ def test_requests_survive_the_switch_to_a_background_server(tmp_path: Path) -> N
         assert [int(each.value) for each in islice(watch, len(sums))] == sums
 
 
-def test_paused_first_process_blocks_no_caller_after_the_handover(tmp_path: Path) -> None:
-    """Before that, callers get an error with its id. They succeed once it continues."""
+def test_paused_first_process_blocks_no_caller_once_a_server_took_over(tmp_path: Path) -> None:
+    """Before the handover, callers get an error with the process id. They succeed once it resumes."""
 
     async def add() -> int:
         async with AsyncClient(f"file:{tmp_path}") as db:
@@ -238,8 +238,8 @@ def test_server_exits_when_its_files_are_removed(removed: str, tmp_path: Path) -
         assert db.add("count") == (3 if removed else 1)
 
 
-def test_a_lone_process_cleans_up_after_a_killed_server(tmp_path: Path) -> None:
-    """It hosts the store itself, and leaves no socket that would fail a copy of the folder."""
+def test_single_process_removes_the_socket_of_a_killed_server(tmp_path: Path) -> None:
+    """The process hosts the store itself, and leaves no socket that would fail a copy of the folder."""
     with other_program(tmp_path), other_program(tmp_path):
         (server := psutil.Process(server_pid(tmp_path))).kill()
         wait_for_end(server)
@@ -249,7 +249,7 @@ def test_a_lone_process_cleans_up_after_a_killed_server(tmp_path: Path) -> None:
         wait_for(lambda: not any(tmp_path.rglob("socket")), "the socket's removal")
 
 
-def test_error_names_a_directory_holder_that_cannot_share(tmp_path: Path) -> None:
+def test_error_reports_the_pid_that_holds_the_directory_exclusively(tmp_path: Path) -> None:
     """`raftkv up` and release 0.1.5 hold only the directory's lock. The error does not wait for the timeout."""
     with closing(DirectoryLock.acquire(Layout(tmp_path))):
         with pytest.raises(Unavailable, match=f"process {os.getpid()};.*raftkv up --data-dir") as refused:
@@ -353,7 +353,7 @@ def test_sharing_directory_belongs_to_the_owner_of_the_data(tmp_path: Path) -> N
     assert folder.host.path.stat().st_uid == NOBODY
 
 
-def test_nothing_is_created_beside_a_dangling_link(tmp_path: Path) -> None:
+def test_store_creation_fails_on_a_dangling_symlink(tmp_path: Path) -> None:
     """While the disk behind `node1` is not mounted, nobody can tell who must get the folder for sharing."""
     (folder := StoreFolder(str(tmp_path))).node.symlink_to("unmounted")
     with pytest.raises(OSError, match="mount or restore"):

@@ -54,7 +54,7 @@ def test_store_closes_with_its_last_client(tmp_path: Path, monkeypatch: pytest.M
     assert not running.exists()
 
 
-def test_a_failed_node_starts_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_embedded_node_restarts_after_an_fsync_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A write is not acknowledged while syncs fail, and the store works again once they do not."""
     with Client(f"file:{tmp_path}", timeout=DEADLINE_S) as db:
         db.add("count")
@@ -75,7 +75,7 @@ def test_data_directory_of_a_cluster_node_is_refused(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_write_checks_apply(tmp_path: Path) -> None:
+def test_schema_write_checks_apply_to_an_embedded_store(tmp_path: Path) -> None:
     """A folder's rules hold inside a program, as they do when it is served."""
     url = f"file:{tmp_path / 'store'}"
     [node] = lay_out(tmp_path / "store", ClusterOptions(nodes=1), Registry.discover(), {})
@@ -201,7 +201,7 @@ def test_copied_client_keeps_its_directory(tmp_path: Path, monkeypatch: pytest.M
     assert all(f"file:{tmp_path}/store" in repr(pickle.loads(pickle.dumps(each))) for each in clients)
 
 
-def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sqlite_style_addresses_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The errors say what to write. A store that already has such a name stays usable."""
     monkeypatch.chdir(tmp_path)
     for url in ("file::memory:", "file::memory:?cache=shared", "file:store?mode=ro", "file:///a/b?mode=rwc&x=1"):
@@ -220,7 +220,7 @@ def test_addresses_of_sqlite_are_refused(tmp_path: Path, monkeypatch: pytest.Mon
 @pytest.mark.parametrize(
     "patching", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
 )
-def test_green_threads_can_use_a_node_but_not_embed_one(patching: str, raftkv: Any) -> None:
+def test_green_threads_can_use_a_remote_node_but_not_an_embedded_store(patching: str, raftkv: Any) -> None:
     """The client works with a node, and says that it cannot run one."""
     code = f"""if True:
         {patching}

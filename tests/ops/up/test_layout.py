@@ -126,8 +126,8 @@ def test_management_port_is_set_independently(tmp_path: Path, replicated: Regist
     assert then == {**there, "management": [9280, 9281, 9282]}
 
 
-def test_the_etcd_port_adds_its_transport(tmp_path: Path) -> None:
-    """It can be set at the first run or later. Later runs keep it, even when they move all other ports."""
+def test_etcd_port_option_enables_the_etcd_transport(tmp_path: Path) -> None:
+    """The option works at the first run or later. Later runs keep the port, even if all other ports move."""
     from raftkv_transport_etcd.plugin import ETCD
 
     registry = registry_of(HTTP, RAFT, ETCD)
@@ -170,7 +170,7 @@ def test_engine_specific_ports_differ_on_each_node(tmp_path: Path) -> None:
     assert len({Address.parse(address).port for address in wrapped}) == 6
 
 
-def test_the_nodes_share_a_secret_that_their_owner_alone_can_read(tmp_path: Path, replicated: Registry) -> None:
+def test_nodes_share_one_cluster_secret_with_mode_0600(tmp_path: Path, replicated: Registry) -> None:
     """Each has a copy in its own folder, where `serve` finds it too; another cluster has another one."""
     nodes = laid_out(tmp_path / "one", replicated)
     files = [Path(node.config.cluster.secret_file) for node in nodes]
@@ -193,7 +193,7 @@ def test_interrupted_first_run_starts_over(tmp_path: Path, replicated: Registry)
     assert {node.config.cluster.id for node in nodes} == {nodes[0].config.cluster.id}
 
 
-def test_a_restore_begins_a_new_cluster(tmp_path: Path, replicated: Registry) -> None:
+def test_restore_lays_out_a_new_cluster_and_refuses_existing_data(tmp_path: Path, replicated: Registry) -> None:
     """Its nodes name each other, as without a backup; one that holds data is not restored into."""
     nodes = laid_out(tmp_path, replicated, restored=True)
     assert all(node.config.cluster.members.keys() == {"node1", "node2", "node3"} for node in nodes)
@@ -224,14 +224,14 @@ def test_relative_paths_resolve_against_the_nodes_folder(
 
 
 @pytest.mark.parametrize("consensus", [None, "solo"])
-def test_several_nodes_need_an_engine_that_replicates(tmp_path: Path, alone: Registry, consensus: str | None) -> None:
+def test_multiple_nodes_require_a_replicating_engine(tmp_path: Path, alone: Registry, consensus: str | None) -> None:
     """Three nodes on solo would be three clusters: refused with what to do, and nothing is written."""
     with pytest.raises(ConfigError, match=r"--nodes 3: consensus 'solo' does not replicate.*use --nodes 1"):
         laid_out(tmp_path, alone, nodes=3, consensus=consensus)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_the_remedy_names_an_engine_that_is_installed(tmp_path: Path, replicated: Registry) -> None:
+def test_solo_engine_error_suggests_an_installed_replicating_engine(tmp_path: Path, replicated: Registry) -> None:
     """The error for solo names an engine that replicates."""
     with pytest.raises(ConfigError, match="--consensus raft"):
         laid_out(tmp_path, replicated, nodes=3, consensus="solo")
@@ -268,7 +268,9 @@ def test_http_port_option_shifts_all_ports(tmp_path: Path, replicated: Registry)
 
 
 @pytest.mark.parametrize("port", [80, 65_535])
-def test_a_port_that_moves_others_out_of_range_is_refused(tmp_path: Path, alone: Registry, port: int) -> None:
+def test_http_port_that_shifts_other_ports_out_of_range_is_rejected(
+    tmp_path: Path, alone: Registry, port: int
+) -> None:
     """A port that leaves no room for the others is refused with the range that does."""
     with pytest.raises(ConfigError, match=r"--http-port.*choose one from 2081 to 65000"):
         laid_out(tmp_path, alone, http_port=port)
@@ -396,7 +398,7 @@ def test_foreign_directory_is_not_used_for_a_node(tmp_path: Path, alone: Registr
 # --fresh
 
 
-def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path, replicated: Registry) -> None:
+def test_fresh_option_removes_only_node_directories(tmp_path: Path, replicated: Registry) -> None:
     """Nodes go, whatever else lies in the folder stays, and the new cluster is another one."""
     first = laid_out(tmp_path, replicated)
     begun(first)
@@ -407,7 +409,7 @@ def test_fresh_removes_the_nodes_and_nothing_else(tmp_path: Path, replicated: Re
 
 
 @pytest.mark.parametrize("where", ["node1/thesis.txt", "node1/data/thesis.txt", "node4/thesis.txt"])
-def test_fresh_refuses_foreign_files(tmp_path: Path, replicated: Registry, where: str) -> None:
+def test_fresh_option_refuses_to_delete_unknown_files(tmp_path: Path, replicated: Registry, where: str) -> None:
     """If a single file is not from raftkv, nothing is removed."""
     begun(laid_out(tmp_path, replicated))
     (tmp_path / where).parent.mkdir(exist_ok=True)
@@ -417,7 +419,7 @@ def test_fresh_refuses_foreign_files(tmp_path: Path, replicated: Registry, where
     assert (tmp_path / "node2" / "data" / "log").exists()
 
 
-def test_fresh_does_not_follow_a_link(tmp_path: Path) -> None:
+def test_fresh_option_does_not_follow_symlinks(tmp_path: Path) -> None:
     """A link called node1 leads somewhere that is not ours to empty."""
     (tmp_path / "real").mkdir()
     (tmp_path / "real" / "raftkv.toml").touch()
@@ -427,7 +429,7 @@ def test_fresh_does_not_follow_a_link(tmp_path: Path) -> None:
         wipe(tmp_path / "root")
 
 
-def test_fresh_refuses_a_node_that_runs(tmp_path: Path, replicated: Registry) -> None:
+def test_fresh_option_refuses_to_delete_a_running_node(tmp_path: Path, replicated: Registry) -> None:
     """A node started by hand keeps its data."""
     nodes = laid_out(tmp_path, replicated)
     begun(nodes)
@@ -457,7 +459,7 @@ def test_a_port_in_use_is_found_before_anything_starts(tmp_path: Path, alone: Re
     ports.check(nodes, alone)
 
 
-def test_a_port_in_use_leaves_nothing_behind(
+def test_start_refused_for_a_busy_port_creates_no_files(
     tmp_path: Path, alone: Registry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a new folder a refused start creates nothing; its message also helps users of make."""
@@ -538,14 +540,14 @@ def test_listeners_are_shown_with_reachable_addresses(tmp_path: Path, alone: Reg
     assert ports.url(node.config, Bound("http", "http", bind)) == told
 
 
-def test_a_unix_socket_needs_no_port() -> None:
+def test_port_check_skips_unix_socket_addresses() -> None:
     """Nothing connects to its path as if it were a host's name."""
     assert ports.accepts(Address.parse("unix:/run/nobody.sock"))
 
 
 @pytest.mark.sidecar
-def test_port_change_lists_joined_observers_as_members(tmp_path: Path) -> None:
-    """Until then they stay unlisted, as they would begin the cluster as voters."""
+def test_port_change_adds_joined_observers_to_the_member_list(tmp_path: Path) -> None:
+    """Observers are unlisted until they have joined, as they would otherwise bootstrap as voters."""
     registry = Registry.discover()
     nodes = laid_out(tmp_path, registry, nodes=1, observers=1, consensus="sidecar")
     begun(nodes[:1])

@@ -120,7 +120,7 @@ def test_up_works_without_a_transport(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_up_warns_if_low_space_refuses_puts(up: Callable[..., Up], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_warns_if_low_disk_space_blocks_puts(up: Callable[..., Up], monkeypatch: pytest.MonkeyPatch) -> None:
     """The node is ready, so only the warning shows the problem before the first put does."""
     monkeypatch.setenv("RAFTKV_LIMITS__SPACE_LOW_BYTES", str(1 << 60))
     running = up("--storage", "memory")
@@ -143,7 +143,7 @@ def test_a_dead_node_is_shown_as_down(up: Callable[..., Up]) -> None:
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_restart_brings_a_dead_node_back(
+def test_restart_option_restarts_a_killed_node(
     up: Callable[..., Up], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """With --restart a killed node is ready again, as another process. Both are forks, which import nothing anew."""
@@ -163,7 +163,7 @@ def test_restart_brings_a_dead_node_back(
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.parametrize("connect", [os.pipe, pytest.param(os.openpty, marks=pytest.mark.long)])
 @pytest.mark.long
-def test_a_dead_node_comes_back_while_nobody_reads_the_output(
+def test_killed_node_is_restarted_while_output_is_blocked(
     up: Callable[..., Up], connect: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither a full pipe nor a stopped terminal holds up the restart, or the stop."""
@@ -204,7 +204,7 @@ def test_second_up_is_refused_and_a_kill_leaves_no_process(up: Callable[..., Up]
 
 @pytest.mark.usefixtures("core_alone")
 @pytest.mark.long
-def test_serve_starts_a_node_of_up_by_hand(up: Callable[..., Up]) -> None:
+def test_serve_runs_a_node_from_the_config_written_by_up(up: Callable[..., Up]) -> None:
     """The file that `up` wrote is a node's whole configuration: `raftkv serve` runs it, and stops with 0."""
     first = up("--storage", "memory")
     first.said(r"^node1: ready")

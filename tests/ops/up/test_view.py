@@ -14,7 +14,7 @@ from raftkv_ops.up.write_rate_and_digests import Samples, compare, next_round
 from tests.support.screen import Screen
 
 
-def test_plain_lines_come_once_for_each_change(capsys: pytest.CaptureFixture[str]) -> None:
+def test_plain_output_prints_one_line_per_state_change(capsys: pytest.CaptureFixture[str]) -> None:
     """Each change prints a line, with URLs when ready. A new revision is not a change, and hints come once."""
     view = Plain()
     urls = [("http", "http://127.0.0.1:8080")]
@@ -75,7 +75,7 @@ URLS = [("http", "http://127.0.0.1:18180"), ("management", "http://127.0.0.1:161
 
 @pytest.mark.parametrize("width", [40, 60, 72, 80, 200])
 @pytest.mark.parametrize("detail", ["", "no leader is known and there are 2 members"])
-def test_the_url_of_one_node_stays_whole_on_narrow_terminals(width: int, detail: str) -> None:
+def test_single_node_url_is_not_truncated_on_narrow_terminals(width: int, detail: str) -> None:
     """The URL stays complete for copying; less important columns give way."""
     lines = table(
         width, Row("node1", "ready", detail=detail, role="leader", urls=URLS, pid=4_194_304, revision=123_456)
@@ -131,7 +131,7 @@ def cluster_rows(**own: Any) -> list[Row]:
         (160, "node state role http management pid term applied revision writes/s lag digest"),
     ],
 )
-def test_a_cluster_fits_the_terminal(width: int, titles: str) -> None:
+def test_cluster_table_fits_the_terminal_width(width: int, titles: str) -> None:
     """Leader, lag and digest agreement are shown at every width, and the hint has a complete URL."""
     lines = table(width, *cluster_rows())
     assert lines[0].split() == titles.split()
@@ -155,7 +155,7 @@ def test_columns_are_stable_when_a_node_dies() -> None:
 
 
 @pytest.mark.parametrize("widths", [(120, 70), (70, 120), (120, 60, 90, 60)])
-def test_a_terminal_may_change_its_width(widths: tuple[int, ...]) -> None:
+def test_table_is_redrawn_after_a_terminal_resize(widths: tuple[int, ...]) -> None:
     """The next table fits the new width, nothing of the old one is left, and earlier messages stay."""
     view, console, output = terminal(widths[0])
     screen = Screen(widths[0])

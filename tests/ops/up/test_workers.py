@@ -26,14 +26,14 @@ def transports(tmp_path, monkeypatch):
     return load
 
 
-def test_single_worker_gets_the_combined_limits_of_eight(transports):
+def test_single_worker_gets_the_combined_limits_of_eight_workers(transports):
     """That holds for connections, streams and memory."""
     http, etcd = transports()
     assert (http.worker_count, http.connections_max, http.bodies_bytes_max) == (1, 12_800, 8 * 64 << 20)
     assert (etcd.worker_count, etcd.streams_max, etcd.answers_bytes_max) == (1, 8 * 30_000, 8 * 256 << 20)
 
 
-def test_users_settings_keep_several_workers(transports):
+def test_explicit_worker_count_or_high_limit_keeps_multiple_workers(transports):
     """The user has set `workers`, or a limit whose total exceeds what one worker may have."""
     http, etcd = transports(RAFTKV_TRANSPORT__HTTP__WORKERS="3", RAFTKV_TRANSPORT__ETCD__CONNECTIONS_MAX="50000")
     assert (http.worker_count, http.bodies_bytes_max) == (3, 64 << 20)

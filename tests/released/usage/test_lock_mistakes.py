@@ -53,7 +53,7 @@ def test_ambiguous_lock_owner_logs_the_remedy_once(store, first, caplog, attribu
     assert caplog.text.count(REMEDY) == 1
 
 
-def test_refused_thread_releases_no_slot(store, first):
+def test_thread_that_failed_to_acquire_releases_no_semaphore_slot(store, first):
     """A full semaphore admits no third holder."""
     slots = store.semaphore(2)
     holders = [slots.acquire(), slots.acquire()]
@@ -76,7 +76,7 @@ def test_evicted_holder_neither_writes_nor_releases(store, first):
     held.release()
 
 
-def test_teardown_does_not_release_another_threads_block(store, first):
+def test_release_from_another_thread_inside_a_with_block_raises(store, first):
     """The block still holds the lock afterwards."""
     lock = store.lock()
     with lock:

@@ -39,8 +39,8 @@ def wrapping(lock):
 
 @pytest.mark.parametrize("quick", [0, 1])
 @pytest.mark.parametrize("dependency", [entering, wrapping])
-def test_slow_reader_keeps_its_claim(store, dependency, quick):
-    """The end of another request does not release it."""
+def test_shared_lock_stays_held_when_another_request_finishes(store, dependency, quick):
+    """The end of one request does not release the claim of a slower reader."""
     lock = store.lock(shared=True)
     requests = [dependency(lock), dependency(lock)]
     held = [advance(each) for each in requests]
@@ -93,7 +93,7 @@ async def test_fastapi_dependency_holds_the_lock(store, dependency):
 
 
 @pytest.mark.long
-async def test_django_runs_each_step_through_sync_to_async(store):
+async def test_lock_works_across_django_sync_to_async_calls(store):
     """Under ASGI, a middleware acquires and releases the lock around the view."""
     from asgiref.sync import ThreadSensitiveContext, sync_to_async
 

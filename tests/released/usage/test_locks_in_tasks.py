@@ -26,7 +26,7 @@ async def test_tasks_can_acquire_a_lock_through_to_thread(store):
     await asyncio.gather(request(), request(), request())
 
 
-async def test_task_writes_on_any_thread_of_an_executor(store, first, second):
+async def test_task_can_use_its_lock_from_any_executor_thread(store, first, second):
     """A thread's earlier attempts for the task, failed or released, do not matter."""
     lock = store.lock()
     with store.lock():
@@ -39,7 +39,7 @@ async def test_task_writes_on_any_thread_of_an_executor(store, first, second):
             await writer.run_for_task(lock.release)
 
 
-async def test_tasks_acquire_on_the_same_pooled_thread(store, first):
+async def test_second_task_on_the_same_pooled_thread_finds_the_lock_held(store, first):
     """The second task finds the lock held, which is no re-entry."""
     lock = store.lock(wait=0)
 
@@ -62,7 +62,7 @@ async def test_hasattr_does_not_count_as_an_acquire(store):
     lock.release()
 
 
-async def test_debugger_inspects_a_held_lock(store):
+async def test_inspecting_a_held_lock_does_not_change_its_ownership(store):
     """A subtask still acts for its parent afterwards."""
     lock = store.lock()
 
@@ -99,7 +99,7 @@ async def test_saved_semaphore_methods_track_slots_per_thread(store, first, seco
             assert held.lost
 
 
-async def test_task_reads_its_own_slot(store, first):
+async def test_semaphore_reports_the_lease_of_the_calling_task(store, first):
     """The slot that `to_thread` took belongs to the task."""
     slots = store.semaphore(2)
     assert first.run(lambda: slots.acquire(blocking=False))
@@ -125,7 +125,7 @@ async def test_expired_task_is_fenced_and_its_successor_writes(store):
         lock.release()
 
 
-async def test_expired_task_is_fenced_on_its_successors_thread(store, first, second):
+async def test_task_with_an_expired_lock_is_fenced_on_the_new_holders_thread(store, first, second):
     """A pooled thread does not pass one task's fence to another."""
     lock = store.lock()
 
@@ -153,7 +153,7 @@ async def test_lock_works_under_wait_for_and_shield(store):
     await asyncio.gather(request(), request())
 
 
-async def test_worker_task_releases_for_later_requests(store):
+async def test_worker_task_can_release_locks_acquired_by_later_requests(store):
     """The first request starts the worker, which so inherits that request's context."""
     lock, jobs, workers = store.async_lock(), asyncio.Queue(), []
 

@@ -24,7 +24,7 @@ def test_threads_share_a_lock(store):
     assert db.get("count").json() == 6
 
 
-def test_refused_thread_acquires_later(store, first):
+def test_thread_can_acquire_after_a_failed_attempt(store, first):
     """An earlier refusal does not affect a thread's own claim."""
     lock = store.lock()
     with lock:
@@ -34,7 +34,7 @@ def test_refused_thread_acquires_later(store, first):
     first.run(lock.release)
 
 
-def test_worker_writes_and_releases_for_the_caller(store, first):
+def test_worker_thread_can_use_and_release_the_callers_lock(store, first):
     """A request takes the lock, and a background job finishes the work."""
     lock = store.lock()
     for _ in range(3):

@@ -47,7 +47,7 @@ def test_futures_that_are_done_are_dropped() -> None:
     run_virtual(work())
 
 
-def test_long_deadline_causes_few_wakeups_and_delays_no_other() -> None:
+def test_long_deadline_causes_few_wakeups_and_does_not_delay_a_short_one() -> None:
     """A worker always has a long poll open."""
 
     async def work() -> None:

@@ -42,7 +42,7 @@ def true_times(random, gaps_s):
     return list(accumulate(random.choices(gaps_s, k=24), initial=50 * YEAR_S))
 
 
-def test_increasing_times_give_the_last_record_up_to_the_time():
+def test_lookup_returns_the_last_record_at_or_before_the_requested_time():
     """Long idle periods and equal times make nothing ambiguous."""
     random = Random(1)
     for _ in range(40):
@@ -51,7 +51,7 @@ def test_increasing_times_give_the_last_record_up_to_the_time():
             assert find(times_s, requested_s, 99 * YEAR_S) == (bisect_right(times_s, requested_s) - 1, False)
 
 
-def test_large_clock_jumps_hide_no_correctly_dated_record():
+def test_lookup_finds_correctly_dated_records_despite_large_clock_jumps():
     """The clock is wrong three times, in either direction, for up to four records in a row."""
     random = Random(2)
     for _ in range(150):
@@ -66,7 +66,7 @@ def test_large_clock_jumps_hide_no_correctly_dated_record():
                 assert find(recorded_s, time_s + 1, times_s[-1] + 1).position == index, recorded_s
 
 
-def test_clock_steps_of_any_size_never_silently_give_later_data():
+def test_lookup_after_clock_steps_returns_later_data_only_as_ambiguous():
     """At the time of a correctly dated record, a result that is not ambiguous is no later than that record."""
     random = Random(3)
     for _ in range(200):

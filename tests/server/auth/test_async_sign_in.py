@@ -44,8 +44,8 @@ async def test_concurrent_requests_share_one_lookup(issuer):
     assert issuer.asked == [b"good", b"bad"]
 
 
-async def test_cached_result_survives_only_a_short_outage(issuer):
-    """After that the client is told to retry, not that its token is wrong."""
+async def test_cached_sign_in_is_used_only_during_a_short_provider_outage(issuer):
+    """After a longer outage the client is told to retry, not that its token is wrong."""
     identity = await issuer.answer(b"good")
     issuer.table[b"good"], issuer.now = OSError(), REVALIDATE_S
     for _before_and_after in range(2):

@@ -22,7 +22,7 @@ def token_file(tmp_path, monkeypatch):
     return path
 
 
-async def test_an_open_listener_ignores_credentials(teams):
+async def test_listener_without_authentication_ignores_credentials(teams):
     """Every caller is an admin, and commands carry no name."""
     store = teams.access.door().enter(teams.tokens["red"])
     store.require("admin")
@@ -30,7 +30,7 @@ async def test_an_open_listener_ignores_credentials(teams):
     assert teams.store.commands == [commands.put(b"blue/a", b"")]
 
 
-async def test_token_file_authenticates_admins_and_users_are_admitted_too(token_file, teams):
+async def test_listener_accepts_both_token_file_admins_and_user_tokens(token_file, teams):
     """When a token leaves the file, its caller's store and running watch raise Unauthorized."""
     door = teams.access.door(token_file=str(token_file))
     assert door.enter(teams.tokens["red"]).name == "red"

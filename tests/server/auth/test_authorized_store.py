@@ -120,7 +120,7 @@ async def test_malformed_commands_are_refused(teams, command):
     assert teams.store.commands == []
 
 
-async def test_refusal_names_the_missing_permission(teams):
+async def test_permission_error_reports_the_missing_permission(teams):
     """The error names the refused operation of a transaction, or the ranges that the caller may read."""
     with pytest.raises(Forbidden, match=r"^red may not write 'a\\n' \(else\[1\] of the transaction\)$"):
         await teams.red.propose(c.txn([], [], [c.op_get(b"red/a"), c.op_delete(b"a\n")]))
@@ -128,8 +128,8 @@ async def test_refusal_names_the_missing_permission(teams):
         await teams.red.range(b"", None)
 
 
-async def test_read_only_user_never_reaches_the_log(teams):
-    """Its transactions are reads, also the empty one that settles a call. Without a key to read it is refused."""
+async def test_read_only_user_transactions_are_not_proposed_to_the_log(teams):
+    """They are reads, even the empty one that settles a call. A user who may read no key is refused."""
     reader, scraper = await teams.add("reader", read=["config/*"]), await teams.add("scraper", metrics=True)
     teams.store.put(b"config/a", b"1")
     teams.store.reset()
@@ -141,8 +141,8 @@ async def test_read_only_user_never_reaches_the_log(teams):
     assert teams.store.commands == []
 
 
-async def test_revoked_writer_is_not_wrongly_told_not_applied(teams):
-    """That is what the success of an empty transaction with the write's idempotency key means."""
+async def test_user_without_write_permission_cannot_abandon_an_earlier_write(teams):
+    """Success of an empty transaction with the write's idempotency key would wrongly mean not applied."""
     await teams.red.propose(c.put(b"red/a", b"", idempotency_key=b"once"))
     await teams.names.remove("red", write=["red/*", "locks/red*"])
     with pytest.raises(Forbidden, match="cannot give up a write"):
@@ -163,7 +163,7 @@ async def test_permissions_are_rechecked_before_a_query_returns(teams):
         await reading
 
 
-async def test_user_works_within_its_permissions(teams):
+async def test_user_can_read_and_write_permitted_keys(teams):
     """Writing includes reading, and each record says who wrote it last."""
     teams.store.put(b"config/a", b"1")
     operations = [c.op_put(b"red/a", b"1", attributes={"raftkv.writer": "blue", "type": "x"}), c.op_add(b"red/n", 2)]
@@ -176,8 +176,8 @@ async def test_user_works_within_its_permissions(teams):
     assert teams.store.record(b"red/n").writer == ""
 
 
-async def test_lease_belongs_to_its_user(teams):
-    """Others cannot see, renew, end or use it; an admin can."""
+async def test_lease_is_accessible_only_to_its_owner_and_admins(teams):
+    """Other users cannot see, renew, revoke or use the lease; an admin can."""
     red, blue = teams.red, teams.blue
     await red.propose(c.lease_grant(7, 9_000))
     await red.propose(c.put(b"red/a", b"", lease=7))

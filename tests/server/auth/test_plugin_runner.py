@@ -132,8 +132,8 @@ async def test_sign_in_is_refused_while_the_user_list_may_be_stale(teams, monkey
             access.door(names=True).enter(b"badge")
 
 
-async def test_failed_background_work_is_a_finding_until_it_runs_again(teams, monkeypatch):
-    """It is called again; only our own errors are quoted."""
+async def test_background_task_failure_is_reported_until_the_task_recovers(teams, monkeypatch):
+    """The task is restarted. Only the messages of RaftKV's own errors are quoted."""
     monkeypatch.setattr(plugin_runner, "RETRY_FIRST_S", 0.0)
     monkeypatch.setattr(plugin_runner, "RECOVERED_S", 0.0)
     told = []

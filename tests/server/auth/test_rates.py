@@ -62,7 +62,7 @@ async def go_into_debt(store):
     assert not await passed(put(store))
 
 
-async def test_workers_share_one_rate_and_refuse_before_the_log(teams):
+async def test_rate_limit_is_shared_by_workers_and_enforced_before_proposing(teams):
     """A second's worth passes, whatever the worker and the credential. Other names do not notice."""
     other = Access(teams.store, {"badges": Table({b"badge": later("red")})})
     await other.start()
@@ -74,8 +74,8 @@ async def test_workers_share_one_rate_and_refuse_before_the_log(teams):
     await other.close()
 
 
-async def test_large_request_passes_and_delays_later_ones(teams):
-    """The refusal says how long that takes. A changed limit holds at once, and an admin has none."""
+async def test_request_above_the_byte_rate_succeeds_and_throttles_later_requests(teams):
+    """The error gives the retry delay. A changed limit applies at once, and an admin has no limit."""
     await limit(teams, write_bytes=1_000)
     await put(teams.red, bytes(11_000))
     with pytest.raises(RateLimited, match="red is over its limit of 1,000 written bytes") as refused:
@@ -115,7 +115,7 @@ WIDE_COMPARE = c.compare(b"red/", Target.MOD, Operator.GREATER, 0, end=b"red0")
         lambda red: red.propose(c.delete(**RANGE)),
     ],
 )
-async def test_reads_cost_the_rows_that_they_examine(teams, read):
+async def test_range_reads_are_charged_per_examined_row(teams, read):
     """Fifty rows use up a rate that forty gets would fit into; gets, locks and plain writes go on."""
     teams.store.apply(c.txn([], c.op_puts([b"red/%d/" % number for number in range(50)], [b""] * 50)))
     await limit(teams, reads=40)
@@ -137,7 +137,7 @@ async def test_reads_cost_the_rows_that_they_examine(teams, read):
         (lambda red: red.status(), 20),
     ],
 )
-async def test_a_read_is_charged_by_its_work(teams, monkeypatch, read, reads):
+async def test_read_charge_depends_on_the_work_done(teams, monkeypatch, read, reads):
     """Counting is cheap; large values and the status are not."""
     teams.store.apply(c.txn([], c.op_puts([b"red/%d" % number for number in range(500)], [b""] * 500)))
     teams.store.put(b"red/large", bytes(1 << 20))
@@ -205,7 +205,7 @@ async def test_waiting_read_does_not_block_a_rate_limited_users_other_reads(team
     assert (await waiting).rows
 
 
-async def test_rate_limit_does_not_interrupt_a_started_request(teams):
+async def test_rate_limit_does_not_interrupt_a_multi_step_request(teams):
     """After a write, a refusal of its later steps would wrongly say that nothing was applied."""
     await limit(teams, writes=1, reads=1)
     await teams.red.get_many([b"red/a"] * 9)
@@ -216,8 +216,8 @@ async def test_rate_limit_does_not_interrupt_a_started_request(teams):
 
 
 @pytest.mark.parametrize("key", [b"once", b"me;turn=1"])
-async def test_rate_limited_retry_gets_no_false_not_applied(teams, key):
-    """It gets the first answer, or `unknown` while that is pending; and writes nothing."""
+async def test_rate_limited_retry_is_not_wrongly_reported_as_not_applied(teams, key):
+    """The retry gets the original response, or `unknown` while that is pending, and writes nothing."""
     await limit(teams, writes=1)
     first = await put(teams.red, idempotency_key=key)
     await go_on_refusing(teams)
@@ -288,8 +288,8 @@ async def test_refused_transaction_is_charged_for_its_range_reads(teams, monkeyp
     assert (await teams.store.draw("red", "scans", 20, 0))[1] < 1
 
 
-async def test_a_list_of_many_quotas_costs_more_than_one_read(teams):
-    """All are examined, also those that the caller does not see."""
+async def test_listing_many_quotas_is_charged_as_more_than_one_read(teams):
+    """All quotas are examined, including those that the caller cannot see."""
     for number in range(50):
         teams.store.apply(c.quota_set(b"blue/%d" % number, 1))
     await limit(teams, reads=4)
@@ -334,7 +334,7 @@ async def test_lock_retry_is_exempt_from_the_read_rate_limit(teams):
     assert (await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)).lease == 1
 
 
-async def test_full_quota_keeps_existing_claims(teams):
+async def test_full_quota_does_not_refuse_an_existing_lock_claim(teams):
     """A waiter gets its turn, and a retry continues its claim, although their new details would not fit."""
     claims = teams.red.claims(b"locks")
     await claims.claim("red1", HolderInfo(), ttl_ms=6_000, lease=1)
@@ -431,7 +431,7 @@ async def rows_of(store, count):
         await asyncio.sleep(0.001)
 
 
-async def test_top_shows_all_users_only_to_an_admin(teams):
+async def test_top_report_lists_all_users_only_for_an_admin(teams):
     """Totals are exact, although prefixes are sampled. No status carries the figures to other names."""
     await limit(teams, leases=1)
     await teams.red.propose(c.lease_grant(1, 9_000))
@@ -448,8 +448,8 @@ async def test_top_shows_all_users_only_to_an_admin(teams):
     assert "blue" not in repr(await (await teams.add("monitor", metrics=True)).statuses())
 
 
-async def test_top_stays_small_with_many_callers_and_prefixes(teams, monkeypatch):
-    """Those that do not fit are summed, not lost."""
+async def test_top_report_size_is_bounded_with_many_callers_and_prefixes(teams, monkeypatch):
+    """Callers and prefixes that do not fit are summed, not lost."""
     monkeypatch.setattr(authorized_store, "ADDRESSES_MAX", 120)
     door = teams.access.door()
     stores = [door.enter(address=f"192.0.2.{number}") for number in range(200)]
@@ -462,7 +462,7 @@ async def test_top_stays_small_with_many_callers_and_prefixes(teams, monkeypatch
 @pytest.mark.parametrize(
     "limits", [{}, {"writes": 0}, {"reads": 1.5}, {"leases": -1}, {"watches": True}, {"puts": 1}]
 )
-async def test_a_wrong_limit_is_refused(teams, limits):
+async def test_invalid_rate_limit_is_rejected(teams, limits):
     """Nothing is proposed."""
     with pytest.raises(InvalidRequest) as refused:
         await teams.names.limit("red", limits)

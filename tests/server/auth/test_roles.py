@@ -77,7 +77,7 @@ async def test_role_keeps_read_permission_when_write_is_revoked(teams):
     assert [each["allowed"] for each in found] == [True, False]
 
 
-async def test_widening_a_role_keeps_leases_renewable(teams):
+async def test_lease_stays_renewable_after_its_owners_role_gains_permissions(teams):
     """A lease to which an admin has attached a key can still be renewed."""
     await share(teams)
     await teams.red.propose(c.lease_grant(7, 60_000))

@@ -48,7 +48,7 @@ def test_permissions_agree_with_a_simple_model(rules, start, end):
         (b"a\n", b"a\n\0", ""),
     ],
 )
-def test_suggested_permission_is_the_narrowest(start, end, rule):
+def test_suggested_permission_is_the_narrowest_that_covers_the_range(start, end, rule):
     """A key that no rule can name gets none, instead of one that allows more."""
     assert rule_for(start, end) == rule
 

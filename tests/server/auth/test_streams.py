@@ -54,8 +54,8 @@ async def test_transport_without_per_user_permissions_admits_only_admins(teams, 
     assert answers == [own, b"forbidden\n", b"2\n", b"unauthorized\n"]
 
 
-def test_transport_without_user_support_refuses_user_access():
-    """Its settings raise an error, because it would treat an empty list of tokens as open access."""
+def test_user_access_setting_is_rejected_if_the_transport_lacks_user_support():
+    """The transport would treat an empty list of tokens as open access, so its settings raise an error."""
     with pytest.raises(ConfigError, match="lines does not support users"):
         Settings(bind="127.0.0.1:1", access="names").tokens()
 

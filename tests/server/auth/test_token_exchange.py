@@ -167,8 +167,8 @@ async def test_token_exchange_records_its_issuer_from_format_8(teams, format_ver
     assert (await teams.store.status())["format"] == format_version
 
 
-async def test_tokens_of_an_issuer_that_is_gone_are_reported_until_they_are_revoked(teams):
-    """They are no finding while the node trusts their issuer."""
+async def test_tokens_of_a_removed_issuer_are_reported_until_revoked(teams):
+    """The tokens cause no finding while the node trusts their issuer."""
     await teams.access.close()
     teams.store.apply(commands.format_8())
     mine, findings = jobs(), teams.store.findings

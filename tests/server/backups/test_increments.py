@@ -60,8 +60,8 @@ async def test_member_removal_produces_an_increment(node, store, tmp_path):
     ],
     ids=["revoked token", "rule", "setting", "lease", "end of a lease", "format", "limit", "quota"],
 )
-async def test_a_change_without_a_revision_is_an_increment(node, store, tmp_path, command):
-    """It is in the merged backup, although no key changed."""
+async def test_change_without_a_new_revision_is_included_in_the_increment(node, store, tmp_path, command):
+    """The change is in the merged backup, although no key changed."""
     do(node, c.format_5(), c.name_add("red", digest=TOKEN), c.lease_grant(7, 1_000))
     follower, full = await begin(store)
     do(node, command)
@@ -98,8 +98,8 @@ async def test_change_reverted_after_a_full_backup_is_not_restored(node, store, 
     assert promised(merged(tmp_path, full, await take_increment(follower)))["lease"] == {}
 
 
-async def test_many_leases_and_names_do_not_make_increments_large(node, store, tmp_path):
-    """Only the first increment has them all, however often they are renewed."""
+async def test_unchanged_leases_and_users_are_omitted_from_later_increments(node, store, tmp_path):
+    """Only the first increment has all leases and users, however often the leases are renewed."""
     leases = range(1, 251)
     do(node, *(c.lease_grant(lease, 5_000) for lease in leases))
     do(node, *(c.name_add(f"n{n}") for n in range(100)))
@@ -113,7 +113,7 @@ async def test_many_leases_and_names_do_not_make_increments_large(node, store, t
     assert promised(merged(tmp_path, full, first, second)) == promised(node.stream())
 
 
-async def test_memory_is_bounded_however_much_changed(node, store, tmp_path, monkeypatch):
+async def test_increment_and_merge_use_bounded_memory(node, store, tmp_path, monkeypatch):
     """Neither the follower nor the merge holds an increment."""
     monkeypatch.setattr(incremental_backup_pages, "PAGE_BYTES", 1 << 16)
     follower, full = await begin(store)
@@ -261,7 +261,7 @@ async def test_merge_verifies_the_resulting_digest(node, store, tmp_path):
         merged(tmp_path, other, await take_increment(follower))
 
 
-async def test_verify_restores_and_finds_the_position(node, store, tmp_path):
+async def test_verify_backup_returns_the_position_and_rejects_a_corrupt_file(node, store, tmp_path):
     """The restored rows have the digests that were recorded at the cut; a damaged file has none."""
     follower, full = await begin(store)
     do(node, c.put(b"a", b"the value"), c.name_add("red"), c.lease_grant(7, 1_000))

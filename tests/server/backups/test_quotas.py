@@ -11,8 +11,8 @@ from tests.server.backups.increments import begin, do, merged, restored
 from tests.server.fsm.rows import listed
 
 
-async def test_quotas_are_exact_after_a_merge(node, store, tmp_path):
-    """One was removed since the full backup, one has another use, and one is half counted at the cut."""
+async def test_quota_usage_is_exact_after_merging_increments(node, store, tmp_path):
+    """One quota was removed since the full backup, one has another usage, and one is half counted at the cut."""
     do(node, c.quota_set(b"gone/", 1), c.quota_set(b"r/", 4), c.put(b"r/a/0", b"old"))
     follower, full = await begin(store)
     do(node, c.quota_remove(b"gone/"), *(c.put(b"r/a/%d" % number, b"v") for number in range(4)))

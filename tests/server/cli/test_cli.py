@@ -169,7 +169,7 @@ def test_help_lists_every_command_without_importing_it(outside: Outside) -> None
     assert outside.run().stdout == result.stdout
 
 
-def test_help_groups_commands_by_job(outside: Outside) -> None:
+def test_help_groups_commands_by_purpose(outside: Outside) -> None:
     """Everyday commands come first, and a plugin's command can join a group."""
     text = outside.run("--help").stdout
     assert re.findall(r"(?m)^(\w.*):$", text)[1:] == [
@@ -210,7 +210,7 @@ def test_help_fills_80_columns(words: tuple[str, ...]) -> None:
 
 @pytest.mark.parametrize("args", [("--help",), ("plugins",), ("plugins", "--json"), ("version",), ("config", "show")])
 @pytest.mark.long
-def test_no_plugins_library_is_imported(args: tuple[str, ...], outside: Outside) -> None:
+def test_core_commands_do_not_import_plugin_dependencies(args: tuple[str, ...], outside: Outside) -> None:
     """Start-up time counts, and a library that is missing or broken must not matter here."""
     code = f"{RUN.replace('sys.exit(main())', 'main()')}; print('IMPORTED', *sys.modules)"
     result = outside.run_apart(*args, code=code)
@@ -275,7 +275,7 @@ def test_plugins_command_respects_disabled_plugins(outside: Outside, tmp_path: P
         assert rows["outside"] == "disabled"
 
 
-def test_a_plugins_command_runs(outside: Outside) -> None:
+def test_plugin_command_runs_and_sets_its_exit_code(outside: Outside) -> None:
     """A plugin's function or group of commands runs, and sets its own exit code."""
     assert outside.run("greet", "you", "--loud").stdout == "HELLO you\n"
     assert outside.run("group", "one").stdout == "one\n"
@@ -293,7 +293,7 @@ def test_command_built_with_a_separate_click_runs(outside: Outside) -> None:
     assert (result.returncode, result.stderr) == (2, "raftkv: Invalid value. Try 'raftkv --help'.\n")
 
 
-def test_a_command_of_a_disabled_plugin_says_so(outside: Outside) -> None:
+def test_command_of_a_disabled_plugin_reports_that_it_is_disabled(outside: Outside) -> None:
     """The error says that the plugin is disabled, not that the command does not exist."""
     result = outside.run("greet", "you", RAFTKV_PLUGINS__DISABLED="greet")
     assert result.returncode == ExitCode.CONFIGURATION
@@ -310,7 +310,7 @@ def test_unknown_command_suggests_the_closest_match(outside: Outside) -> None:
     assert len(result.stderr.splitlines()) == 1
 
 
-def test_a_command_that_cannot_be_imported_says_what_is_missing(outside: Outside) -> None:
+def test_command_import_error_reports_the_missing_dependency(outside: Outside) -> None:
     """The error names the distribution and the remedy."""
     result = outside.run("gone")
     assert result.returncode == ExitCode.CONFIGURATION
@@ -333,7 +333,7 @@ ENDINGS: Mapping[str, tuple[int, str]] = {
 
 
 @pytest.mark.parametrize("how", ENDINGS)
-def test_an_error_is_one_line_and_an_exit_code(how: str, outside: Outside) -> None:
+def test_error_prints_one_line_and_sets_the_exit_code(how: str, outside: Outside) -> None:
     """Scripts get an exit code, people get one line, and no traceback appears."""
     code, text = ENDINGS[how]
     result = outside.run("fail", how)
@@ -350,7 +350,7 @@ def test_a_traceback_is_shown_on_request(outside: Outside) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in errors.__all__ if name != "RequestOutcome"])
-def test_every_error_has_its_exit_code(name: str) -> None:
+def test_every_error_class_maps_to_an_exit_code(name: str) -> None:
     """The codes that `cli/errors.py` documents cover the whole tree."""
     kind = getattr(errors, name)
     code = exit_code_of(kind("text"))
@@ -364,7 +364,7 @@ def test_fatal_node_errors_have_distinct_exit_codes() -> None:
     assert exit_code_of(NodeFailed("the disk has stalled")) == ExitCode.ERROR
 
 
-def test_wrong_usage_is_one_line(outside: Outside) -> None:
+def test_usage_error_is_printed_as_one_line(outside: Outside) -> None:
     """The line names the command and the mistake, and points to the help."""
     result = outside.run("plugins", "--jsn")
     assert result.returncode == ExitCode.CONFIGURATION
@@ -412,7 +412,7 @@ def test_version_is_printed(outside: Outside) -> None:
     assert told["python"]["version"] == platform.python_version()
 
 
-def test_a_new_configuration_is_valid_and_has_its_own_cluster(
+def test_config_new_writes_a_valid_file_with_a_new_cluster_id(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`config new` writes a file that `config check` accepts, overwrites only on request, and makes a new
@@ -467,7 +467,7 @@ def test_unloadable_engine_creates_no_data_directory(outside: Outside) -> None:
     assert not (outside.folder / "data" / "identity.json").exists()
 
 
-def test_a_new_node_of_a_cluster_has_a_secret(
+def test_config_new_creates_a_cluster_secret_for_a_replicated_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """For a replicated engine, `config new` creates the secret next to the file, once, and says who needs it."""
@@ -511,7 +511,7 @@ def test_config_secret_never_overwrites(
     assert "cluster.secret" in capsys.readouterr().err
 
 
-def test_the_configuration_is_shown_with_its_origins(
+def test_config_show_prints_each_setting_with_its_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The resolved configuration is shown as TOML or JSON."""
@@ -537,7 +537,7 @@ def test_node_ignores_client_environment_variables(tmp_path: Path) -> None:
     assert run_here("config", "check", str(tmp_path / "raftkv.toml"), environ=environ).returncode == 0
 
 
-def test_a_wrong_configuration_is_exit_code_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_configuration_exits_with_code_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """One line gives the file, the line number and the remedy."""
     file = tmp_path / "raftkv.toml"
     file.write_text("[log]\nsynk = false\n")
@@ -546,7 +546,7 @@ def test_a_wrong_configuration_is_exit_code_2(tmp_path: Path, capsys: pytest.Cap
 
 
 @pytest.mark.long
-def test_a_command_that_runs_for_long_collects_garbage() -> None:
+def test_garbage_collection_stays_enabled_for_long_running_commands() -> None:
     """The settings that make a command start sooner still let Python free cycles."""
     program = """
 import weakref

@@ -154,7 +154,7 @@ def test_long_completion_description_stays_on_one_line(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("line", ["raftkv g", "raftkv up --storage l", "raftkv config sh"])
 @pytest.mark.long
-def test_no_plugins_library_is_imported(line: str, tmp_path: Path) -> None:
+def test_completion_does_not_import_plugin_dependencies(line: str, tmp_path: Path) -> None:
     """The user waits for a completion, so it imports only the modules that know the names."""
     words = line.split(" ")
     code = (

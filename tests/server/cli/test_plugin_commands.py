@@ -18,7 +18,7 @@ CODES = {
 
 
 @pytest.mark.parametrize("kind", CODES)
-def test_an_error_of_the_client_keeps_its_exit_code(
+def test_client_error_in_a_plugin_command_keeps_its_exit_code(
     kind: type[Exception], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The message is not called unexpected, and cannot control the terminal."""

@@ -31,21 +31,21 @@ def noisy_plugin(tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTKV_PLUGINS__FILES", str(tmp_path / "noisy.py"))
 
 
-def test_import_output_goes_to_standard_error():
-    """That includes what a native library writes."""
+def test_output_printed_during_plugin_import_goes_to_stderr():
+    """Output that a native library writes goes to standard error too."""
     done = raftkv("plugins", "--json")
     assert "greet" in [row["name"] for row in json.loads(done.stdout)]
     assert sorted(done.stderr.splitlines()) == ["banner", "native banner"]
 
 
 @pytest.mark.long
-def test_command_of_a_plugin_keeps_standard_output():
-    """It may have saved `sys.stdout` at import."""
+def test_plugin_command_output_goes_to_stdout():
+    """The plugin may have saved `sys.stdout` at import."""
     assert raftkv("greet").stdout == "hello\n"
 
 
 @pytest.mark.long
-def test_other_programs_keep_import_output():
+def test_plugin_import_output_is_not_redirected_outside_the_cli():
     """A program that loads plugins owns its standard output."""
     program = "from raftkv_core.registry import Registry; Registry.discover().rows"
     printed = subprocess.check_output([sys.executable, "-c", program], text=True)

@@ -77,8 +77,8 @@ def test_consensus_project_explains_every_capability() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize(("kind", "name"), [*((kind, "my-own_2") for kind in EXAMPLES), ("write-check", "test")])
-def test_a_renamed_project_passes_its_tests(kind: str, name: str) -> None:
-    """Its configuration is accepted too. The slow tests of storage are left to the guide, which runs them all."""
+def test_generated_project_passes_its_own_tests(kind: str, name: str) -> None:
+    """The generated configuration is accepted too. The slow storage tests are left to the guide."""
     folder = new_project(kind, name)
     (folder / "tokens").write_text("secret")
     run_installed(folder, "raftkv_server.cli", "config", "check", "raftkv.toml")
@@ -120,7 +120,7 @@ def test_listing_options_are_refused_for_a_new_project(tmp_path: Path) -> None:
     assert (said_here("plugins", "--json", "new", "service", "mine").returncode, list(tmp_path.iterdir())) == (2, [])
 
 
-def test_an_existing_folder_is_not_changed() -> None:
+def test_project_generator_does_not_modify_an_existing_directory() -> None:
     """A second run keeps the author's edits."""
     source = new_project("service", "mine") / "raftkv_mine.py"
     source.write_text("edited")

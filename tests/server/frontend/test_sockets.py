@@ -21,7 +21,7 @@ from raftkv_server.frontend.sockets import allow_files, listen
         (resource.RLIM_INFINITY, resource.RLIM_INFINITY, 1_000, 1_000, None),
     ],
 )
-def test_connections_fit_below_the_limit_of_open_files(
+def test_connection_limit_stays_below_the_open_file_limit(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     soft: int,
@@ -52,7 +52,7 @@ def test_port_is_shared_only_within_one_transport() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_no_temporary_socket_listens(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+def test_listen_is_called_only_on_the_returned_sockets(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
     """Closing a listening socket would reset the clients that connect while a node starts."""
     listening = []
     original = socket.socket.listen

@@ -91,8 +91,8 @@ def test_certificate_makes_the_listener_tls_only(tmp_path: Path) -> None:
         assert served.call(lambda: served.store.value(b"k")) == b"v"
 
 
-def test_a_refused_tls_client_cannot_keep_its_socket(tmp_path: Path) -> None:
-    """It counts towards no limit, and TLS would wait for it to close its side too."""
+def test_tls_connection_over_the_connection_limit_is_closed(tmp_path: Path) -> None:
+    """A refused connection counts towards no limit, and TLS would wait for the client to close its side too."""
     certificate = str(Path(__file__).parents[3] / "plugins/transport_http_falcon/tests/certificate.pem")
     settings = {"tls_cert_file": certificate, "tls_key_file": certificate}
     trusting = ssl.create_default_context(cafile=certificate)
@@ -108,8 +108,8 @@ def test_a_refused_tls_client_cannot_keep_its_socket(tmp_path: Path) -> None:
             wait_for(lambda: state()[0] != ESTABLISHED, "the end of the connection")
 
 
-def test_settings_are_not_on_the_command_line() -> None:
-    """`ps` would show them to every user."""
+def test_transport_settings_are_not_passed_on_the_command_line() -> None:
+    """`ps` would show the settings to every user."""
     command = " ".join(PROCESS.command(ReferenceSettings(bind="127.0.0.1:7007", token_file="/etc/secret")))
     assert "7007" not in command
     assert "secret" not in command
@@ -159,7 +159,7 @@ def test_errors_map_to_a_kind_and_a_single_line() -> None:
     assert type(to_request_error(ZeroDivisionError("x"))) is OutcomeUnknown
 
 
-def test_refused_outcome_raises_with_its_code() -> None:
+def test_raise_for_status_raises_with_the_status_as_error_code() -> None:
     """The status becomes the error's code. A possible late copy of an applied command has an unknown outcome."""
     done = Outcome(Status.OK, 7)
     assert raise_for_status(done) is done

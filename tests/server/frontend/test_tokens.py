@@ -41,7 +41,7 @@ def test_deleted_token_file_rejects_all_tokens(file: Path) -> None:
 
 
 @pytest.mark.parametrize("content", ["", "\n\n", "# only a comment\n"])
-def test_a_file_without_token_is_refused_at_start(file: Path, content: str) -> None:
+def test_empty_token_file_is_rejected_at_startup(file: Path, content: str) -> None:
     """An empty file must not mean that no token is required."""
     file.write_text(content)
     with pytest.raises(ConfigError, match="contains no token"):

@@ -119,8 +119,8 @@ WAYS = {
 
 @pytest.mark.parametrize("way", WAYS)
 @on_a_loop
-async def test_every_way_to_set_a_key_is_checked(way: str) -> None:
-    """It makes no difference who sends it, nor whether the worker has its rules already."""
+async def test_every_command_that_sets_a_key_is_checked(way: str) -> None:
+    """It makes no difference who sends the command, or whether the worker has loaded its rules already."""
     worker = Worker()
     as_ann = await worker.user("ann", write=["*"])
     for command in (WAYS[way], WAYS[way], as_ann(WAYS[way])):
@@ -131,7 +131,7 @@ async def test_every_way_to_set_a_key_is_checked(way: str) -> None:
 
 
 @on_a_loop
-async def test_deletes_claims_and_other_keys_are_not_checked() -> None:
+async def test_deletes_lock_claims_and_unmatched_keys_skip_the_write_check() -> None:
     """A claim of etcd's locks is empty, and ours describes the holder."""
     worker = Worker()
     worker.store.put(b"flags/a", b"bad")
@@ -173,7 +173,7 @@ async def test_lock_claim_that_overwrites_an_ordinary_key_is_checked(lease: dict
 
 
 @on_a_loop
-async def test_first_revision_is_unchecked_only_in_an_empty_store() -> None:
+async def test_put_and_delete_of_one_key_skips_the_check_only_in_an_empty_store() -> None:
     """etcd's transport makes the first revision with a key that it deletes again."""
 
     class Nothing(WriteCheck):
@@ -214,8 +214,8 @@ async def test_worker_refuses_writes_until_its_rules_are_loaded() -> None:
 
 
 @on_a_loop
-async def test_a_bad_rule_fails_only_the_keys_of_its_check() -> None:
-    """Also in a worker that has never seen whole rules. Rules stay writable, and `doctor` reports it meanwhile."""
+async def test_invalid_rule_blocks_only_writes_to_the_keys_of_its_check() -> None:
+    """Even a worker that never saw valid rules keeps rules writable. `doctor` reports the invalid rule."""
     worker = Worker()
     worker.store.put(b"rules/unusable", b"")
     for key in (b"other", b"rules/unusable"):
@@ -228,8 +228,8 @@ async def test_a_bad_rule_fails_only_the_keys_of_its_check() -> None:
 
 
 @on_a_loop
-async def test_a_check_can_see_deletes() -> None:
-    """Also in ranges and nested branches; but not those of other keys, of rules, or of a lock's claim."""
+async def test_write_check_can_inspect_deletes() -> None:
+    """The check sees deletes in ranges and nested branches, but not those of other keys, rules or lock claims."""
 
     class Keeps(Words):
         async def check_delete(self, _caller: str, start: bytes, end: bytes | None) -> str:
@@ -276,15 +276,15 @@ class TestRetries:
         assert command not in worker.store.commands
 
     @on_a_loop
-    async def test_a_write_in_flight_is_never_applied_after_the_refusal(self, name: str, key: bytes) -> None:
-        """It arrives later, and finds its key used up."""
+    async def test_delayed_copy_of_a_refused_write_is_not_applied(self, name: str, key: bytes) -> None:
+        """The copy arrives after the refusal, and finds its idempotency key used up."""
         worker, command = await self.begin(name, key)
         await worker.refusal(command)
         assert worker.store.apply(command).status == Status.IDEMPOTENCY_MISMATCH
         assert worker.store.value(b"flags/a") is None
 
     @on_a_loop
-    async def test_retry_with_an_expired_idempotency_key_is_unknown(self, name: str, key: bytes) -> None:
+    async def test_retry_with_an_expired_idempotency_key_has_an_unknown_outcome(self, name: str, key: bytes) -> None:
         """The key expires just after it has shown that an attempt was applied."""
         worker, command = await self.begin(name, key)
         worker.store.apply(command)
@@ -361,7 +361,7 @@ class TestRules:
         assert "without a lease" in str(error)
 
     @on_a_loop
-    async def test_every_member_must_run_the_check(self) -> None:
+    async def test_rule_change_is_refused_unless_every_member_runs_the_check(self) -> None:
         """One has another check, one is of an older release, and one is away. The last does not prevent a removal,
         and none prevents a delete where there are no rules."""
         worker = Worker()
@@ -378,8 +378,8 @@ class TestRules:
         await worker.applies(commands.delete(b"", b""))
 
     @on_a_loop
-    async def test_an_absent_observer_blocks_no_rule(self) -> None:
-        """Nor does a node that is being added. An observer that answers must run the check."""
+    async def test_unreachable_observer_does_not_block_a_rule_change(self) -> None:
+        """A node that is being added does not block it either. An observer that responds must run the check."""
         worker = Worker()
         roles = {"node1": "leader", "node2": "observer", "node3": "learner"}
         members = [{"node_id": node_id, "role": role} for node_id, role in roles.items()]

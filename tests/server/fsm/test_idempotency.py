@@ -107,7 +107,7 @@ def test_new_keys_are_refused_at_the_byte_limit(begun: Node) -> None:
     assert begun.machine.state.dedupe_bytes == 0
 
 
-def test_no_key_expires_early(begun: Node) -> None:
+def test_idempotency_key_does_not_expire_before_its_ttl(begun: Node) -> None:
     """Remembered right before a tick, a key lives its whole time and one interval more."""
     begun.do(commands.settings({"dedupe_ttl_ms": 3_000, "tick_ms": 1_000}))
     command = commands.put(b"a", b"", idempotency_key=b"i")
@@ -120,7 +120,7 @@ def test_no_key_expires_early(begun: Node) -> None:
     assert not one(begun, command).replayed
 
 
-def test_a_tick_of_another_term_is_ignored(begun: Node) -> None:
+def test_clock_tick_from_another_term_is_ignored(begun: Node) -> None:
     """A deposed leader's tick does not move the clock."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"i"), commands.settings({"tick_ms": 60_000}))
     one(begun, commands.tick(1, 1_000))
@@ -179,7 +179,7 @@ def test_tick_expires_a_bounded_number_of_keys(begun: Node) -> None:
         assert not list(txn.scan("dedupe_expiry"))
 
 
-def test_expired_key_replays_until_it_is_removed(begun: Node) -> None:
+def test_expired_key_still_deduplicates_retries_until_removed(begun: Node) -> None:
     """An expired key answers retries until a tick removes it, because a remembered answer is never wrong."""
     begun.do(commands.settings({"dedupe_ttl_ms": 1_000}))
     with small_bounds(tick_removes=1):
@@ -200,8 +200,8 @@ def test_key_keeps_its_expiry_when_settings_change(begun: Node) -> None:
     assert one(begun, long_lived).replayed
 
 
-def test_ticks_are_needed_while_keys_are_stored(begun: Node) -> None:
-    """The count tells the leader's node whether to tick; it survives a restart."""
+def test_idempotency_key_count_survives_a_restart(begun: Node) -> None:
+    """The count tells the leader whether to propose clock ticks."""
     assert (begun.machine.state.dedupe_keys, begun.machine.state.leases) == (0, 0)
     one(begun, commands.put(b"a", b"", idempotency_key=b"i"))
     begun.commit()

@@ -69,7 +69,7 @@ def test_state_machine_matches_the_model(
 
 @given(small_settings, long_lists(steps_of_a_move), st.integers(0, 3))
 @examples(40)
-def test_the_machine_agrees_with_the_model_during_and_after_a_move(
+def test_state_machine_matches_the_model_during_and_after_a_migration(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
 ) -> None:
     """Copies, replays, leases and names of another store are mixed with all other commands."""
@@ -79,7 +79,7 @@ def test_the_machine_agrees_with_the_model_during_and_after_a_move(
 @pytest.mark.long
 @given(small_settings, long_lists(steps_with_roles), st.integers(0, 3))
 @examples(100)
-def test_the_machine_agrees_with_the_model_on_roles(
+def test_state_machine_matches_the_model_for_role_commands(
     storages: Storages, first: dict[str, int], plan: list[tuple], seed: int
 ) -> None:
     """Most commands change roles and passwords, and a move replaces some of them."""

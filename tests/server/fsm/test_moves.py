@@ -47,7 +47,7 @@ def record(node, key):
     return row and c.decode_record(row)[:4]
 
 
-def test_copy_and_replay_preserve_revisions(node):
+def test_migration_copy_and_replay_preserve_source_revisions(node):
     """A repeated command changes nothing."""
     sent = [
         c.move_replay("etcd", 51, [MovedKey(b"app/a", b"2", 8, 3, 51, 10), MovedKey(b"new", b"", 0, 51, 51, 1)]),
@@ -86,8 +86,8 @@ def test_store_under_migration_refuses_other_writes(node, command, status):
     assert (node.machine.digest, node.machine.digest_local) == before
 
 
-def test_newer_migration_copy_replaces_the_older_and_must_finish(node):
-    """Until its last part, the move can neither replay nor end."""
+def test_newer_migration_copy_replaces_the_older_copy(node):
+    """The migration can neither replay nor finish before the last part of the newer copy."""
     replay = c.move_replay("etcd", 51, [MovedKey(b"app/a")])
     assert statuses(node, replay, copy(70, MovedKey(b"app/lock"), PLAIN, is_last=False)) == [Status.OK] * 2
     late = copy(69), c.move_replay("etcd", 70, [MovedKey(b"app/a")]), c.move_end("etcd", 69)
@@ -99,8 +99,8 @@ def test_newer_migration_copy_replaces_the_older_and_must_finish(node):
     assert statuses(node, copy(80)) == [Status.INVALID]
 
 
-def test_second_run_reports_that_the_move_has_finished(node):
-    """It must not advise a new cluster, as this one has the clients' writes."""
+def test_migration_command_after_completion_reports_that_it_has_finished(node):
+    """The error must not advise a new cluster, as this cluster has the clients' writes."""
     node.do(c.move_end("etcd", 50))
     assert "has finished the migration" in node.do(c.move_leases("etcd", {LEASE: 0}))[0].payload
 
@@ -114,8 +114,8 @@ def test_migration_requires_an_empty_store(storages):
     node.close()
 
 
-def test_lease_gets_its_full_ttl_when_the_move_finishes(node):
-    """However long the move took. One with keys is never dropped."""
+def test_lease_gets_its_full_ttl_when_the_migration_finishes(node):
+    """The duration of the migration does not matter. A lease with keys is never dropped."""
     node.do(c.move_leases("etcd", {LEASE: 2_000, 8: 2_000}), c.move_leases("etcd", {LEASE: 0, 8: 0}))
     node.do(*[c.tick(1, 1_000)] * 10)
     (due,) = node.machine.leases.due(10)
@@ -130,7 +130,7 @@ def test_lease_gets_its_full_ttl_when_the_move_finishes(node):
     assert not record(node, HELD.key)
 
 
-def test_moved_lease_is_shared_by_users_who_may_write_its_keys(node):
+def test_migrated_lease_is_shared_by_users_who_may_write_its_keys(node):
     """Any other lease stays its owner's."""
     names = [MovedName(name, write=[rule]) for name, rule in (("ann", "app/*"), ("bob", "app/*"), ("eve", "eve/*"))]
     number = node.do(c.move_names("etcd", names, 1), c.move_end("etcd", 50))[0].payload
@@ -145,7 +145,7 @@ def test_moved_lease_is_shared_by_users_who_may_write_its_keys(node):
     assert by("bob", renew, c.put(b"app/b", b"", lease=LEASE), c.lease_revoke(LEASE)) == {Status.OK}
 
 
-def test_moved_users_do_not_replace_local_users(node):
+def test_migrated_users_do_not_replace_local_users(node):
     """A name that an admin has made here is neither changed nor removed."""
     node.do(c.name_add("own", ["a*"]), c.move_names("etcd", [MovedName("ann"), MovedName("bob")], 1))
     assert statuses(node, c.move_names("etcd", [MovedName("own", admin=True)], 1)) == [Status.INVALID]

@@ -25,7 +25,7 @@ def statuses(node: Node, *batch: bytes) -> list[int]:
     return [outcome.status for outcome in node.do(*batch)]
 
 
-def test_refusal_names_the_quota_and_its_usage(begun: Node) -> None:
+def test_quota_error_reports_the_quota_and_its_usage(begun: Node) -> None:
     """Of nested quotas, the inner one that is full refuses, and the puts around the refused one are applied."""
     begun.do(c.quota_set(b"red/", bytes_max=20), c.quota_set(b"red/a/", keys_max=1))
     puts = [c.put(key, b"12345") for key in (b"red/a/1", b"red/a/2", b"red/b", b"blue", b"red0")]
@@ -49,7 +49,7 @@ def test_put_counts_towards_every_matching_quota_prefix(begun: Node) -> None:
         begun.do(*map(c.quota_remove, prefixes))
 
 
-def test_writes_that_do_not_grow_pass_beyond_the_limit(begun: Node) -> None:
+def test_writes_that_add_no_usage_succeed_when_over_quota(begun: Node) -> None:
     """A transaction counts by its net effect, and neither the writer's name nor a content type counts."""
     begun.do(c.name_add("red", write=["*"]), c.put(b"r/a", b"123"), c.put(b"r/b", b"123"), c.quota_set(b"r/", 1, 1))
     rename = c.txn([], [c.op_put(b"r/c", b"123"), c.op_delete(b"r/b")])
@@ -69,8 +69,8 @@ def test_a_refused_put_does_not_use_up_its_sequence_number(begun: Node) -> None:
     assert (retried.status, retried.replayed, retried.revision) == (OK, False, 3)
 
 
-def test_full_quota_keeps_a_lock_but_refuses_its_growth(begun: Node) -> None:
-    """Otherwise a transaction could shrink it again, and spend those bytes on other keys."""
+def test_full_quota_allows_lock_renewal_but_refuses_a_larger_lock_value(begun: Node) -> None:
+    """Otherwise a transaction could shrink the lock again, and spend those bytes on other keys."""
     begun.do(c.put(b"locks/a/7", b"me", lease=7, ttl_ms=1_000), c.quota_set(b"locks/", 0, 0))
     again, longer = (c.put(b"locks/a/7", value, lease=7) for value in (b"us", b"all"))
     other = c.put(b"locks/a/8", b"", lease=8, ttl_ms=1_000)

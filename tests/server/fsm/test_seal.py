@@ -55,7 +55,7 @@ def test_seal_encoding_is_stable() -> None:
         commands.seal(b"short")
 
 
-def test_seal_records_its_position_and_the_next_history(begun: Node) -> None:
+def test_seal_records_its_log_position_and_the_next_history_id(begun: Node) -> None:
     """The store records the seal's position and the next history's id. The data's digests do not change."""
     fill(begun)
     before = begun.machine.digest, begun.machine.digest_local

@@ -105,13 +105,13 @@ def test_key_without_a_sequence_number_is_an_ordinary_idempotency_key(begun: Nod
     assert begun.machine.state.dedupe_keys == 2
 
 
-def test_sequenced_entry_raises_the_store_format(begun: Node) -> None:
+def test_entry_with_a_sequence_number_raises_the_store_format_version(begun: Node) -> None:
     """An older release cannot read such an entry, even if the key turned out to be an ordinary one."""
     begun.do(commands.put(b"a", b"", idempotency_key=b"c;turn=left"))
     assert begun.machine.state.format_version == 3
 
 
-def test_out_of_range_sequence_number_is_an_ordinary_key(begun: Node) -> None:
+def test_out_of_range_sequence_number_is_an_ordinary_idempotency_key(begun: Node) -> None:
     """Any client may send such a key, even with another client's name, and no node may fail on it."""
     begun.do(add(1))
     for number in (1 << 63, 1 << 64, 10**30):

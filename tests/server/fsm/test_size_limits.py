@@ -123,8 +123,8 @@ def test_size_one_byte_above_the_default_needs_raised_limits(
 
 
 @pytest.mark.long
-def test_released_member_agrees_until_limits_are_raised(tmp_path: Path) -> None:
-    """Whatever reaches the log, both refuse the same commands. The entry that raises the limits is not for it."""
+def test_older_release_applies_the_same_results_until_limits_are_raised(tmp_path: Path) -> None:
+    """Both releases refuse the same commands. The older one cannot read the entry that raises the limits."""
     unpack(code_of("0.1.2"), tmp_path)
     steps = [make(LONG[:length]) for length in (479, 480, 481, 482, 4_096) for make in WITH_KEY]
     steps += [make(LARGE[: VALUE_BYTES_MAX + more]) for more in (0, 1) for make in WITH_VALUE]
@@ -163,7 +163,7 @@ def test_lease_expiry_limit_counts_key_bytes(begun: Node, monkeypatch: pytest.Mo
     assert [each.payload for each in begun.do(c.lease_revoke(7), c.expire(7, 0))] == [2, 1]
 
 
-def test_a_missing_long_key_is_no_error_on_any_storage(storages: Storages) -> None:
+def test_lookup_of_a_missing_long_key_succeeds_on_every_storage_engine(storages: Storages) -> None:
     """The contract lets a storage fail if it is asked for a key that it could not hold."""
     with Node(storages, UsualStorage()) as node:
         node.begin()
@@ -198,7 +198,9 @@ def test_node_stops_if_its_storage_cannot_hold_the_raised_limits(begun: Node, st
 
 
 @pytest.mark.parametrize(("steps", "sizes"), [([], 0), ([c.put(LONG, b"")], LONG_KEYS)], ids=["empty", "with data"])
-def test_a_restore_keeps_the_limits_of_its_data(begun: Node, steps: list[bytes], sizes: int) -> None:
+def test_restore_keeps_raised_size_limits_unless_the_store_is_unused(
+    begun: Node, steps: list[bytes], sizes: int
+) -> None:
     """A store without a revision must equal a new one, with which other members may begin the same epoch."""
     begun.do(c.raise_limits(LONG_KEYS), *steps)
     begun.commit()

@@ -88,7 +88,7 @@ def test_durable_index_never_decreases() -> None:
     node.close()
 
 
-def test_non_durable_storage_is_durable_up_to_its_snapshot_file() -> None:
+def test_durable_index_of_non_durable_storage_follows_the_snapshot_file() -> None:
     """Neither commits nor syncs move durable, only the file that the core keeps beside it."""
     node = on(Risky(0), storage_durable=False)
     node.begin()
@@ -104,7 +104,7 @@ def test_non_durable_storage_is_durable_up_to_its_snapshot_file() -> None:
     node.close()
 
 
-def test_a_start_syncs_what_a_killed_process_committed() -> None:
+def test_startup_syncs_commits_left_by_a_killed_process() -> None:
     """Data that is visible at the start counts as durable, so it is synced first."""
     storage = Risky(None)
     node = on(storage)
@@ -138,7 +138,7 @@ def test_outcomes_are_returned_before_the_commit(begun: Node) -> None:
     assert begun.machine.visible.index == 2
 
 
-def test_there_is_one_commit_at_a_time(begun: Node) -> None:
+def test_only_one_commit_runs_at_a_time(begun: Node) -> None:
     """No commit begins while another is running, or when nothing is pending."""
     assert begun.machine.commit_pending
     layer = begun.machine.begin_commit()
@@ -234,7 +234,7 @@ def test_advance_moves_the_position_only_forward(begun: Node) -> None:
         assert read_meta(txn).state.position == (7, 3)
 
 
-def test_the_engines_state_is_stored_with_its_entry(begun: Node) -> None:
+def test_engine_metadata_is_committed_with_its_entry(begun: Node) -> None:
     """The engine sees the state at once. It is stored with the entry that changes it, not with an earlier one."""
     begun.commit()
     assert begun.machine.engine_state == b""
@@ -263,7 +263,7 @@ def test_engine_metadata_is_stored_when_the_index_advances(begun: Node) -> None:
     assert begun.machine.engine_state == b"new"
 
 
-def test_each_change_of_the_engines_state_is_stored_with_its_own_entry(begun: Node) -> None:
+def test_each_engine_metadata_change_is_committed_with_its_own_entry(begun: Node) -> None:
     """Two changes are announced before a run of entries. Both must be stored, or a crash between them would leave a
     position without its membership.
     """
@@ -405,7 +405,7 @@ def test_deleting_all_keys_restores_the_empty_digest(begun: Node) -> None:
 # -------------------------------------------------------------------- history
 
 
-def test_settings_shrink_history_at_once(begun: Node) -> None:
+def test_lowering_the_history_limit_compacts_immediately(begun: Node) -> None:
     """The command that sets a smaller limit compacts at once. A larger limit brings nothing back."""
     for number in range(20):
         begun.do(commands.put(b"a", b"%02d" % number))
@@ -441,7 +441,7 @@ def test_history_byte_limit_is_exact(storages: Storages, kept: int, less: int) -
         assert node.machine.compacted == 40 - kept + (1 if less == 1 and kept else 0)
 
 
-def test_trimming_is_bounded_and_catches_up(storages: Storages) -> None:
+def test_history_trimming_is_bounded_per_commit_and_completes(storages: Storages) -> None:
     """A commit removes a bounded number of rows and says that there are more; the last one leaves only the stub of
     the compacted revision."""
     with small_bounds(trim_rows=10), Node(storages) as node:
@@ -592,8 +592,8 @@ def test_each_command_in_an_entry_gets_a_revision(begun: Node) -> None:
     assert begun.machine.applied == Position(4, 1)
 
 
-def test_a_store_of_an_unreleased_build_is_refused_by_name(begun: Node) -> None:
-    """Its state row has fewer numbers. The node reports that instead of failing to unpack the row."""
+def test_store_written_by_an_unreleased_build_raises_a_clear_error(begun: Node) -> None:
+    """The state row has fewer numbers. The node reports the cause instead of failing to unpack the row."""
     begun.commit()
     with begun.storage.write() as txn:
         row = txn.get("meta", b"state")

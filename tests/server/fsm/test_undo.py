@@ -81,7 +81,7 @@ def spoiled(*after: Any, key: bytes | None = None) -> bytes:
 
 
 @pytest.mark.parametrize("key", [None, b"idempotent"])
-def test_a_transaction_that_touches_too_many_keys_leaves_no_trace(begun: Node, key: bytes | None) -> None:
+def test_transaction_over_the_touched_key_limit_is_rolled_back(begun: Node, key: bytes | None) -> None:
     """1,024 keys may be touched, one more is refused, whatever the transaction did before it noticed."""
     fill(begun, 1_024, 3)
     refused(begun, spoiled(commands.op_delete(b"f", b"g"), key=key), Status.TOO_LARGE)
@@ -158,7 +158,7 @@ def test_put_with_a_missing_lease_changes_nothing(begun: Node) -> None:
     refused(begun, spoiled(commands.op_put(b"f00000", b"", lease=1), key=b"i"), Status.LEASE_NOT_FOUND)
 
 
-def test_refused_compactions_leave_no_trace(begun: Node) -> None:
+def test_refused_compaction_changes_nothing(begun: Node) -> None:
     """A compaction beyond the newest revision, or below the compacted one, changes nothing."""
     fill(begun, 4, 3)
     refused(begun, commands.compact(5), Status.FUTURE_REVISION)

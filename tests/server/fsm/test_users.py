@@ -53,7 +53,7 @@ def test_user_state_is_the_same_with_batching_and_after_a_restart(storages, sent
         assert quick.machine.leases.counts == slow.machine.leases.counts
 
 
-def test_format_is_raised_only_when_a_user_is_created(begun):
+def test_format_version_is_raised_only_when_a_user_is_created(begun):
     """A refused change or command does not raise it. A token that expires needs the next one."""
     refused = begun.do(c.name_remove("red"), RED + c.put(b"a", b""))
     assert [outcome.status for outcome in refused] == [Status.NO_SUCH_NAME, Status.RIGHTS_CHANGED]
@@ -184,8 +184,8 @@ def test_ownerless_lease_passes_to_its_first_user_from_format_10(orphaned, use):
     assert (counts["red"], orphaned.machine.leases.counts) == (1, counts)
 
 
-def test_ownerless_lease_needs_permission_on_all_keys_and_at_least_one(orphaned):
-    """That holds for renewals, puts and revokes. A refused command takes no lease over."""
+def test_ownerless_lease_is_forbidden_if_empty_or_any_key_is_not_permitted(orphaned):
+    """This applies to renewals, puts and revokes. A refused command adopts no lease."""
     orphaned.do(c.format_10())
     for lease in 8, 9:
         uses = c.lease_keepalive([7, lease]), c.put(b"a/3", b"", lease=lease), c.lease_revoke(lease)

@@ -48,8 +48,10 @@ def test_index_of_an_exited_node_is_not_trusted(acknowledged: IndexPublisher) ->
         assert seen.index() == 0
 
 
-def test_read_floor_briefly_outlives_its_node(acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The next node may never reach it, and further restarts do not prolong the wait."""
+def test_read_floor_of_an_exited_node_is_kept_for_a_limited_time(
+    acknowledged: IndexPublisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The next node may never reach that floor, and further restarts do not prolong the wait."""
     now = 0.0
     monkeypatch.setattr("raftkv_server.ipc.acknowledged_index.time", SimpleNamespace(monotonic=lambda: now))
     node, worker = socket.socketpair()
@@ -69,7 +71,7 @@ def test_read_floor_briefly_outlives_its_node(acknowledged: IndexPublisher, monk
         seen.end()
 
 
-def test_key_is_unchanged_only_within_tracked_revisions(acknowledged: IndexPublisher) -> None:
+def test_key_is_reported_unchanged_only_within_tracked_revisions(acknowledged: IndexPublisher) -> None:
     """Nothing is known of revisions before the marks, after them, or in a gap between them."""
     node, worker = socket.socketpair()
     with node, worker:
@@ -87,7 +89,7 @@ def test_key_is_unchanged_only_within_tracked_revisions(acknowledged: IndexPubli
         seen.end()
 
 
-def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_is_shared_on_python_builds_without_memfd_create(monkeypatch: pytest.MonkeyPatch) -> None:
     """conda-forge's builds lack `os.memfd_create`."""
     monkeypatch.delattr(os, "memfd_create", raising=False)
     acknowledged, seen = IndexPublisher(), IndexReader()
@@ -100,7 +102,7 @@ def test_a_python_without_memfd_create_shares_the_index(monkeypatch: pytest.Monk
     acknowledged.close()
 
 
-def test_foreign_shared_memory_is_refused(acknowledged: IndexPublisher, tmp_path: Path) -> None:
+def test_shared_memory_not_created_by_the_node_is_rejected(acknowledged: IndexPublisher, tmp_path: Path) -> None:
     """In another container the same path leads elsewhere, or nowhere."""
     node, worker = socket.socketpair()
     other = IndexPublisher()

@@ -135,7 +135,7 @@ def test_retained_response_is_unaffected_by_later_frames(virtual: Virtual) -> No
     virtual(work())
 
 
-def test_a_large_answer_goes_out_in_several_frames(virtual: Virtual) -> None:
+def test_large_response_is_split_into_several_frames(virtual: Virtual) -> None:
     """Outcomes that are too long for one frame are split, and keep their ids."""
 
     async def work() -> None:
@@ -154,7 +154,7 @@ def test_a_large_answer_goes_out_in_several_frames(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_frame_that_is_too_long_ends_the_connection(virtual: Virtual) -> None:
+def test_oversized_frame_closes_the_connection(virtual: Virtual) -> None:
     """The length field alone decides, before any data is buffered."""
 
     async def work() -> None:
@@ -202,7 +202,7 @@ def test_malformed_frame_closes_the_connection(virtual: Virtual, payload: bytes)
     virtual(work())
 
 
-def test_commands_keep_their_bytes() -> None:
+def test_command_bytes_are_transmitted_unchanged() -> None:
     """A command may contain any bytes; the socket does not interpret them."""
     message = Propose(1, 5_000, [bytes(range(256)), b"\x00"])
     data = msgspec.msgpack.encode([message])
@@ -226,7 +226,7 @@ def test_errors_round_trip_through_frames() -> None:
         assert back is not to_error(from_error(1, 1, error))
 
 
-def test_custom_engine_error_keeps_its_outcome() -> None:
+def test_custom_engine_error_is_transmitted_as_its_base_class() -> None:
     """An error class that only the engine knows reaches clients as its base class."""
 
     class LeaderIsSilent(OutcomeUnknown):

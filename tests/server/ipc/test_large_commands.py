@@ -25,8 +25,8 @@ class SlowSocket:
         self.writable = False
 
 
-def test_renewal_overtakes_queued_large_puts(monkeypatch):
-    """A hundred of them would hold it back for seconds. They all follow, in their order."""
+def test_lease_renewal_overtakes_queued_large_puts(monkeypatch):
+    """A hundred large puts would delay the renewal for seconds. The puts all follow, in their order."""
 
     async def work():
         client, socket = NodeClient(Path, "node1", pending_max=10, timeout_s=300), SlowSocket()

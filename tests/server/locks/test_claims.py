@@ -181,7 +181,7 @@ def test_retry_keeps_the_claim_when_the_first_request_is_cancelled() -> None:
     on_a_store(work)
 
 
-def test_a_claim_is_kept_alive_while_its_request_waits() -> None:
+def test_lock_claim_is_renewed_while_its_request_waits() -> None:
     """The node renews a waiting claim three times per time to live. After the answer, the client must do it."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -202,7 +202,7 @@ def test_a_claim_is_kept_alive_while_its_request_waits() -> None:
 
 
 @pytest.mark.parametrize("error", [StorageError("this read transaction was given up"), Unavailable("away")])
-def test_claims_outlive_a_failure_of_storage(error: Exception) -> None:
+def test_waiters_and_claim_cleanup_survive_a_storage_read_failure(error: Exception) -> None:
     """Storage drops snapshots when its map grows. Waiters still notice a release, and abandoned claims are still
     removed, so that they block nobody."""
 
@@ -277,7 +277,7 @@ def test_lock_names_are_independent() -> None:
 
 
 @pytest.mark.parametrize("value", [b'{"holder":"\xff"}', b'{"other":' + b"[" * 2_000], ids=["not UTF-8", "too deep"])
-def test_any_value_can_name_a_holder(value: bytes) -> None:
+def test_arbitrary_claim_value_is_decoded_as_the_holder_name(value: bytes) -> None:
     """etcd's clients put what they like into a claim."""
     record = Record(1, 1, 1, 10, value)
     assert claim_of(b"a/", b"a/a", record).who.holder == value.decode(errors="replace")
@@ -297,7 +297,7 @@ def test_foreign_key_among_claims_is_reported() -> None:
     on_a_store(work)
 
 
-def test_semaphore_enforces_one_agreed_size() -> None:
+def test_semaphore_refuses_a_claim_with_a_different_size() -> None:
     """Any holder's release frees a place. A claim with a different number of places is refused."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -318,7 +318,7 @@ def test_semaphore_enforces_one_agreed_size() -> None:
     on_a_store(work)
 
 
-def test_observers_hear_of_each_new_holder() -> None:
+def test_observers_are_notified_of_each_new_lock_holder() -> None:
     """Observers see the first holder, the next one, and then that there is none."""
 
     async def work(store: MachineStore, claims: Claims) -> None:
@@ -368,7 +368,7 @@ def test_release_wakes_only_the_next_waiter(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("watch_begins_s", [None, -1, 2], ids=["no watch", "it runs", "it begins later"])
-def test_slot_freed_during_the_claims_response_is_acquired(
+def test_waiter_acquires_a_lock_released_before_its_claim_returns(
     monkeypatch: pytest.MonkeyPatch, watch_begins_s: int | None
 ) -> None:
     """The claim's outcome is older than the release, and the release arrives before the claim starts to wait. A

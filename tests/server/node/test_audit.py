@@ -84,8 +84,8 @@ def test_replay_completes_a_partly_audited_entry(entries: list[Any], tmp_path: P
     assert logged(file) == EXPECTED
 
 
-def test_every_raise_of_the_format_is_logged_and_audited(tape: Any, tmp_path: Path) -> None:
-    """With its cause and its caller; a replay does not audit it again. Only a raise in passing is a warning."""
+def test_every_format_upgrade_is_logged_and_audited(tape: Any, tmp_path: Path) -> None:
+    """The line has the cause and the caller; a replay does not repeat it. Only an implicit upgrade warns."""
     red = principal_head(encode_principal("red", 1))
     older = commands.report("node1", [1, 3], low_space=False)
     said = [older, commands.name_add("red"), red + commands.raise_limits(1), commands.format_5(), commands.format_6()]
@@ -139,7 +139,7 @@ def test_unaudited_puts_are_not_inspected(tape: Any, tmp_path: Path, logger: Any
     assert seen == ([4, 5] if prefixes else [4])
 
 
-def test_a_full_disk_leaves_no_half_line(tmp_path: Path) -> None:
+def test_full_disk_leaves_no_partial_audit_line(tmp_path: Path) -> None:
     """The lines after the loss can be read."""
     file = tmp_path / "audit"
     machine = StateMachine(MemoryStorage(tmp_path, None))

@@ -79,8 +79,8 @@ HALF = "node2 replicates at 50% of the rate at which clients write, so it cannot
         pytest.param(lambda now: min(1_000 * now, max(9_000, 3_000 * (now - 35))), None, set(), id="was away"),
     ],
 )
-def test_member_that_falls_further_behind_is_reported(run: Run, match: Any, copied: Any, found: set[str]) -> None:
-    """One that gains on them is not, however far behind it is."""
+def test_member_with_growing_replication_lag_is_reported(run: Run, match: Any, copied: Any, found: set[str]) -> None:
+    """A member whose lag shrinks is not reported, however far behind it is."""
     assert run(Leader(match, copied).findings(90)) == found
 
 
@@ -117,10 +117,10 @@ def test_leader_reports_why_a_new_member_gets_no_snapshot(run: Run, role: str) -
         ({}, 6, True),
     ],
 )
-def test_a_new_member_that_cannot_read_the_store_is_refused(
+def test_new_member_that_cannot_read_the_store_format_is_refused(
     run: Run, said: dict[str, Any], store_format: int, is_added: bool
 ) -> None:
-    """The engine stops adding it. One that does not say its release gets its chance."""
+    """The engine stops adding the member. A member that does not report its release is not refused."""
     leader = Leader(lambda _now: 0)
     leader.said, leader.store_format = said, store_format
     adding = leader.monitor.add_member(Member("node2", "b:1"), 600.0)

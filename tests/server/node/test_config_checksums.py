@@ -49,8 +49,8 @@ def test_differing_plugins_and_options_are_reported(kind: str) -> None:
     assert said.endswith("node1 and node2 versus node3, in audience and keys_file")
 
 
-def test_versions_and_the_cores_options_are_compared() -> None:
-    """A member of an older release tells neither, and is not blamed for that."""
+def test_differing_plugin_versions_and_core_options_are_reported() -> None:
+    """A member of an older release reports neither, and is not blamed for that."""
     usual, other = status(config("sign_in")), config("sign_in")
     assert judged(usual, status(other, "2"), {"version": "0.1.4"}).endswith("node1 versus node2, in the version")
     other.security.audit_prefixes = ["flags/"]

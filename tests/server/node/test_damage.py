@@ -69,7 +69,7 @@ async def running(folder, passes, others=(), *, lacking=0, is_repairing=False):
             task.cancel()
 
 
-def test_the_scrub_runs_daily_and_an_overdue_one_is_a_finding(virtual, tmp_path):
+def test_scrub_runs_daily_and_is_reported_when_overdue(virtual, tmp_path):
     """A mismatch that the second pass does not confirm is no damage."""
 
     async def work():
@@ -129,7 +129,7 @@ def test_repair_waits_for_other_repairs_and_reverts_without_a_healthy_peer(virtu
     virtual(work())
 
 
-def test_repair_snapshot_must_lie_within_the_log():
+def test_repair_snapshot_is_accepted_only_if_the_log_continues_it():
     """Entries of an earlier term count only once they are known to be committed."""
     log = SurvivingLog(True, 11, Position(30, 3), None, base=Position(10, 1))
     machine = PlaceholderMachine(mock.Mock(), log, None)
@@ -157,8 +157,8 @@ def test_restore_is_advised_only_if_no_member_may_be_intact(virtual, tmp_path, i
 
 
 @pytest.mark.parametrize("cause", ["bug", "snapshot", "scrub"])
-def test_missing_rows_are_assumed_only_while_the_store_is_corrupt(virtual, tmp_path, cause):
-    """Not if another member has the same wrong counts, a snapshot has replaced the store, or a later scrub passes."""
+def test_tables_are_marked_unreadable_only_while_the_store_is_corrupt(virtual, tmp_path, cause):
+    """The mark clears if another member has the same wrong counts, after a snapshot, or after a clean scrub."""
 
     async def work():
         others = [peer(damage="too")]
@@ -212,7 +212,7 @@ def test_writes_wait_only_once_for_a_corrupt_member_that_hangs(virtual):
     virtual(work())
 
 
-def test_a_lost_store_changes_no_file_until_it_is_repaired(tmp_path):
+def test_repair_of_a_lost_store_writes_no_files_until_it_completes(tmp_path):
     """Offline commands and release 0.1.5 find no `damaged/` beside a store that the operator puts back."""
     files = RepairFiles(Layout(tmp_path), is_durable=True)
     files.set_aside(LOST)

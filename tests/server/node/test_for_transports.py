@@ -53,10 +53,10 @@ def test_advertising_client_urls_raises_the_data_format(run: Run, connected: Any
     run(work())
 
 
-def test_client_urls_wait_for_older_members_and_end_with_their_transport(
+def test_client_urls_are_advertised_only_once_all_members_support_them(
     run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing is proposed while a member cannot read it. After a restart without the transport they are withdrawn."""
+    """Nothing is proposed while a member cannot read it. A restart without the transport withdraws the URLs."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -111,8 +111,8 @@ def test_a_transport_can_take_a_backup(run: Run, connected: Any) -> None:
     run(work())
 
 
-def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) -> None:
-    """Its range ends with one more byte than any key has. Other long bounds are refused."""
+def test_longest_key_can_be_watched_from_a_past_revision(run: Run, connected: Any) -> None:
+    """The key's range ends with one more byte than any key has. Other long bounds are refused."""
 
     async def work() -> None:
         async with connected() as (_node, store):
@@ -128,8 +128,8 @@ def test_the_longest_key_can_be_watched_from_the_past(run: Run, connected: Any) 
     run(work())
 
 
-def test_the_changes_of_the_compacted_revision_survive(run: Run, connected: Any) -> None:
-    """Its puts come with their values at that revision and its deletes too, whatever became of the keys later."""
+def test_changes_at_the_compacted_revision_remain_readable(run: Run, connected: Any) -> None:
+    """Puts, with their values at that revision, and deletes are returned, whatever became of the keys later."""
 
     async def work() -> None:
         async with connected() as (_node, store):

@@ -45,7 +45,7 @@ def test_adapter_implements_the_state_machine_interface(run: Run, tmp_path: Path
     run(work())
 
 
-def test_history_is_recorded_before_its_first_commit(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_history_id_is_recorded_before_the_first_storage_commit(run: Run, tmp_path: Path, tape: Any) -> None:
     """The directory and the log record the history before storage does, so no crash leaves them without it."""
 
     async def work() -> None:
@@ -209,7 +209,7 @@ def test_snapshot_install_replaces_position_and_data(run: Run, tmp_path: Path, t
     run(work())
 
 
-def test_proposals_covered_by_a_snapshot_are_unknown(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_proposals_covered_by_a_snapshot_have_an_unknown_outcome(run: Run, tmp_path: Path, tape: Any) -> None:
     """The stream may or may not contain their entry."""
 
     async def work() -> None:
@@ -322,7 +322,7 @@ def test_corrupt_snapshot_leaves_the_store_unchanged(run: Run, tmp_path: Path, t
     run(work())
 
 
-def test_snapshot_of_another_history_is_refused(run: Run, tmp_path: Path, tape: Any) -> None:
+def test_snapshot_from_another_cluster_history_is_refused(run: Run, tmp_path: Path, tape: Any) -> None:
     """Nodes of two histories never mix."""
 
     async def work() -> None:
@@ -339,7 +339,7 @@ def test_snapshot_of_another_history_is_refused(run: Run, tmp_path: Path, tape: 
     run(work())
 
 
-def test_stop_during_a_snapshot_install_mixes_no_data(
+def test_stop_during_a_snapshot_install_keeps_old_and_new_stores_separate(
     run: Run, tmp_path: Path, tape: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Writes applied to the old store are not committed to the new one, and storage closes only afterwards."""

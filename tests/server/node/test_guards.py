@@ -102,8 +102,8 @@ def events_of_keys(kind):
 
 
 @pytest.mark.parametrize("kind", [kind for kind in TYPES.values() if kind is not MoveCopy])  # it leaves no history
-def test_apply_changes_only_the_declared_keys(run, kind):
-    """It changes only the keys that are named as written, to the stated values, and grows only if it says so."""
+def test_operation_changes_only_its_declared_keys(run, kind):
+    """Only keys declared as written change, to the stated values, and the store grows only if declared."""
 
     async def scenario():
         store, operation = prepared_store(kind), example_of(kind)
@@ -145,7 +145,7 @@ def test_an_operation_keeps_the_invariants_of_the_store(run, kind, leased):
 
 
 @pytest.mark.parametrize("kind", OF_CLIENTS)
-def test_apply_reads_only_the_described_keys(run, kind, monkeypatch):
+def test_operation_reads_only_its_declared_keys(run, kind, monkeypatch):
     """Its sender could otherwise learn or copy a value that it has no right to read. The same holds for leases, whose
     rows a damaged member checks first."""
     read, get, scan = defaultdict(list), WriteBuffer.get, WriteBuffer._scan_keys
@@ -267,8 +267,8 @@ def test_quotas_count_every_write(run, kind):
     run(scenario())
 
 
-def test_no_operation_makes_a_value_larger_than_the_store_takes(run, monkeypatch):
-    """That holds also for a value that only apply knows."""
+def test_operation_that_exceeds_the_value_size_limit_is_refused(run, monkeypatch):
+    """The limit also applies to a value that is computed during apply."""
 
     def grow(context, add):
         context.keys.set(add.key, bytes(VALUE_BYTES_MAX + add.delta), 0, None)
@@ -345,8 +345,8 @@ def test_write_check_can_propose_its_own_unchecked_writes(run, prepared, layout)
     run(scenario())
 
 
-def test_a_check_is_closed_once(run):
-    """Its store may be closed twice."""
+def test_write_check_is_closed_only_once(run):
+    """The check's store may be closed twice."""
     closed = []
 
     class Closing(Frozen):
@@ -379,8 +379,8 @@ def test_full_disk_refuses_only_operations_that_grow_the_store(run, prepared, mo
     run(scenario())
 
 
-def test_the_limit_on_values_holds_for_every_write(run, prepared):
-    """It counts whichever argument carries the bytes."""
+def test_value_size_limit_applies_to_every_write_operation(run, prepared):
+    """The limit applies whichever argument carries the bytes."""
 
     async def scenario():
         async with prepared(limits=LimitSettings(value_bytes=2_000, request_timeout_s=30.0)) as node:
@@ -392,7 +392,7 @@ def test_the_limit_on_values_holds_for_every_write(run, prepared):
 
 
 @pytest.mark.parametrize(("kind", "name"), [(kind, name) for kind in ON_KEYS for name in key_arguments(kind)])
-def test_a_long_key_needs_raised_limits(run, kind, name):
+def test_long_key_requires_raised_size_limits(run, kind, name):
     """Members whose storage cannot hold it are asked first."""
 
     async def scenario():

@@ -74,7 +74,7 @@ MOVES = {
 
 
 @pytest.mark.parametrize(("facts", "reports_at", "second"), MOVES.values(), ids=MOVES)
-def test_missing_reports_cause_no_needless_step_down(facts, reports_at, second, tmp_path):
+def test_missing_health_reports_cause_no_needless_leader_step_down(facts, reports_at, second, tmp_path):
     """A missing report causes no step-down while the followers make progress, or could elect no other leader."""
     assert first_move_s(tmp_path, facts, reports_at) == second
 
@@ -113,7 +113,7 @@ def test_brief_leader_contact_counts_as_reachable():
         pytest.param({}, 1, 1, [], id="hung"),
     ],
 )
-def test_missing_status_is_explained_by_relayed_reports(reports, report_s, failure_s, checks):
+def test_missing_member_status_is_diagnosed_from_relayed_health_reports(reports, report_s, failure_s, checks):
     """Member `a` gets no status from `b`. `reports` has the reports of `b`, by the member that relays them."""
 
     async def describe(member, _timeout_s):
@@ -156,7 +156,7 @@ def test_member_that_receives_no_entries_skips_the_removal_check(is_starved):
     run_virtual(scenario())
 
 
-def test_member_relays_a_report(run, start_node):
+def test_member_relays_another_members_health_report(run, start_node):
     """A relay returns the third member's report or an empty one, but never its own."""
 
     async def scenario():
@@ -171,7 +171,7 @@ def test_member_relays_a_report(run, start_node):
     run(scenario())
 
 
-def test_observer_is_asked_for_its_report(run, start_node, monkeypatch):
+def test_health_report_is_queried_from_an_observer(run, start_node, monkeypatch):
     """A member that has reported its formats is asked, although it has no vote."""
 
     async def scenario():

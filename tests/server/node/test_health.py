@@ -100,7 +100,7 @@ def certificate(folder: Path, days: float) -> str:
     )
 
 
-def test_a_secure_node_needs_no_action(examine: Examine, tmp_path: Path) -> None:
+def test_listener_with_tls_and_authentication_causes_no_finding(examine: Examine, tmp_path: Path) -> None:
     """A listener for the network with TLS and names gives no finding."""
     secure = 'transport.http.bind = "0.0.0.0:8080"\ntransport.http.access = "names"\n'
     assert examine(secure + certificate(tmp_path, 90)) == {}
@@ -180,8 +180,8 @@ def test_expiry_of_the_last_admin_token_is_reported(examine: Examine, tmp_path: 
     assert list(examine(lines, add_tokens)) == ([] if has_file else [("admin_token", "warning")])
 
 
-def test_an_emptied_token_file_lets_no_admin_in(examine: Examine, tmp_path: Path) -> None:
-    """With names it does not stop a start, and from then on the end of the last admin's token counts."""
+def test_empty_token_file_does_not_count_as_admin_access(examine: Examine, tmp_path: Path) -> None:
+    """With users, the empty file does not stop a start, and the expiry of the last admin's token then counts."""
     (tmp_path / "tokens").write_text("a-token-in-a-file-that-is-long-enough\n")
 
     async def move_to_names(parts: Any) -> None:
@@ -202,8 +202,8 @@ def test_node_warnings_and_alarms_become_findings(examine: Examine) -> None:
     assert "sealed" in found["alarm", "warning"]
 
 
-def test_a_finding_of_any_check_reaches_the_doctor_and_the_metrics(examine: Examine) -> None:
-    """It stays until its source tells again."""
+def test_custom_finding_appears_in_doctor_output_and_metrics(examine: Examine) -> None:
+    """The finding is kept until its source reports again."""
 
     async def tell(parts: Any) -> None:
         await parts.store.tell_findings("kettle", [Finding("scale", "warning", "it is furred", "Descale it")])
@@ -214,14 +214,14 @@ def test_a_finding_of_any_check_reaches_the_doctor_and_the_metrics(examine: Exam
     assert examine("", tell) == {("water", "critical"): "node1: it is dry"}
 
 
-def test_warnings_raise_no_alert() -> None:
-    """An operator who chose `sync = false` is not woken for it."""
+def test_configuration_warnings_are_not_exported_as_finding_metrics() -> None:
+    """An operator who chose `sync = false` is not alerted for it."""
     findings = [Finding(field, "warning", "", "", listed_in=field)._asdict() for field in ("alarms", "warnings")]
     _type, body = encode_metrics(list(node_metrics({"findings": findings})))
     assert (b'check="alarms"' in body, b'check="warnings"' in body) == (True, False)
 
 
-def test_event_finding_expires() -> None:
+def test_finding_for_a_one_time_event_expires() -> None:
     """The newest event of a check counts."""
     now = 0.0
     findings = NodeFindings(lambda: now)
@@ -280,7 +280,7 @@ def test_differing_write_checks_are_reported(checks: dict[str, str], summary: st
     assert judged(statuses).get(("write_checks", "warning")) == summary
 
 
-def test_lost_majority_remedy_accounts_for_a_rolled_back_member(examine: Examine) -> None:
+def test_quorum_loss_advice_accounts_for_a_rolled_back_member(examine: Examine) -> None:
     """Starting a refused member does not help, and it has lost writes. Only observers can take over."""
 
     async def stage(parts: Any) -> None:

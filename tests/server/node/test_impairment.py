@@ -73,7 +73,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("sample_at", "changes"), CASES.values(), ids=CASES)
-def test_verdict_names_each_fault_and_ignores_normal_load(sample_at, changes):
+def test_impairment_detection_reports_each_fault_and_ignores_normal_load(sample_at, changes):
     """Each fault is named within seconds, and ordinary load or an election impairs no member."""
     assert verdicts(sample_at) == changes
 
@@ -92,7 +92,7 @@ PROGRESS = {
 
 
 @pytest.mark.parametrize(("sample_at", "stuck_s"), PROGRESS.values(), ids=PROGRESS)
-def test_busy_member_without_progress_is_stuck(sample_at, stuck_s):
+def test_busy_member_without_progress_is_reported_as_stuck(sample_at, stuck_s):
     """Only work that does not advance counts."""
     collector = FactCollector()
     for second in range(5):

@@ -120,7 +120,7 @@ def test_join_is_retried_until_it_succeeds(run: Run, config_of: Any, logger: Any
 
 
 @pytest.mark.long
-def test_node_with_data_but_no_membership_joins_again(
+def test_node_with_data_but_no_membership_retries_the_join(
     run: Run,
     config_of: Any,
     logger: Any,
@@ -168,8 +168,10 @@ def test_node_with_data_but_no_membership_joins_again(
     run(work())
 
 
-def test_node_added_by_an_operator_stops_joining(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
-    """It does not ask after a restart either, when it may have been removed."""
+def test_node_added_by_an_operator_stops_sending_join_requests(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path
+) -> None:
+    """The node sends none after a restart either, when it may have been removed."""
 
     async def work() -> None:
         member = Member(REFUSED)
@@ -381,7 +383,9 @@ def test_begin_command_during_startup_is_not_lost(
     run(work())
 
 
-def test_another_cluster_is_not_joined_by_mistake(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_node_refuses_to_join_a_cluster_with_another_id(
+    run: Run, config_of: Any, logger: Any, tmp_path: Path
+) -> None:
     """A node sends its cluster's id if it knows it, and stops if another cluster admits it."""
 
     async def work() -> None:
@@ -463,7 +467,7 @@ def test_join_skips_empty_nodes_to_find_a_member(run: Run, config_of: Any, tmp_p
     ("speaks_tls", "answer", "option"),
     [(True, JOINED, "set node.join_ca_file"), (False, b"HTTP/1.1 404 Not Found\r\n\r\n", "management_bind")],
 )
-def test_join_error_names_the_wrong_option(
+def test_join_error_reports_the_misconfigured_option(
     run: Run,
     config_of: Any,
     logger: Any,
@@ -501,7 +505,7 @@ def test_unusable_join_files_are_refused_at_start(config_of: Any, logger: Any, t
                 Joiner(config, data, logger)
 
 
-def test_missing_token_error_names_its_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
+def test_missing_join_token_error_mentions_the_option(run: Run, config_of: Any, logger: Any, tmp_path: Path) -> None:
     """The message is a sentence, not the member's JSON."""
     body = b'{"status": 401, "detail": "this listener requires a token"}'
 

@@ -92,7 +92,7 @@ def test_manual_leader_choice_survives_a_restart(tmp_path):
     assert tries_of(lambda _now: {}, file)[0] == 35
 
 
-def test_refused_transfer_does_not_block_automatic_moves(tmp_path):
+def test_refused_manual_transfer_does_not_block_automatic_transfers(tmp_path):
     """An operator's transfer to a dead member changed nothing, so there is no choice to protect."""
     engine, file = Mock(transfer_leadership=AsyncMock(side_effect=Unavailable("down"))), tmp_path / "transferred"
     leadership = Leadership(NodeSettings(), engine, Mock(monotonic=lambda: 0), Mock(), file, now_s=0)

@@ -229,7 +229,7 @@ def test_declined_confirmation_changes_nothing(config: Config) -> None:
     asyncio.run(still_sealed())
 
 
-def test_faulty_data_is_not_migrated(config: Config) -> None:
+def test_store_marked_faulty_is_not_migrated(config: Config) -> None:
     """Otherwise data that differs from the other members' would be carried over unnoticed."""
     asyncio.run(fill(config))
     with DataDirectory.open(config, environ={}) as data:
@@ -280,7 +280,7 @@ def test_missing_engine_binary_is_reported_before_any_change(config: Config) -> 
     assert do_migrate(config, "solo")
 
 
-def test_a_configuration_that_names_the_old_engine_is_refused(config: Config) -> None:
+def test_migration_is_refused_if_the_config_still_selects_the_old_engine(config: Config) -> None:
     """The error names both remedies."""
     asyncio.run(fill(config))
     assert do_migrate(config, "pysyncobj")
@@ -314,10 +314,10 @@ def test_a_restore_of_a_sealed_store_is_not_sealed(config: Config, tmp_path: Pat
 @pytest.mark.parametrize(
     ("where", "step"), [(Generations, "finish"), (Generations, "switch"), (DataDirectory, "clear_engine")]
 )
-def test_an_interrupted_erasure_loses_nothing(
+def test_interrupted_migration_with_erase_loses_no_data(
     config: Config, monkeypatch: pytest.MonkeyPatch, where: type, step: str, storage: str
 ) -> None:
-    """The next run finishes it, and leaves one copy of the store."""
+    """The next run finishes the erasure, and leaves one copy of the store."""
     assert config.storage.name == storage
     before = asyncio.run(fill(config))
 

@@ -105,7 +105,7 @@ def node_of(tmp_path: Path, config_of: Any, registry: Registry, logger: Any, *, 
 @pytest.mark.parametrize(
     ("engine", "missing"), [("NoMethods", ".*read, .*write, "), ("NotDerived", ".*key_bytes_max, .*")]
 )
-def test_an_engine_without_its_methods_is_refused(
+def test_engine_with_missing_methods_is_refused(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any, engine: str, missing: str
 ) -> None:
     """The error names the missing methods. A class that does not subclass the interface also lacks the defaults."""
@@ -127,7 +127,7 @@ def test_an_engine_without_its_methods_is_refused(
         ("consensus", "NoLead", "ZeroDivisionError: no members", "start (journal_engines.py:{})"),
     ],
 )
-def test_engine_exception_at_start_names_the_plugin(
+def test_engine_exception_at_startup_is_attributed_to_the_plugin(
     run: Any,
     tmp_path: Path,
     config_of: Any,
@@ -167,7 +167,7 @@ def test_os_error_is_not_blamed_on_the_plugin(
     run(work())
 
 
-def test_commit_failure_names_engine_exception_and_location(
+def test_commit_failure_reports_the_engine_exception_and_location(
     run: Any, tmp_path: Path, config_of: Any, registry: Any, logger: Any
 ) -> None:
     """The node's last line says which engine raised what and where, and its log has the traceback."""
@@ -196,7 +196,9 @@ def test_commit_failure_names_engine_exception_and_location(
 
 
 @pytest.mark.parametrize(("entry", "code"), [(b"damaged", 6), (None, 1)])
-def test_repeatable_fault_has_its_own_exit_status(run: Any, start_node: Any, entry: bytes | None, code: int) -> None:
+def test_deterministic_fault_has_a_distinct_exit_status(
+    run: Any, start_node: Any, entry: bytes | None, code: int
+) -> None:
     """An entry that cannot be applied fails at each start, so the node is not restarted. A disk may recover."""
 
     async def work() -> int:
@@ -243,7 +245,9 @@ def raftkv_register_storage(register):
 
 @pytest.mark.parametrize("debug", ["0", "1"])
 @pytest.mark.long
-def test_a_node_that_refuses_a_plugin_says_so_in_one_line(tmp_path: Path, config_of: Any, debug: str) -> None:
+def test_unusable_plugin_makes_the_node_exit_with_a_one_line_error(
+    tmp_path: Path, config_of: Any, debug: str
+) -> None:
     """The last line names plugin and error, with exit status 2. A traceback precedes it when debugging."""
     site = tmp_path / "site"
     about = site / "raftkv_journal-1.0.dist-info"

@@ -9,7 +9,7 @@ from raftkv_server.node.resolver import Resolver
 from raftkv_testing.simulation.virtual import run_virtual
 
 
-def test_last_address_serves_while_dns_fails_or_is_slow():
+def test_cached_address_is_used_while_dns_fails_or_is_slow():
     """The first lookup may be slow. Later ones finish in the background, and then replace the address."""
     records = {}
 

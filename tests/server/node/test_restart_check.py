@@ -140,7 +140,7 @@ def test_unchanged_files_start_no_check_process(
         ('cluster.members = { node1 = "127.0.0.1:8088" }\n', ["bootstrap"]),
     ],
 )
-def test_outdated_config_of_a_grown_cluster_gets_notes(
+def test_config_that_predates_added_members_is_reported_as_a_note(
     tmp_path: Path, logger: Any, text: str, checks: list[str]
 ) -> None:
     """Only `raftkv init` expects backups. A node that lists only itself asks nobody before a bootstrap."""

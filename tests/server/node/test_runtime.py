@@ -89,7 +89,7 @@ def test_a_clean_stop_leaves_nothing_to_replay(run: Run, start_node: Any) -> Non
     run(work())
 
 
-def test_genesis_happens_once(run: Run, start_node: Any) -> None:
+def test_genesis_entry_is_written_only_on_the_first_start(run: Run, start_node: Any) -> None:
     """The first entry of the log is genesis with the configured settings; a restart adds none."""
 
     async def work() -> None:
@@ -269,7 +269,7 @@ def test_ticks_expire_idempotency_keys(run: Run, start_node: Any, monkeypatch: A
     run(work())
 
 
-def test_overload_is_refused_and_accepted_commands_are_applied(run: Run, start_node: Any) -> None:
+def test_commands_beyond_the_queue_limit_are_refused_and_the_rest_applied(run: Run, start_node: Any) -> None:
     """Commands beyond the queue's limit are refused, and the accepted ones are applied."""
 
     async def work() -> None:
@@ -288,7 +288,7 @@ def test_overload_is_refused_and_accepted_commands_are_applied(run: Run, start_n
     run(work())
 
 
-def test_without_space_growth_is_refused_until_there_is_some(run: Run, start_node: Any, monkeypatch: Any) -> None:
+def test_puts_are_refused_on_a_full_disk_until_space_is_freed(run: Run, start_node: Any, monkeypatch: Any) -> None:
     """Puts are refused, and the status shows it before any is tried. Deletes pass and history is compacted. Once
     there is room again, puts pass.
     """
@@ -338,8 +338,8 @@ def test_slow_snapshot_receiver_does_not_use_space_needed_for_writes(
     run(work())
 
 
-def test_a_fault_stops_the_node_with_its_reason(run: Run, start_node: Any) -> None:
-    """Nothing is acknowledged after it; `serve_until_stopped` raises it."""
+def test_fault_stops_the_node_and_raises_the_cause(run: Run, start_node: Any) -> None:
+    """Nothing is acknowledged after the fault, which `serve_until_stopped` raises."""
 
     async def work() -> None:
         async with start_node(crash=True) as node:
@@ -350,7 +350,7 @@ def test_a_fault_stops_the_node_with_its_reason(run: Run, start_node: Any) -> No
     run(work())
 
 
-def test_a_task_that_loses_a_cancellation_is_cancelled_again(run: Run, start_node: Any) -> None:
+def test_task_that_swallows_a_cancellation_is_cancelled_again(run: Run, start_node: Any) -> None:
     """`asyncio.wait_for` may lose a cancellation before Python 3.12. A node stopped while connecting would
     never end.
     """
@@ -385,7 +385,7 @@ def test_empty_directory_needs_bootstrap(run: Run, tmp_path: Path, config_of: An
     run(work())
 
 
-def test_solo_refuses_a_second_member(run: Run, start_node: Any) -> None:
+def test_single_node_engine_refuses_a_second_member(run: Run, start_node: Any) -> None:
     """A single node cannot give the guarantees of several."""
 
     async def work() -> None:
@@ -465,7 +465,7 @@ def test_status_reports_log_replay(
     run(work())
 
 
-def test_a_lost_log_is_refused(run: Run, start_node: Any, tmp_path: Path) -> None:
+def test_node_refuses_to_start_if_its_log_is_missing(run: Run, start_node: Any, tmp_path: Path) -> None:
     """With a store but no log, the last acknowledged writes may be gone, and the error says so."""
 
     async def work() -> None:

@@ -281,7 +281,7 @@ async def speak(layout: Layout, *messages: Any) -> list[Any]:
     return answers
 
 
-def test_another_protocol_is_refused_clearly(run: Run, start_node: Any, layout: Layout) -> None:
+def test_protocol_version_mismatch_is_refused_with_both_versions(run: Run, start_node: Any, layout: Layout) -> None:
     """The error names both releases, whatever else the newer one sends."""
 
     async def work() -> None:
@@ -294,9 +294,7 @@ def test_another_protocol_is_refused_clearly(run: Run, start_node: Any, layout: 
     run(work())
 
 
-def test_a_node_and_a_command_line_of_two_releases_understand_each_other(
-    run: Run, start_node: Any, layout: Layout
-) -> None:
+def test_handshake_stays_compatible_with_older_releases(run: Run, start_node: Any, layout: Layout) -> None:
     """Before an upgrade, the newly installed release backs up a node that still runs the old one."""
 
     async def work() -> None:
@@ -390,7 +388,7 @@ def test_disconnect_before_sending_gives_not_applied(run: Run, connected: Any) -
     run(work())
 
 
-def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_read_interrupted_by_a_disconnect_is_retryable(run: Run, connected: Any, monkeypatch: Any) -> None:
     """A read changes nothing, so its outcome is never unknown."""
 
     async def work() -> None:
@@ -407,7 +405,7 @@ def test_a_read_that_was_cut_off_may_be_repeated(run: Run, connected: Any, monke
     run(work())
 
 
-def test_caller_with_other_nodes_fails_fast_when_this_one_is_down(run: Run, connected: Any) -> None:
+def test_caller_with_alternative_nodes_fails_fast_when_the_node_is_down(run: Run, connected: Any) -> None:
     """A node that is down sends no updates, and may stay down for long."""
 
     async def work() -> None:
@@ -423,7 +421,7 @@ def test_caller_with_other_nodes_fails_fast_when_this_one_is_down(run: Run, conn
     run(work())
 
 
-def test_command_in_flight_at_its_deadline_is_unknown(run: Run, connected: Any, monkeypatch: Any) -> None:
+def test_command_in_flight_at_its_deadline_has_an_unknown_outcome(run: Run, connected: Any, monkeypatch: Any) -> None:
     """The node reports a command in flight at its deadline as unknown. Its late outcome does no harm."""
 
     async def work() -> None:
@@ -449,8 +447,8 @@ def test_command_in_flight_at_its_deadline_is_unknown(run: Run, connected: Any, 
     run(work())
 
 
-def test_a_command_is_not_written_to_a_node_that_has_ended(run: Run, connected: Any) -> None:
-    """The worker's loop has not yet reported the end. A command that it wrote now would have an unknown outcome."""
+def test_command_is_not_sent_on_a_connection_closed_by_the_node(run: Run, connected: Any) -> None:
+    """The worker's loop has not yet seen the close. A command sent now would have an unknown outcome."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -489,8 +487,8 @@ def test_request_to_a_silent_node_times_out(run: Run, connected: Any, monkeypatc
     run(work())
 
 
-def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: Layout) -> None:
-    """While it is away requests are refused as not applied; afterwards they work, and a watch goes on."""
+def test_worker_reconnects_after_a_node_restart(run: Run, start_node: Any, layout: Layout) -> None:
+    """While the node is down requests are refused as not applied; afterwards they work, and a watch resumes."""
 
     async def work() -> None:
         async with start_node() as node:
@@ -517,10 +515,10 @@ def test_a_restart_of_the_node_is_survived(run: Run, start_node: Any, layout: La
 
 
 @pytest.mark.parametrize("is_stopping", [True, False])
-def test_a_watch_that_is_catching_up_waits_for_the_node(
+def test_catching_up_watch_resumes_after_a_node_restart(
     run: Run, start_node: Any, layout: Layout, is_stopping: bool
 ) -> None:
-    """It goes on when the node is back, whether its read met a node that was stopping or one that was gone."""
+    """The watch resumes whether its read met a node that was stopping or one that was gone."""
 
     async def work() -> None:
         async with start_node():
@@ -572,7 +570,7 @@ def test_engine_is_notified_of_watchers_and_revision_waiters(run: Run, connected
     run(work())
 
 
-def test_a_worker_starts_before_its_node(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
+def test_worker_can_start_before_its_node(run: Run, start_node: Any, layout: Layout, monkeypatch: Any) -> None:
     """`connect` returns, requests report that the node is down, and later they work."""
 
     async def work() -> None:
@@ -630,7 +628,7 @@ def test_revoke_events_of_the_largest_lease_fit_one_frame() -> None:
 
 
 @pytest.mark.parametrize("method", ["drop_everything", "get"])
-def test_invalid_calls_are_the_callers_error(run: Run, connected: Any, method: str) -> None:
+def test_invalid_calls_are_reported_as_client_errors(run: Run, connected: Any, method: str) -> None:
     """An unknown method or wrong arguments are reported as the caller's error."""
 
     class WrongCall(StatusCall):
@@ -734,7 +732,7 @@ def test_writes_are_refused_after_a_worker_pause(run: Run, connected: Any) -> No
     run(work())
 
 
-def test_stalled_worker_gets_only_the_newest_update(run: Run, connected: Any) -> None:
+def test_stalled_worker_receives_only_the_newest_node_update(run: Run, connected: Any) -> None:
     """The worker gets only the newest update: a stopped process must not fill the node's memory."""
 
     async def work() -> None:
@@ -788,7 +786,7 @@ def test_node_fault_fails_pending_requests_at_once(
     run(work())
 
 
-def test_stopping_lets_commands_under_way_finish(run: Run, start_node: Any, layout: Layout) -> None:
+def test_clean_stop_lets_in_flight_commands_finish(run: Run, start_node: Any, layout: Layout) -> None:
     """A clean stop answers the accepted commands, and refuses the rest as not applied."""
 
     async def work() -> None:

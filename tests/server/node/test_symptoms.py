@@ -49,13 +49,13 @@ def member():
 @pytest.mark.parametrize(
     ("times", "is_reported"), [((0, 1, 15), True), ((0, 600, 1_200), True), ((0, 60), False), (range(15), False)]
 )
-def test_finding_needs_three_failures_over_15_seconds(member, times, is_reported):
+def test_failing_writes_are_reported_after_three_failures_over_15_seconds(member, times, is_reported):
     """Neither two failures nor a short burst is reported, while a rare client's failures add up."""
     member.fail_writes(times)
     assert member.severities() == ({"writes_fail": "critical"} if is_reported else {})
 
 
-def test_finding_becomes_a_note_when_idle_and_ends_with_a_success(member):
+def test_failure_finding_is_downgraded_when_idle_and_cleared_by_a_success(member):
     """The next failure makes the note critical again, and failures before a success are forgotten."""
     member.fail_writes()
     member.now += 30
@@ -87,14 +87,14 @@ def test_finding_becomes_a_note_when_idle_and_ends_with_a_success(member):
     ],
     ids=repr,
 )
-def test_only_server_side_failures_count(member, error, waited_s, timeout_s, counts):
+def test_only_server_side_errors_count_as_request_failures(member, error, waited_s, timeout_s, counts):
     """A caller's mistakes, limits and tiny timeouts raise no finding."""
     member.fail_writes(error=error, waited_s=waited_s, timeout_s=timeout_s)
     assert bool(member.severities()) == counts
 
 
 @pytest.mark.parametrize(("min_revision", "failures"), [(None, 2), (99, 0)])
-def test_abandoned_read_counts_unless_it_waits_for_a_revision(min_revision, failures):
+def test_cancelled_read_counts_as_a_failure_unless_it_awaits_a_revision(min_revision, failures):
     """A client that gives up waiting for a future revision raises no finding."""
     streak = FailureStreaks(now=count(step=5).__next__).reads
     scheduler = Mock(run=AsyncMock(side_effect=asyncio.CancelledError))
@@ -114,7 +114,7 @@ def test_long_error_is_quoted_as_one_truncated_line(member):
 
 
 @pytest.mark.parametrize(("check", "is_reported"), [("hung_storage", False), ("open_listener", True)])
-def test_only_a_finding_that_explains_failures_hides_them(member, check, is_reported):
+def test_write_failures_are_suppressed_only_by_a_finding_that_explains_them(member, check, is_reported):
     """An unrelated critical finding does not hide failing writes."""
     member.others = [Finding(check, "critical", "", "")]
     member.fail_writes()
@@ -142,7 +142,7 @@ def test_fifth_election_after_the_start_warns_for_ten_minutes(member):
 
 
 @pytest.mark.parametrize("is_transfer", [False, True])
-def test_leader_counts_a_missed_election_unless_it_started_a_transfer(member, is_transfer):
+def test_leader_counts_a_new_term_as_an_election_unless_it_was_a_transfer(member, is_transfer):
     """A paused leader receives no vote request, and learns only that another member leads."""
     for term in range(1, 11, 2):
         assert member.severities() == {}

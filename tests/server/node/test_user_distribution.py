@@ -50,7 +50,7 @@ def watch_of(machine, tape, **options):
     return watch, apply
 
 
-def test_a_change_is_confirmed_when_all_workers_of_all_members_have_it(virtual, machine, tape):
+def test_user_change_is_confirmed_once_every_worker_has_received_it(virtual, machine, tape):
     """A stalled worker delays the confirmation until it counts as dead, and a worker that has exited does not."""
 
     async def work():
@@ -95,8 +95,8 @@ def test_user_cache_trust_expires_from_the_last_leader_contact(
     virtual(work())
 
 
-def test_node_without_data_confirms_no_users(virtual, storage, tape):
-    """Even without a cut-off. During a repair, callers then get 503 and ask another node; 401 would stop them."""
+def test_user_list_of_a_node_without_data_is_not_trusted(virtual, storage, tape):
+    """This holds even without a cut-off. During a repair, callers get 503 and fail over; 401 would stop them."""
 
     async def work():
         with closing(StateMachine(storage)) as empty:
@@ -106,7 +106,7 @@ def test_node_without_data_confirms_no_users(virtual, storage, tape):
     virtual(work())
 
 
-def test_worker_enforces_user_changes_once_they_return(run, connected, layout):
+def test_worker_enforces_a_user_change_before_the_call_returns(run, connected, layout):
     """The worker enforces a change by the time `add` or `remove` returns."""
 
     async def work():
@@ -207,7 +207,7 @@ def test_users_survive_restart_and_restore(run, tmp_path):
     assert [run(name_at(config, token)) for config in (first, second)] == ["red", "red"]
 
 
-def test_the_audit_log_says_who_changed_what(run, start_node, tmp_path):
+def test_audit_log_records_each_change_with_its_user(run, start_node, tmp_path):
     """Each change is logged once despite a replay, without values or tokens, and with users' text escaped."""
     file = tmp_path / "audit"
     security = SecuritySettings(audit_file=str(file), audit_prefixes=["red/x"])
@@ -321,8 +321,8 @@ def test_unwritable_audit_log_fails_only_the_start(run, start_node, tmp_path, lo
     run(work())
 
 
-def test_the_right_to_back_up_needs_a_finished_upgrade(run, connected, tmp_path):
-    """Until then nothing of the request is applied. The audit log names the right."""
+def test_granting_backup_permission_requires_finish_upgrade(run, connected, tmp_path):
+    """Before the upgrade is finished, nothing of the request is applied. The audit log has the permission."""
     file = tmp_path / "audit"
 
     async def work():

@@ -65,7 +65,7 @@ def test_a_child_does_not_outlive_a_killed_parent(begins: str) -> None:
         wait_for(lambda: gone(pid))
 
 
-def test_sighup_does_not_end_a_child(started: list[Child]) -> None:
+def test_sighup_does_not_terminate_a_child(started: list[Child]) -> None:
     """A tool that has renewed a certificate may send it to every process of a node. The parent still hears it."""
     code = "import signal, sys; signal.raise_signal(signal.SIGHUP); sys.exit(7)"
     started.append(Child([sys.executable, "-c", code], environ=os.environ))
@@ -74,7 +74,7 @@ def test_sighup_does_not_end_a_child(started: list[Child]) -> None:
     assert signal.SIGHUP not in signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
 
-def test_a_child_whose_parent_is_gone_already_ends_at_once() -> None:
+def test_child_exits_immediately_if_its_parent_is_already_dead() -> None:
     """The child notices a parent that died before the child could ask the kernel."""
     environ = {**os.environ, PARENT_PID: "1" if os.getpid() != 1 else "2"}
     command = [sys.executable, "-c", FOLLOWER + "print('still here')"]

@@ -45,7 +45,7 @@ def test_empty_directory_is_initialized(config: Config) -> None:
         assert data.pid_file.read_bytes() == (b"%d" % os.getpid()).ljust(8, b"\n")  # padded to a fixed length
 
 
-def test_a_directory_opens_again_for_the_same_node(config: Config) -> None:
+def test_directory_can_be_reopened_by_the_same_node(config: Config) -> None:
     """A second start finds the same identity."""
     with DataDirectory.open(config):
         first = identity(config)
@@ -53,7 +53,7 @@ def test_a_directory_opens_again_for_the_same_node(config: Config) -> None:
         assert identity(config) == first
 
 
-def test_a_second_opener_is_refused_with_the_pid_of_the_first(config: Config) -> None:
+def test_locked_directory_is_refused_with_the_pid_of_the_lock_holder(config: Config) -> None:
     """The error names the process to stop."""
     with DataDirectory.open(config), pytest.raises(DirectoryLocked, match=f"process {os.getpid()};.*stop"):
         DataDirectory.open(config)
@@ -87,7 +87,7 @@ def test_directory_stays_locked_after_the_lock_file_is_removed(config: Config) -
         ).close()
 
 
-def test_a_foreign_lock_file_keeps_its_content(tmp_path: Path) -> None:
+def test_existing_lock_file_is_not_overwritten(tmp_path: Path) -> None:
     """Somebody's own file of that name is locked, but not written."""
     (tmp_path / "lock").write_text("my notes")
     with closing(DirectoryLock.acquire(Layout(tmp_path))), pytest.raises(DirectoryLocked, match="process unknown"):
@@ -120,7 +120,9 @@ def test_inherited_lock_descriptor_is_accepted(config: Config) -> None:
         ("consensus", "solo", "pysyncobj", "consensus.use"),
     ],
 )
-def test_another_identity_is_refused(config: Config, what: str, there: str, here: str, key: str) -> None:
+def test_directory_with_another_identity_is_refused(
+    config: Config, what: str, there: str, here: str, key: str
+) -> None:
     """The error names the owner, the intruder and the remedy. The owner can still open the directory."""
 
     def use(value: str) -> None:
@@ -138,7 +140,7 @@ def test_another_identity_is_refused(config: Config, what: str, there: str, here
     DataDirectory.open(config).close()
 
 
-def test_the_cluster_id_is_adopted_once(config: Config) -> None:
+def test_cluster_id_is_stored_once_and_cannot_change(config: Config) -> None:
     """A directory without a cluster takes the id it is given, keeps it, and refuses any other."""
     with DataDirectory.open(config) as data:
         assert data.identity.cluster_id == ""
@@ -172,7 +174,7 @@ def test_data_without_an_identity_is_refused(config: Config) -> None:
         DataDirectory.open(config)
 
 
-def test_a_damaged_identity_is_refused(config: Config) -> None:
+def test_corrupt_identity_file_is_refused(config: Config) -> None:
     """A half-written or edited identity is an error that names the file."""
     DataDirectory.open(config).close()
     Layout(config.node.data_dir).identity_file.write_text("{")
@@ -197,14 +199,14 @@ def test_corrupt_socket_path_file_is_ignored(config: Config, recorded: bytes) ->
         assert data.prepare_socket() == data.node_socket()
 
 
-def test_a_directory_that_cannot_be_made_is_an_error_with_its_path(config: Config, tmp_path: Path) -> None:
+def test_directory_creation_error_includes_the_path(config: Config, tmp_path: Path) -> None:
     """If a file is in the directory's place, the error names it."""
     (tmp_path / "data").write_text("a file")
     with pytest.raises(DataDirectoryError, match=r"data .*is unusable"):
         DataDirectory.open(config)
 
 
-def test_the_socket_works_below_a_long_path(config: Config, tmp_path: Path) -> None:
+def test_node_socket_works_with_a_long_data_directory_path(config: Config, tmp_path: Path) -> None:
     """A data directory of more than 200 characters has a node socket that can be bound and connected to."""
     config.node.data_dir = str(tmp_path / ("d" * 120) / ("e" * 120))
 
@@ -232,7 +234,7 @@ def test_the_socket_works_below_a_long_path(config: Config, tmp_path: Path) -> N
         Layout(config.node.data_dir).node_socket()
 
 
-def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config) -> None:
+def test_restarted_node_reuses_the_socket_path(config: Config) -> None:
     """Workers find the restarted node at the same path."""
     with DataDirectory.open(config) as data:
         socket = data.prepare_socket()
@@ -242,7 +244,7 @@ def test_a_node_that_replaces_a_dead_one_has_the_same_socket_path(config: Config
 
 
 @pytest.mark.parametrize("failures", [0, 1, 2])
-def test_full_disk_releases_the_log_reserve(config: Config, failures: int) -> None:
+def test_full_disk_releases_the_logs_reserved_space(config: Config, failures: int) -> None:
     """A full disk releases the reserve for one more try. If that fails too, the error says what to do."""
     layout = Layout(config.node.data_dir)
     layout.log.mkdir(parents=True)
@@ -316,7 +318,7 @@ def test_unchanged_file_is_not_rewritten(tmp_path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_a_file_is_replaced_whole(tmp_path: Path) -> None:
+def test_write_file_replaces_content_and_mode_and_leaves_no_temp_file(tmp_path: Path) -> None:
     """`write_file` replaces content and mode, and leaves nothing beside it."""
     path = tmp_path / "file"
     path.write_text("old, and longer")
@@ -336,7 +338,7 @@ def owners(folder: Path) -> set[tuple[int, int]]:
 
 @pytest.mark.needs("root")
 @pytest.mark.parametrize("inside", [".", "data", "new/data"])
-def test_root_preserves_the_directory_owner(config: Config, tmp_path: Path, inside: str) -> None:
+def test_running_as_root_preserves_the_directory_owner(config: Config, tmp_path: Path, inside: str) -> None:
     """Every command that writes a data directory locks it, so this holds for `restore`, `recover` and the rest."""
     (home := tmp_path / "home").mkdir(mode=0o755)
     os.chown(home, NOBODY, NOBODY)

@@ -37,7 +37,7 @@ def running(program: str) -> Iterator[subprocess.Popen[str]]:
     assert process.returncode == 0
 
 
-def test_lines_that_nobody_reads_are_dropped_and_counted() -> None:
+def test_log_lines_are_dropped_and_counted_while_stderr_is_blocked() -> None:
     """The process keeps running. Once somebody reads, the log says how many lines are missing."""
     lines = 20_000
     program = f"for number in range({lines}): say('info', 'a line')\nprint('goes on', flush=True)\nsys.stdin.read()"
@@ -62,7 +62,7 @@ def test_buffered_log_lines_are_flushed_at_exit() -> None:
 
 
 @pytest.mark.long
-def test_a_node_serves_and_stops_while_nobody_reads_its_log(tmp_path: Path) -> None:
+def test_node_serves_and_stops_while_stderr_is_blocked(tmp_path: Path) -> None:
     """The node works even if nobody has read a single line."""
     node = Deployment(tmp_path, storage="memory")
     os.mkfifo(node.log)

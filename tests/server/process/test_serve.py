@@ -164,7 +164,7 @@ def test_service_can_use_a_file_opened_by_its_config_check(serve: Serve, monkeyp
 
 @pytest.mark.parametrize(("closes", "status"), [(False, 2), (True, -signal.SIGHUP)])
 @pytest.mark.long
-def test_sighup_ends_the_start_only_if_the_terminal_was_closed(tmp_path: Path, closes: bool, status: int) -> None:
+def test_sighup_aborts_startup_only_if_the_terminal_was_closed(tmp_path: Path, closes: bool, status: int) -> None:
     """The signal arrives during the imports. A start that goes on finds no configuration, and exits with 2."""
     code = f"""
 import os, signal, sys
@@ -200,7 +200,7 @@ def test_current_directory_is_not_on_the_import_path(
 
 
 @pytest.mark.long
-def test_reading_the_configuration_imports_little() -> None:
+def test_invalid_config_is_rejected_before_slow_modules_are_imported() -> None:
     """A wrong configuration is refused before any plugin library, event loop or other slow module is imported."""
     code = (
         "import sys, os; import raftkv_server.cli.serve, raftkv_ops.up\n"
@@ -224,7 +224,7 @@ def test_data_directory_of_another_node_is_refused(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_damaged_data_is_refused_for_good(serve: Serve) -> None:
+def test_corrupt_storage_exits_with_the_no_restart_status(serve: Serve) -> None:
     """With unreadable storage, `serve` exits with 3, so that no service manager keeps restarting it."""
     serve.start()
     serve.ready()
@@ -308,7 +308,7 @@ def test_unsafe_settings_are_logged_at_every_start(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_a_second_serve_changes_nothing(serve: Serve, tmp_path: Path) -> None:
+def test_second_serve_on_the_same_directory_is_refused_without_changes(serve: Serve, tmp_path: Path) -> None:
     """The second `serve` names the first one's pid, and does not touch the files that its children read."""
     first = serve.start()
     serve.ready()
@@ -351,7 +351,7 @@ def test_node_exits_when_its_supervisor_is_killed(serve: Serve) -> None:
 
 
 @pytest.mark.long
-def test_many_kills_leave_one_socket_folder(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_socket_directory_is_reused_after_repeated_kills(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next node reuses a killed node's socket folder, and a clean stop removes it."""
     with tempfile.TemporaryDirectory() as short:
         runtime = Path(short)
@@ -371,7 +371,7 @@ def test_many_kills_leave_one_socket_folder(serve: Serve, monkeypatch: pytest.Mo
 
 
 @pytest.mark.long
-def test_a_stop_before_the_node_is_ready_is_clean(serve: Serve) -> None:
+def test_sigterm_during_startup_exits_cleanly(serve: Serve) -> None:
     """SIGTERM while the node still starts ends with 0 too."""
     process = serve.start()
     wait_for(lambda: psutil.Process(process.pid).children())

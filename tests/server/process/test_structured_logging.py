@@ -97,8 +97,8 @@ def test_a_traceback_shows_no_local_variables(kind: str) -> None:
     assert "hunter2" not in stream.getvalue()
 
 
-def test_a_clients_text_in_an_exception_stays_text() -> None:
-    """It can neither forge a log line nor control the terminal."""
+def test_client_text_in_an_exception_is_escaped() -> None:
+    """The text can neither forge a log line nor control the terminal."""
     stream = configured(format="console")
     logging.getLogger("raftkv").error("failed", exc_info=ValueError("no tenant \x1b[31m\r\nforged"))
     assert stream.getvalue().splitlines()[1:] == [r"  ValueError: no tenant \x1b[31m\r", "  forged"]
@@ -137,7 +137,7 @@ def test_failure_of_a_cancelled_request_is_not_logged(error: Exception) -> None:
     assert bool(stream.getvalue()) == (isinstance(error, KeyError) and sys.version_info[:2] == (3, 14))
 
 
-def test_a_failed_request_that_nobody_handles_is_logged() -> None:
+def test_unhandled_request_error_is_logged() -> None:
     """A callback that lets the error of a request escape has a bug."""
     stream = configured()
     logging.getLogger("asyncio").error("Exception in callback", exc_info=Unavailable("no leader"))

@@ -281,7 +281,7 @@ def test_forced_stop_kills_all_processes(fakes: Fakes) -> None:
     assert supervised.exit_code == 1
 
 
-def test_a_dead_node_is_replaced_while_transports_go_on(fakes: Fakes) -> None:
+def test_dead_node_is_restarted_while_transports_keep_running(fakes: Fakes) -> None:
     """kill -9 of the node starts a new one; the transport only notices the gap."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -363,7 +363,7 @@ def test_dead_node_stays_down_with_restarts_disabled(fakes: Fakes) -> None:
     assert fakes.notes("term") == ["t0 term"]
 
 
-def test_dead_transport_is_restarted_without_the_node(fakes: Fakes) -> None:
+def test_dead_transport_is_restarted_without_restarting_the_node(fakes: Fakes) -> None:
     """kill -9 of a transport starts a new one, later each time. The node and the other transport notice nothing."""
     supervised = fakes.start("good", "good", "good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -385,7 +385,7 @@ def test_dead_transport_is_restarted_without_the_node(fakes: Fakes) -> None:
 
 
 @pytest.mark.parametrize("restart", [True, False])
-def test_a_service_that_never_works_is_retried_with_back_off(fakes: Fakes, restart: bool) -> None:
+def test_failing_service_is_restarted_with_backoff(fakes: Fakes, restart: bool) -> None:
     """Even an exit status that would stop everything for a transport leaves the node running."""
     launch = replace(fakes.launch(), services=[("job", ["sh", "-c", 'echo "job start $0" >> $NOTES; exit 2'])])
     supervised = NodeSupervisor(launch, fakes.say, restart=restart, clock=lambda: fakes.time)
@@ -402,7 +402,7 @@ def test_a_service_that_never_works_is_retried_with_back_off(fakes: Fakes, resta
     assert "job start exit status 2" in fakes.notes_file.read_text()
 
 
-def test_long_running_transport_may_fail_its_first_restart(fakes: Fakes) -> None:
+def test_failed_restart_of_a_previously_running_transport_is_retried(fakes: Fakes) -> None:
     """The port may not be free yet, so the failure is not fatal. A long run resets the delay."""
     supervised = fakes.start("good", "good", timeouts=Timeouts(restart_first=1.0, restart_max=4.0))
     fakes.reach(supervised, Phase.RUNNING)
@@ -425,7 +425,7 @@ def test_long_running_transport_may_fail_its_first_restart(fakes: Fakes) -> None
     assert ended_and_started_as(good) == 1.0
 
 
-def test_a_stop_while_a_transport_is_away_is_clean(fakes: Fakes) -> None:
+def test_shutdown_is_clean_while_a_transport_is_down(fakes: Fakes) -> None:
     """The stop neither waits for the transport nor restarts it."""
     supervised = fakes.start("good", "good")
     fakes.reach(supervised, Phase.RUNNING)
@@ -513,7 +513,7 @@ def test_unclean_node_exit_is_reported(fakes: Fakes) -> None:
     assert "error node did not stop cleanly ended=exit status 7" in fakes.said
 
 
-def test_a_stop_while_the_node_is_away_is_clean(fakes: Fakes) -> None:
+def test_shutdown_is_clean_while_the_node_is_down(fakes: Fakes) -> None:
     """Nothing is restarted after a stop was requested."""
     supervised = fakes.start("good")
     fakes.reach(supervised, Phase.RUNNING)

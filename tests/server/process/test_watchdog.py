@@ -80,7 +80,7 @@ def test_a_hung_process_is_killed_and_its_stack_logged(rig):
     assert not rig.table.silent
 
 
-def test_a_process_that_makes_progress_is_spared(rig):
+def test_process_that_makes_progress_is_not_killed(rig):
     """Beats, moved data and the work of a start count as progress. An endless loop does not."""
     rig.start()
     for _ in range(3):
@@ -100,7 +100,7 @@ def test_cpu_starvation_and_suspension_are_not_hangs(rig):
 
 
 @pytest.mark.long
-def test_replacement_backoff_grows_and_resets(rig):
+def test_hang_timeout_doubles_after_each_kill_and_resets_when_healthy(rig):
     """Each successor gets twice the time, until one has been healthy for long."""
     counts = []
     for healthy_s in (0, 0, 0, 10 * TIMEOUT_S):
@@ -111,7 +111,7 @@ def test_replacement_backoff_grows_and_resets(rig):
 
 
 @pytest.mark.long
-def test_a_child_without_a_heartbeat_is_killed_only_if_stopped(rig):
+def test_child_without_a_heartbeat_is_killed_only_after_sigstop(rig):
     """The first process of an outside transport may be any program."""
     rig.start("pass")
     rig.children[rig.child.pid] = "transport other"
@@ -143,7 +143,7 @@ def test_proc_reports_run_state_and_io(rig):
     assert read_activity(os.getpid()).is_runnable
 
 
-def test_early_endless_loop_does_not_count_as_startup(rig):
+def test_endless_loop_right_after_startup_is_killed(rig):
     """A service that loops as soon as its event loop has turned is killed."""
     rig.start(
         "start_heartbeat('service'); loop = asyncio.new_event_loop(); task = loop.create_task(send_heartbeats())"
@@ -152,7 +152,7 @@ def test_early_endless_loop_does_not_count_as_startup(rig):
     assert rig.checks_until_kill(computed_s=1.0) is not None
 
 
-def test_freed_memory_does_not_hide_progress(rig):
+def test_process_that_frees_memory_and_reads_slowly_is_not_killed(rig):
     """A process that frees much memory and then reads slowly is not killed."""
     rig.watchdog = Watchdog(rig.table, lambda *_, **__: None)
     rig.start(f"{WATCHED}; kept = b'x' * (64 << 20); zeros = open('/dev/zero', 'rb')")

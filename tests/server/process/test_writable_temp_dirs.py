@@ -72,7 +72,7 @@ cd "$1" && shift && exec "$@"
 @pytest.mark.needs("root", "mount")
 @pytest.mark.parametrize("engine", ["solo", pytest.param("sidecar", marks=pytest.mark.long)])
 @pytest.mark.long
-def test_a_cluster_runs_where_only_its_data_can_be_written(engine: str) -> None:
+def test_cluster_runs_when_only_the_data_directory_is_writable(engine: str) -> None:
     """`raftkv up` gets ready and exits with 0 on a read-only root without a folder for temporary files."""
     with tempfile.TemporaryDirectory() as folder:
         up = [

@@ -12,8 +12,8 @@ from raftkv_server.reads.watch_feed import Feed
 
 
 @pytest.mark.parametrize("error", [Unavailable("not yet", code="revision_not_reached"), Overloaded("too many")])
-def test_a_watch_waits_for_a_restarted_node_but_not_for_ever(error: Exception, monkeypatch: Any) -> None:
-    """It gets heartbeats at first, and then the error. A new watch gets the error at once."""
+def test_watch_waits_a_limited_time_for_a_restarting_node(error: Exception, monkeypatch: Any) -> None:
+    """The watch gets heartbeats at first, and then the error. A new watch gets the error at once."""
     errors: list[Exception] = [Unavailable("down", code="node_away")]
 
     async def changes(*_arguments: Any, **_options: Any) -> Any:

@@ -88,7 +88,7 @@ def test_watcher_counts_as_listening_between_pages(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_closing_fails_the_waits(virtual: Virtual) -> None:
+def test_close_fails_pending_waits(virtual: Virtual) -> None:
     """A wait for a revision that can no longer come raises an error."""
 
     async def work() -> None:

@@ -174,7 +174,9 @@ def test_reader_reopens_the_store_after_a_snapshot_install(run: Run, bench_of: C
     run(work())
 
 
-def test_a_store_that_stays_behind_is_unavailable(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_read_fails_as_unavailable_if_storage_stays_behind_the_read_index(
+    run: Run, bench_of: Callable[[], Bench]
+) -> None:
     """A read never returns an older value than its level allows."""
 
     async def work() -> None:
@@ -221,7 +223,7 @@ def test_a_failed_barrier_fails_each_reader_with_its_own_error(run: Run, bench_o
     run(work())
 
 
-def test_one_bad_read_does_not_disturb_the_others(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_failed_read_does_not_affect_other_reads(run: Run, bench_of: Callable[[], Bench]) -> None:
     """Any error affects only the read that caused it."""
 
     async def work() -> None:
@@ -240,7 +242,7 @@ def test_one_bad_read_does_not_disturb_the_others(run: Run, bench_of: Callable[[
     run(work())
 
 
-def test_a_deadline_ends_the_wait_for_a_barrier(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_read_times_out_while_waiting_for_a_barrier(run: Run, bench_of: Callable[[], Bench]) -> None:
     """The error suggests a stale read."""
 
     async def work() -> None:
@@ -285,7 +287,7 @@ class Opened(StorageReader):
 class TestSharedReader:
     """The reader that a worker keeps open."""
 
-    def test_reader_is_reopened_for_a_new_generation(self, storage: MemoryStorage) -> None:
+    def test_reader_is_reopened_when_the_store_is_replaced(self, storage: MemoryStorage) -> None:
         """The reader is opened once for any number of reads, until the node has another store."""
         opened: list[Opened] = []
 
@@ -304,7 +306,7 @@ class TestSharedReader:
         reader.close()
         assert opened[1].closed
 
-    def test_a_thread_that_reads_keeps_its_store_open(self, storage: MemoryStorage) -> None:
+    def test_replaced_store_stays_open_while_a_thread_reads_it(self, storage: MemoryStorage) -> None:
         """The old store is closed when its last reader is done."""
         opened: list[Opened] = []
 
@@ -326,7 +328,7 @@ class TestSharedReader:
             read().close()
         assert opened[1].closed
 
-    def test_a_store_that_is_not_there_yet_is_unavailable(self) -> None:
+    def test_read_fails_as_unavailable_before_the_store_is_created(self) -> None:
         """The node creates the store; until then a read may be retried."""
 
         def open_reader() -> StorageReader:
@@ -336,7 +338,7 @@ class TestSharedReader:
             SharedReader(open_reader).read()
 
 
-def test_a_worker_reads_shared_storage_itself(
+def test_worker_reads_shared_storage_directly(
     run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """Only the barrier goes over the socket. Reads see acknowledged writes, and stale reads need no node. Storage is
@@ -392,7 +394,7 @@ def test_a_worker_reads_shared_storage_itself(
     run(work())
 
 
-def test_solo_read_needs_no_request_to_the_node(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_single_node_read_needs_no_request_from_worker_to_node(run: Run, bench_of: Callable[[], Bench]) -> None:
     """The node's acknowledged index says what a read must see. Only while storage lacks it is the node asked to
     commit.
     """
@@ -472,7 +474,7 @@ def test_bounded_stale_reads_share_one_barrier_within_their_bound(
     run(work())
 
 
-def test_a_bounded_stale_read_does_not_rely_on_a_lease(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_bounded_stale_read_does_not_rely_on_the_leader_lease(run: Run, bench_of: Callable[[], Bench]) -> None:
     """A leader with a slow clock may answer after another was elected. Only a client that asks for a lease read
     accepts that.
     """
@@ -493,7 +495,7 @@ def test_a_bounded_stale_read_does_not_rely_on_a_lease(run: Run, bench_of: Calla
     run(work())
 
 
-def test_a_bounded_stale_read_opens_a_newer_store(run: Run, bench_of: Callable[[], Bench]) -> None:
+def test_bounded_stale_read_reopens_storage_that_is_behind(run: Run, bench_of: Callable[[], Bench]) -> None:
     """A reader does not serve from a store that is older than the one that the node reported."""
 
     async def work() -> None:
@@ -530,7 +532,7 @@ class Endless:
             self.ended.set()
 
 
-def test_long_read_is_cancelled_when_its_caller_leaves(
+def test_long_read_is_cancelled_with_its_caller(
     run: Run, bench_of: Callable[[], Bench], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The read ends when its caller is gone, or at its deadline with an error. A read that never started reports
@@ -600,8 +602,8 @@ def test_a_small_range_does_not_wait_for_a_large_one(run: Run, bench_of: Callabl
     run(work())
 
 
-def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_path: Path) -> None:
-    """It waits to be added. "No such key" would be wrong, and "a future revision" would keep the client there."""
+def test_node_without_cluster_data_refuses_stale_reads(run: Run, tmp_path: Path) -> None:
+    """The node waits to be added. A missing key would be wrong; a future revision would keep the client there."""
 
     async def work() -> None:
         config = make_config(tmp_path, "pysyncobj", node_id="node2")
@@ -633,10 +635,10 @@ def test_a_node_without_the_clusters_data_answers_no_stale_read(run: Run, tmp_pa
 
 
 @pytest.mark.parametrize("lacks", ["its report", "its replay"])
-def test_a_node_that_is_still_applying_old_entries_answers_no_stale_read(
+def test_node_that_is_catching_up_refuses_stale_reads(
     run: Run, start_node: Any, config_of: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks: str
 ) -> None:
-    """It is a new member, or has begun with empty storage. Once ready, it answers with all that it has applied."""
+    """The node is a new member, or started with empty storage. Once ready, it serves all that it has applied."""
     if lacks == "its report":
         monkeypatch.setattr(SpaceMonitor, "report", lambda _monitor: None)
 
@@ -682,8 +684,8 @@ def test_caught_up_member_serves_stale_reads_without_a_leader(run: Run, start_no
     run(work())
 
 
-def test_a_new_cluster_answers_stale_reads_at_once(run: Run, start_node: Any) -> None:
-    """Its storage may not show the first entry yet."""
+def test_new_cluster_serves_stale_reads_immediately(run: Run, start_node: Any) -> None:
+    """The new cluster's storage may not show the first entry yet."""
 
     async def work() -> None:
         async with start_node(limits=LimitSettings(commit_delay_ms=10_000, request_timeout_s=60.0)) as node:
@@ -693,8 +695,8 @@ def test_a_new_cluster_answers_stale_reads_at_once(run: Run, start_node: Any) ->
     run(work())
 
 
-def test_a_query_writes_no_entry(run: Run, start_node: Any, config_of: Any, tmp_path: Path) -> None:
-    """Short and long ones see the newest write, in the node's process and through its socket."""
+def test_query_appends_no_log_entry(run: Run, start_node: Any, config_of: Any, tmp_path: Path) -> None:
+    """Short and long queries see the newest write, in the node's process and through its socket."""
 
     async def work() -> None:
         async with start_node() as node:

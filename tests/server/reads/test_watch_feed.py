@@ -224,7 +224,7 @@ async def compact_under_watches(seed: int) -> Counter[str]:
     return fates + Counter(survived=len(reached) - 2)
 
 
-def test_a_compaction_ends_only_watches_that_miss_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_compaction_cancels_only_watches_that_miss_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     """Quiet ranges between changed keys go on. Progress names the newest revision, and all watches reach it."""
     monkeypatch.setattr(early, "CHANGES_MAX", 1)
     fates = sum((run_virtual(compact_under_watches(seed)) for seed in range(100)), Counter[str]())
@@ -358,7 +358,7 @@ def test_nested_ranges_do_not_multiply_the_nodes_work(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("changes", [[], [(1_001, b"a")]], ids=["alone", "with a put"])
-def test_buffered_page_does_not_hide_a_new_epoch(
+def test_revision_jump_of_a_new_epoch_is_not_served_from_the_write_buffer(
     changes: list[tuple[int, bytes]], caplog: pytest.LogCaptureFixture
 ) -> None:
     """A watch may have resumed at a restored node before its cluster began. It must learn that it cannot go on."""

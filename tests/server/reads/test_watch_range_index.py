@@ -42,7 +42,7 @@ def test_lookup_finds_all_ranges_containing_a_key(added: list[KeyRange], data: s
     ],
     ids=["apart", "overlapping", "nested"],
 )
-def test_thousands_of_ranges_cost_few_steps(range_of: Callable[[int], KeyRange]) -> None:
+def test_index_operations_need_few_comparisons_with_thousands_of_ranges(range_of: Callable[[int], KeyRange]) -> None:
     """Adding a range, removing one, and looking up a key that few contain, each compare with few of 5,000 ranges."""
     compared = [0]
 

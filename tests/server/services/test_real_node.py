@@ -83,8 +83,8 @@ def test_leader_only_service_moves_with_leadership(tmp_path, engine):
 
 
 @pytest.mark.long
-def test_bad_services_neither_end_the_node_nor_keep_it_from_stopping(tmp_path):
-    """One raises at once, each time; the other blocks its loop."""
+def test_failing_or_blocking_service_neither_crashes_nor_hangs_the_node(tmp_path):
+    """One service raises at every start; the other blocks its event loop."""
     with node_with(tmp_path, "raises", "blocks").started() as node:
         pid = node.status()["pid"]
         wait_for(lambda: node.output().count("LookupError: planted") >= 3, "three failures")

@@ -93,8 +93,8 @@ def test_leader_only_service_follows_leadership(loss):
         (None, "exited unexpectedly"),
     ],
 )
-def test_service_failure_is_a_finding(error, how):
-    """It quotes only errors that were written for people."""
+def test_service_failure_is_reported_as_a_health_finding(error, how):
+    """The finding quotes only errors that were written for people."""
 
     async def service(_store, _settings):
         if error:

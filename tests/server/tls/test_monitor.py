@@ -71,8 +71,8 @@ def test_valid_or_absent_certificates_raise_no_finding(tmp_path: Path, monitor: 
     assert plain.metrics() == {}
 
 
-def test_ca_shared_by_clients_and_members_requires_the_secret(tmp_path: Path, monitor: Any) -> None:
-    """That includes an authority for clients below the members' one. New files count without a restart."""
+def test_ca_shared_by_clients_and_members_requires_a_cluster_secret(tmp_path: Path, monitor: Any) -> None:
+    """A client CA below the members' CA counts as shared. New files count without a restart."""
     files, clients = AUTHORITY.issue(tmp_path), tmp_path / "clients.pem"
     clients.write_bytes(Authority("other").pem)
     more = f"transport.http.tls_client_ca_file = '{clients}'"
@@ -183,8 +183,8 @@ def test_certificate_that_peers_would_reject_is_a_warning(tmp_path: Path, monito
     assert all(text in warning for text, warning in zip(expected, warnings, strict=True)), warnings
 
 
-def test_settings_that_leave_members_open_are_warnings(tmp_path: Path, monitor: Any) -> None:
-    """TLS for clients only, and the two settings that are meant for the time of a change."""
+def test_insecure_peer_settings_cause_warnings(tmp_path: Path, monitor: Any) -> None:
+    """The cases are TLS for clients only, and the two settings that are meant for the time of a change."""
     files = AUTHORITY.issue(tmp_path)
     (warning,) = summaries(monitor(files, None).findings(), "warnings")
     assert "members send keys and values to each other in clear text; set tls_certificate_file" in warning
@@ -196,8 +196,10 @@ def test_settings_that_leave_members_open_are_warnings(tmp_path: Path, monitor: 
 
 
 @pytest.mark.parametrize("setting", [LISTENER, MEMBER])
-def test_config_check_refuses_and_warns(tmp_path: Path, capsys: Any, setting: str) -> None:
-    """It refuses an expired certificate and another key, and passes a near end and another name with a warning."""
+def test_config_check_rejects_invalid_certificates_and_warns_before_expiry(
+    tmp_path: Path, capsys: Any, setting: str
+) -> None:
+    """An expired certificate or a wrong key is refused; a near expiry or a wrong host name gives a warning."""
 
     def check(files: dict[str, str]) -> tuple[int, str]:
         path = configure(tmp_path, *((files, None) if setting == LISTENER else (None, files)))

@@ -262,7 +262,7 @@ def test_crash_during_open_keeps_durable_entries(choice: int | None) -> None:
         pytest.fail("opening never ended")
 
 
-def test_a_crash_at_every_call_of_creation_leaves_a_new_log() -> None:
+def test_log_is_recreated_after_a_crash_at_any_step_of_creation() -> None:
     """A log whose creation was interrupted is created again."""
     total = SimulatedLog().disk.calls
     for call in range(total):
@@ -473,7 +473,7 @@ def test_random_operations_and_crashes_keep_durable_entries(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_without_sync_a_power_loss_leaves_a_prefix(seed: int) -> None:
+def test_power_loss_without_sync_leaves_a_prefix_of_the_log(seed: int) -> None:
     """A log that does not sync may lose its end, but it opens, and the rest has no gap."""
     source = random.Random(seed)
     sim = SimulatedLog(sync=False)

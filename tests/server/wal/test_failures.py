@@ -123,7 +123,7 @@ def test_full_disk_fails_only_once_preallocated_space_is_used() -> None:
     assert sim.log.last_index == synced
 
 
-def test_log_continues_if_space_returns_in_time() -> None:
+def test_log_continues_if_space_is_freed_before_the_next_segment_is_needed() -> None:
     """Lack of room for the next segment is not a failure until that segment is needed."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     sim.executor.run()
@@ -172,7 +172,7 @@ def test_trim_is_deferred_on_a_full_disk() -> None:
     assert sim.all_entries() == kept
 
 
-def test_released_reserve_lets_the_log_continue() -> None:
+def test_releasing_reserved_space_lets_the_log_continue_on_a_full_disk() -> None:
     """After a full disk, the log continues after a restart once the reserve is released."""
     sim = SimulatedLog(reserve_bytes=64 << 10)
     sim.executor.run()
@@ -189,7 +189,7 @@ def test_released_reserve_lets_the_log_continue() -> None:
     assert (sim.log.synced_index, sim.failures) == (synced + 2, [])
 
 
-def test_a_disk_that_hangs_is_noticed() -> None:
+def test_hung_disk_fails_the_log_at_the_deadline() -> None:
     """No answer within the deadline is a failure, even if the answer comes later."""
     sim = SimulatedLog(stall_s=30.0)
     sim.append_synced(1)
@@ -232,7 +232,7 @@ def test_process_pause_is_not_mistaken_for_a_disk_stall(pause_s: float) -> None:
     assert len(sim.failures) == 1, "it does not answer"
 
 
-def test_a_slow_disk_that_answers_is_no_failure() -> None:
+def test_slow_disk_within_the_deadline_does_not_fail_the_log() -> None:
     """The deadline applies to each answer, not to emptying the queue."""
     sim = SimulatedLog(stall_s=30.0)
     for _ in range(10):

@@ -38,7 +38,7 @@ NUMBERS = st.integers(0, 2**64 - 1)
     state=st.none() | st.tuples(NUMBERS, st.none() | text(max_size=60)),
     prior_synced=st.booleans(),
 )
-def test_a_frame_reads_back(sequence, first, records, base, state, prior_synced) -> None:
+def test_frame_encoding_round_trips(sequence, first, records, base, state, prior_synced) -> None:
     """A frame decodes to its original contents, and its header gives its length."""
     group = [Entry(first + place, *record) for place, record in enumerate(records)]
     base = None if base is None else Position(*base)
@@ -55,7 +55,7 @@ def test_a_frame_reads_back(sequence, first, records, base, state, prior_synced)
     assert decode_entries(header, payload) == group
 
 
-def test_every_flipped_bit_of_a_frame_is_noticed() -> None:
+def test_any_flipped_bit_invalidates_a_frame() -> None:
     """A frame with any changed byte is invalid."""
     frame = encode_frame(SEED, 5, 1, entries(1, 1, 1, size=50), base=Position(0, 0), state=Ballot(1, "a"))
     header = decode_header(SEED, bytes(frame))
@@ -175,7 +175,7 @@ class TestSimDisk:
         disk.power_loss()
         assert disk.content(self.path) == b""
 
-    def test_a_file_of_a_dead_process_is_closed(self) -> None:
+    def test_simulated_file_rejects_writes_after_a_kill(self) -> None:
         """A dead process can no longer write."""
         disk = self.disk()
         file = disk.open(self.path, create=True)

@@ -24,7 +24,7 @@ def test_a_new_log_is_empty() -> None:
     assert not sim.log.created
 
 
-def test_what_was_appended_is_readable_at_once_and_synced_later() -> None:
+def test_appended_entries_are_readable_before_they_are_synced() -> None:
     """Entries are readable as soon as they are appended; `on_synced` reports when they are durable."""
     sim = SimulatedLog()
     new = sim.append(1, 1, 2)
@@ -81,7 +81,7 @@ def test_write_group_size_is_bounded() -> None:
     assert sim.all_entries() == new
 
 
-def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
+def test_entry_larger_than_a_segment_gets_its_own_segment() -> None:
     """The segment size does not limit the size of an entry."""
     sim = SimulatedLog(segment_bytes=16 << 10)
     new = sim.append_synced(1) + sim.append_synced(1, size=100_000) + sim.append_synced(1)
@@ -95,7 +95,7 @@ def test_an_entry_larger_than_a_segment_gets_one_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("wrong", [entries(1, 2), entries(4, 2), entries(3, 1), [*entries(3, 2), *entries(5, 2)]])
-def test_entries_that_do_not_continue_the_log_are_refused(wrong: list[Entry]) -> None:
+def test_append_rejects_entries_with_a_gap_repeat_or_lower_term(wrong: list[Entry]) -> None:
     """A gap, a repetition or a falling term is the caller's error, and changes nothing."""
     sim = SimulatedLog()
     kept = sim.append(1, 2)
@@ -105,7 +105,7 @@ def test_entries_that_do_not_continue_the_log_are_refused(wrong: list[Entry]) ->
     assert sim.log.last == Position(2, 2)
 
 
-def test_read_takes_entries_up_to_a_size_but_at_least_one() -> None:
+def test_read_respects_the_byte_limit_but_returns_at_least_one_entry() -> None:
     """`bytes_max` bounds a read, except that it always makes progress."""
     for cache_bytes in (0, 1 << 20):
         sim = SimulatedLog(cache_bytes=cache_bytes)
@@ -129,7 +129,7 @@ def test_recent_entries_are_read_from_memory_and_older_ones_from_disk() -> None:
     assert sim.disk.done["read"] == reads + 5
 
 
-def test_truncated_entries_are_gone_and_their_indexes_free() -> None:
+def test_truncation_removes_entries_and_frees_their_indexes() -> None:
     """A suffix is dropped at once, on disk and in memory, and other entries may take its place."""
     sim = SimulatedLog()
     kept = sim.append_synced(1, 1, 1, 1)[:2]
@@ -143,7 +143,7 @@ def test_truncated_entries_are_gone_and_their_indexes_free() -> None:
     assert sim.all_entries() == kept
 
 
-def test_a_truncation_alone_is_durable() -> None:
+def test_truncation_is_durable_without_a_later_append() -> None:
     """A truncation is durable even if no entry follows it."""
     sim = SimulatedLog()
     kept = sim.append_synced(1, 1, 1)[:1]
@@ -221,7 +221,7 @@ def test_trim_index_retains_the_requested_bytes() -> None:
         assert held() <= before
 
 
-def test_trim_keeps_what_is_not_synced() -> None:
+def test_trim_keeps_unsynced_entries() -> None:
     """Trimming past the synced index removes no unsynced entry."""
     sim = SimulatedLog()
     sim.append_synced(*[1] * 6, size=3000)
@@ -231,7 +231,7 @@ def test_trim_keeps_what_is_not_synced() -> None:
     assert sim.all_entries()[-2:] == new
 
 
-def test_a_trimmed_segment_is_used_again_without_its_old_entries() -> None:
+def test_recycled_segment_does_not_expose_its_old_entries() -> None:
     """A reused segment's old entries are never read."""
     sim = SimulatedLog()
     for _ in range(30):
@@ -384,7 +384,7 @@ def test_term_and_vote_are_durable_after_the_sync_barrier() -> None:
     assert (sim.log.term, sim.log.vote) == (4, None)
 
 
-def test_the_term_never_goes_back() -> None:
+def test_term_cannot_decrease() -> None:
     """A smaller term, or a vote that does not fit, is the caller's error."""
     sim = SimulatedLog()
     sim.log.set_state(3, "b")
@@ -444,7 +444,7 @@ def test_close_flushes_pending_appends() -> None:
     asyncio.run(main())
 
 
-def test_the_reserve_is_held_and_released() -> None:
+def test_reserve_file_is_allocated_and_released_on_request() -> None:
     """A file reserves disk space, which is released on request."""
     sim = SimulatedLog(reserve_bytes=50_000)
     reserve = sim.directory / "reserve"

@@ -97,7 +97,7 @@ def test_sync_callback_runs_on_the_event_loop(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_without_sync_nothing_is_synced_and_a_killed_process_loses_nothing(tmp_path: Path) -> None:
+def test_entries_written_without_sync_are_readable_after_reopening(tmp_path: Path) -> None:
     """With `sync=False` the log still writes every entry."""
 
     async def main() -> None:
@@ -179,7 +179,7 @@ asyncio.run(main())
 
 
 @pytest.mark.long
-def test_killed_processes_lose_nothing_that_was_called_synced(tmp_path: Path) -> None:
+def test_sigkill_loses_no_synced_entries(tmp_path: Path) -> None:
     """After kill -9 in the middle of writes, again and again, every synced entry is there and correct."""
     synced = life = 0
     for life in range(1, 6):

@@ -31,7 +31,7 @@ def filled_log(groups: int = 9, **options: object) -> SimulatedLog:
 
 
 @pytest.mark.parametrize("byte", [0, 5, 9, 17, 25, 33, HEADER_BYTES, HEADER_BYTES + 100, 3000])
-def test_a_flipped_bit_below_the_last_frame_is_refused(byte: int) -> None:
+def test_flipped_bit_before_the_last_frame_is_reported_as_corruption(byte: int) -> None:
     """Damage anywhere in synced data raises an error with file and offset, and nothing is changed."""
     sim = filled_log()
     places = [(path, offset) for path in sim.segment_paths() for offset in frames(sim, path)]
@@ -93,7 +93,7 @@ def cut_file(sim: SimulatedLog, path: Path, size: int) -> None:
 
 
 @pytest.mark.parametrize("groups", [2, 4, 9, 10])
-def test_a_file_that_was_cut_short_is_refused(groups: int) -> None:
+def test_truncated_segment_file_is_refused(groups: int) -> None:
     """A cut that takes any synced frame is refused at every start, with the commands that help."""
     whole = filled_log(groups)
     for path in whole.segment_paths():
@@ -145,7 +145,7 @@ def test_a_missing_first_segment_is_refused() -> None:
         sim.kill()
 
 
-def test_a_missing_pointer_is_refused_while_there_are_entries() -> None:
+def test_missing_pointer_file_is_refused_if_the_log_has_entries() -> None:
     """A log that lost its pointer is never replaced by an empty one."""
     for groups in (1, 9):
         sim = filled_log(groups)
@@ -154,7 +154,7 @@ def test_a_missing_pointer_is_refused_while_there_are_entries() -> None:
             sim.kill()
 
 
-def test_a_damaged_pointer_is_refused() -> None:
+def test_corrupt_pointer_file_is_refused() -> None:
     """A flipped bit in the pointer file raises an error that names it."""
     sim = filled_log()
     pointer = sim.directory / "pointer"
@@ -165,7 +165,7 @@ def test_a_damaged_pointer_is_refused() -> None:
         sim.disk.damage(pointer, offset)
 
 
-def test_a_pointer_of_another_format_is_refused() -> None:
+def test_pointer_file_with_an_unknown_format_is_refused() -> None:
     """A release that does not know the format says so before it touches anything."""
     sim = filled_log()
     pointer = sim.directory / "pointer"
@@ -224,7 +224,7 @@ def test_entry_data_that_resembles_a_frame_is_not_parsed_as_one() -> None:
     assert sim.all_entries()[2:] == new
 
 
-def test_an_entry_is_checked_again_when_it_is_read() -> None:
+def test_corruption_after_open_is_detected_on_read() -> None:
     """A read reports damage that happened after the log was opened, with file and offset, and stops the node."""
     sim = filled_log(cache_bytes=0)
     path = sim.segment_paths()[0]
@@ -281,7 +281,7 @@ def test_opening_on_a_full_disk_works() -> None:
     assert not sim.log.restore_reserve()
 
 
-def test_creating_a_log_on_a_full_disk_has_its_own_error() -> None:
+def test_creating_a_log_on_a_full_disk_raises_a_distinct_error() -> None:
     """A full disk gets its own error, unlike a failed one, because the log starts once there is room."""
     disk = SimDisk(capacity_bytes=0)
     with pytest.raises(DirectoryFull, match="free some space"):
@@ -290,7 +290,7 @@ def test_creating_a_log_on_a_full_disk_has_its_own_error() -> None:
     assert SimulatedLog(disk).log.created
 
 
-def test_a_directory_that_cannot_be_used_is_named() -> None:
+def test_open_error_reports_the_unusable_directory() -> None:
     """An I/O error at open is one line with the directory, not a traceback."""
     sim = filled_log(1)
     for operation in ("open", "read", "sync", "sync_directory"):

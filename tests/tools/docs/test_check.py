@@ -37,8 +37,8 @@ def check(tmp_path: Path, text: str) -> list[str]:
     return check_file(page)
 
 
-def test_every_document_passes() -> None:
-    """This takes seconds. The matrix builds the site, which finds more."""
+def test_every_document_passes_the_docs_check() -> None:
+    """This check takes seconds. The matrix builds the site, which finds more."""
     assert [fault for path in documents() for fault in check_file(path)] == []
 
 

@@ -8,7 +8,7 @@ from tools.docs.client_reference import PAGE, missing_names, public_names
 @pytest.mark.parametrize(
     "omitted", ["Client.range", "AsyncLock.fence", "Usage.bytes", "Held", "contrib.celery.Scheduler"]
 )
-def test_name_without_an_entry_is_reported(tmp_path, omitted):
+def test_undocumented_client_api_name_is_reported(tmp_path, omitted):
     """Methods, inherited properties, fields, errors and integrations all count."""
     name = f"raftkv_client.{omitted}"
     (page := tmp_path / PAGE).parent.mkdir(parents=True)

@@ -125,7 +125,7 @@ def test_wrong_example_is_reported_with_its_line(folder: Path, text: str, fault:
     assert fault in str(caught.value)
 
 
-def test_terminal_is_interrupted(folder: Path) -> None:
+def test_ctrl_c_in_an_example_interrupts_the_running_command(folder: Path) -> None:
     """`^C` reaches the command, and its output before and after is compared."""
     page = """
 <!-- terminal: t -->
@@ -165,7 +165,7 @@ def test_ellipsis_matches_any_text(shown: str, got: str, same: bool) -> None:
     assert same_text(shown, got) is same
 
 
-def test_documents_are_compared_by_value() -> None:
+def test_json_documents_are_compared_structurally() -> None:
     """Order and layout do not matter, types do."""
     assert same_document({"a": 1, "b": ["..."]}, {"b": [{"c": 2}], "a": 1})
     assert not same_document({"a": 1}, {"a": True})

@@ -166,7 +166,7 @@ def test_build_shows_progress(
 
 
 @pytest.mark.needs("go")
-def test_downloads_are_announced_first(
+def test_missing_modules_are_listed_before_the_build(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Before Go builds, the user has read which modules the cache lacks and where they come from."""
@@ -189,7 +189,7 @@ def test_downloads_are_announced_first(
     )
 
 
-def test_system_go_is_preferred_to_the_wheels(
+def test_system_go_is_preferred_to_the_go_from_a_wheel(
     program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """All environments then use the same Go and share its builds. The wheel's Go is only the fallback."""
@@ -211,7 +211,9 @@ def test_system_go_is_preferred_to_the_wheels(
 
 
 @pytest.mark.needs("go")
-def test_go_that_is_too_old_is_not_taken(program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_outdated_go_toolchain_is_skipped(
+    program: GoProgram, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """A Go older than go.mod requires is skipped. If no other is available, the error says what to install."""
     (program.module / "go.mod").write_text("module example\n\ngo 99.0\n")
     monkeypatch.setattr(go_programs, "FETCHED", program.module / "no-such-folder")
@@ -226,7 +228,7 @@ def test_go_that_is_too_old_is_not_taken(program: GoProgram, monkeypatch: pytest
     [('import _ "example.org/absent"', go_programs.DownloadError), ("import not go", RuntimeError)],
     ids=["module is unavailable", "syntax error"],
 )
-def test_failed_download_differs_from_a_compile_error(program, monkeypatch, source, error) -> None:
+def test_download_failure_and_compile_error_raise_different_exceptions(program, monkeypatch, source, error) -> None:
     """A missing module that the build does not import is no excuse for an error in our code."""
     monkeypatch.setenv("GOPROXY", "off")
     (program.module / "go.mod").write_text("module example\n\ngo 1.21\n\nrequire example.org/absent v1.0.0\n")

@@ -48,8 +48,8 @@ def test_interpreters_are_sorted_and_deduplicated(tmp_path: Path) -> None:
     assert [each.release for each in found] == ["3.10.2", "3.13.1"]
 
 
-def test_a_missing_version_is_fetched_once(tmp_path: Path) -> None:
-    """The gate does not find it afterwards, so it stays the same on this machine."""
+def test_missing_python_version_is_downloaded_once(tmp_path: Path) -> None:
+    """The gate does not find the downloaded Python afterwards, so the gate is unchanged on this machine."""
     environ = {"PATH": str(tmp_path / "bin"), "HOME": str(tmp_path)}
     with pytest.raises(RuntimeError, match="install it, or micromamba"):
         fetch_interpreter((3, 14), environ)

@@ -18,14 +18,16 @@ from tools.testing.matrix_report import Result, print_summary, read_result, summ
 PYTHONS = [Interpreter((3, minor), f"3.{minor}.0", Path(f"/python3.{minor}")) for minor in (10, 11, 12)]
 
 
-def test_the_gate_runs_everything_once() -> None:
+def test_ci_plan_runs_each_suite_and_check_once() -> None:
     """The newest Python runs both suites; the oldest checks that everything starts and works together."""
     assert plan(PYTHONS, "quick") == ["py312-quick"]
     assert plan(PYTHONS, "rest") == ["py312-rest", "py310-mid", "py310-protocol", "go", "types", "lint"]
     assert plan(PYTHONS[:1], "rest") == ["py310-rest", "py310-protocol", "go", "types", "lint"]
 
 
-def test_quick_and_rest_suites_share_one_tox_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_quick_and_remaining_suites_share_one_tox_environment(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is made once, and each run names its suite. A check without the project makes its own environment."""
     monkeypatch.setattr(test_matrix, "WORK", tmp_path)
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)
@@ -47,7 +49,7 @@ def test_matrix_runs_suites_on_the_oldest_and_newest_python() -> None:
     assert plan(PYTHONS[:1], "all") == [*CHECKS, "py310-protocol", "py310-full"]
 
 
-def test_every_check_of_tox_is_run() -> None:
+def test_matrix_includes_every_tox_check() -> None:
     """A check that is added to tox.ini runs with `make matrix`."""
     declared = configparser.ConfigParser()
     declared.read(ROOT / "tox.ini")
@@ -58,7 +60,7 @@ def test_every_check_of_tox_is_run() -> None:
     assert set(GATE_CHECKS) <= set(CHECKS)
 
 
-def test_interpreter_that_ran_nothing_is_a_fault() -> None:
+def test_installed_python_with_no_passed_tests_fails_the_run() -> None:
     """An installed Python that passed no test fails the run."""
     results = [Result("py310-core", True, 1, passed=3), Result("py311-core", True, 1, skipped=3)]
     for everything in (False, True):
@@ -66,7 +68,7 @@ def test_interpreter_that_ran_nothing_is_a_fault() -> None:
         assert faults == ["Python 3.11 is installed, but passed no test"]
 
 
-def test_test_that_no_environment_ran_is_a_fault() -> None:
+def test_test_selected_by_no_environment_fails_the_run() -> None:
     """Markers that no environment selects do not hide a test."""
     results = [
         Result("py310-core", True, 1, passed=1, ran=["a"], deselected=["b", "c"]),
@@ -116,8 +118,8 @@ def test_quick_suite_fetches_no_python_and_runs_without_go_modules(monkeypatch, 
 
 
 @pytest.mark.usefixtures("passing_gate")
-def test_unknown_python_is_tried_with_a_warning(monkeypatch, capsys) -> None:
-    """The quick suite runs on it if the machine has no supported Python."""
+def test_untested_python_version_is_used_with_a_warning(monkeypatch, capsys) -> None:
+    """The quick suite runs on an untested version if the machine has no supported Python."""
     monkeypatch.setattr("sys.argv", ["test_matrix"])
     monkeypatch.setattr(test_matrix, "find_interpreters", lambda _environ: [])
     monkeypatch.setattr(test_matrix, "this_interpreter", lambda: Interpreter((3, 99), "3.99.0", Path("python")))
@@ -140,8 +142,8 @@ def test_failed_build_of_the_sidecar_ends_the_run(monkeypatch, arguments, error)
 
 
 @pytest.mark.usefixtures("passing_gate")
-def test_gate_reports_no_installed_python_as_missing(capsys: pytest.CaptureFixture[str]) -> None:
-    """It leaves out the versions between the oldest and the newest, and says so."""
+def test_ci_run_does_not_report_skipped_pythons_as_missing(capsys: pytest.CaptureFixture[str]) -> None:
+    """The gate omits the versions between the oldest and the newest, and reports that."""
     assert test_matrix.main() == 0
     assert (
         "Python ran: 3.10, 3.12\nPython installed, but not run: 3.11\n"
@@ -154,7 +156,7 @@ def test_gate_reports_no_installed_python_as_missing(capsys: pytest.CaptureFixtu
     ("fetched", "newest"),
     [(Interpreter((3, 15), "3.15.0", Path("python")), "3.15"), (RuntimeError("offline"), "3.12")],
 )
-def test_gate_fetches_only_the_newest_python(monkeypatch, capsys, fetched, newest) -> None:
+def test_ci_run_downloads_only_the_newest_python(monkeypatch, capsys, fetched, newest) -> None:
     """If the download fails, the gate uses the newest installed Python."""
     monkeypatch.setattr(test_matrix, "find_conda", lambda _environ: "micromamba")
     monkeypatch.setattr(test_matrix, "fetch_interpreter", Mock(side_effect=[fetched]))
@@ -170,7 +172,7 @@ def test_any_failure_or_fault_fails_the_run(faults: list[str], capsys: pytest.Ca
     assert capsys.readouterr().out.splitlines()[-1] == "5 passed, 1 failed, 0 skipped"
 
 
-def test_failures_are_repeated_above_the_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_summary_prints_failure_details_above_the_results_table(capsys: pytest.CaptureFixture[str]) -> None:
     """The end of a long output shows what failed, and why."""
     results = [Result("py310-core", False, 1, failed=1, failures={"test_it.py::test_a": "assert 1 == 2\nline 99"})]
     assert print_summary(results, [], PYTHONS) == 1

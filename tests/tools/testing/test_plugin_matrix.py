@@ -24,7 +24,7 @@ def test_launcher_finds_the_tests_of_its_plugins() -> None:
 
 
 @pytest.mark.parametrize("python", ["py", "py312", "py315", "py3.12", "3.12", "py314t"])
-def test_name_of_a_python_alone_tests_the_default_plugins(python: str) -> None:
+def test_tox_environment_without_plugin_factors_tests_the_default_plugins(python: str) -> None:
     """`tox -e py312` does not pass without a test."""
     assert find_tests(python) == find_tests("lmdb-pysyncobj")
 
@@ -36,7 +36,7 @@ def test_two_plugins_of_one_kind_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("name", "factor"), [("rocksdb-solo", "rocksdb"), ("py312-lmdb-pysync", "pysync")])
-def test_unknown_factor_is_refused(name: str, factor: str) -> None:
+def test_unknown_tox_factor_is_rejected(name: str, factor: str) -> None:
     """A new or misspelt plugin is not replaced by the default."""
     with pytest.raises(SystemExit, match=f"unknown factor '{factor}'; use .*lmdb"):
         find_tests(name)

@@ -16,7 +16,7 @@ def test_minutes_and_engine_are_passed_to_the_soak() -> None:
 
 
 @pytest.mark.parametrize("option", ["--kills", "--damages"])
-def test_rounds_option_runs_counted_faults(option: str) -> None:
+def test_fault_count_options_are_passed_to_each_engines_run(option: str) -> None:
     """Kills and damages are counted for each engine, and no timed run with all faults is added."""
     found = list(runs([option, "100"]))
     assert [run[run.index(option) + 1] for run in found] == ["100", "100"]

@@ -11,7 +11,7 @@ from tools.testing.suites import QUICK, ROOT, VERSION_SENSITIVE, suite_of
 TESTS = "import pytest\ndef test_{0}(): pass\n@pytest.mark.long\ndef test_{0}_slowly(): assert False"
 
 
-def test_quick_suite_names_existing_files_of_every_part() -> None:
+def test_quick_suite_lists_existing_files_from_every_package_and_plugin() -> None:
     """A renamed file or a new plugin cannot drop out of `make test`."""
     assert [each for patterns in QUICK.values() for each in patterns if not any(ROOT.glob(each))] == []
     packages = ["tests/core", "tests/server", "tests/client", "tests/ops"]
@@ -60,7 +60,7 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch):
         ("--suite gate cases/test_first.py cases/test_other.py::test_other_slowly", ["first", "other_slowly"]),
     ],
 )
-def test_command_line_chooses_the_tests(run, words: str, ran: list[str]) -> None:
+def test_command_line_arguments_select_which_tests_run(run, words: str, ran: list[str]) -> None:
     """Only a suite leaves out long tests."""
     assert run(words) == ran
 

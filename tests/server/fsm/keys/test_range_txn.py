@@ -51,7 +51,7 @@ def test_nested_compares_ignore_earlier_writes_but_reads_see_them(filled: Node) 
         (b"c", Target.VALUE, Operator.NOT_EQUAL, b"x", False),
     ],
 )
-def test_a_compare_of_a_range_holds_for_every_key(
+def test_range_compare_must_hold_for_every_key_in_the_range(
     filled: Node, key: bytes, target: Target, operator: Operator, operand: Any, expected: bool
 ) -> None:
     """An empty range has numbers of 0 and no value."""
@@ -72,7 +72,7 @@ def test_put_can_keep_the_existing_value_or_lease(filled: Node) -> None:
     assert (refused.status, filled.machine.digest) == (Status.KEY_NOT_FOUND, digest)
 
 
-def test_large_delete_is_one_revision_and_yields_often(filled: Node) -> None:
+def test_large_delete_creates_one_revision_and_yields_to_the_event_loop(filled: Node) -> None:
     """Meanwhile nothing is committed, and the machine reports the state before the entry."""
     load(filled, 5_000)
     machine = filled.machine
@@ -91,8 +91,8 @@ def test_large_delete_is_one_revision_and_yields_often(filled: Node) -> None:
     assert applied.outcomes[0][:3] == (Status.OK, before[1] + 1, [True, [[5_000, None], [[], True, 2]]])
 
 
-def test_a_refusal_after_a_large_delete_restores_every_key(filled: Node) -> None:
-    """Reads in the next transaction find them all."""
+def test_refused_transaction_rolls_back_a_large_range_delete(filled: Node) -> None:
+    """Reads in the next transaction find all the keys."""
     load(filled, 2_000)
     digest = filled.machine.digest
     refused, counted = filled.do(
@@ -152,6 +152,6 @@ def test_nesting_and_size_are_limited(filled: Node) -> None:
         (commands.op_delete_range(b"a", b""), 48),
     ],
 )
-def test_transaction_weight_bounds_its_memory(operation: Any, weight: int) -> None:
+def test_transaction_weight_limits_the_memory_of_a_log_entry(operation: Any, weight: int) -> None:
     """An entry holds few large transactions, but many small ones."""
     assert decode_command(txn([], [operation])).operation.weight() == weight

@@ -18,7 +18,7 @@ def labelled(stream: bytes, label: Label, piece: int = 1 << 20) -> bytes:
 
 
 @pytest.mark.parametrize("piece", [1, 100, 1 << 20])
-def test_labelled_backup_restores(begun: Node, piece: int) -> None:
+def test_timestamped_backup_can_be_restored(begun: Node, piece: int) -> None:
     """A labelled backup restores like any other, in chunks of any size, and a later backup gets its own label."""
     begun.do(commands.put(b"key", b"value" * 100))
     digest = begun.machine.digest
@@ -38,7 +38,7 @@ def test_new_backup_does_not_inherit_a_restored_timestamp(begun: Node) -> None:
     assert (read_label(backup), read_label(other)) == (Label(1_000, 1_000), None)
 
 
-def test_corrupt_label_raises_the_documented_error(begun: Node) -> None:
+def test_corrupt_timestamp_label_raises_the_documented_error(begun: Node) -> None:
     """A damaged label raises the documented error, not an unexpected one."""
     backup = bytearray(labelled(begun.stream(), Label(1_000, 1_000)))
     backup[backup.index(b"backup") + len(b"backup") + 2] ^= 0xFF
@@ -47,7 +47,7 @@ def test_corrupt_label_raises_the_documented_error(begun: Node) -> None:
 
 
 @pytest.mark.parametrize("at", [-1, 200, -400])
-def test_labelling_does_not_hide_corruption(begun: Node, at: int) -> None:
+def test_adding_a_timestamp_does_not_hide_backup_corruption(begun: Node, at: int) -> None:
     """The new checksum must not hide damage that the old one shows."""
     begun.do(commands.put(b"key", b"value" * 100))
     stream = bytearray(begun.stream())

@@ -63,7 +63,7 @@ def test_second_genesis_with_a_new_id_is_refused_without_a_fault(begun: Node) ->
     assert begun.do(commands.put(b"a", b"1"))[0].status == Status.OK
 
 
-def test_foreign_commands_after_a_second_genesis_are_a_fault(begun: Node) -> None:
+def test_commands_of_another_epoch_raise_a_state_machine_fault(begun: Node) -> None:
     """Other commands of a foreign history are still a fault, even in the same entry as its genesis."""
     with pytest.raises(MachineFault, match="epoch"):
         begun.do(genesis(history=OTHER), commands.put(b"a", b"1"), history=OTHER)
@@ -178,7 +178,7 @@ def test_genesis_is_refused_on_different_restored_data(storages: Storages, field
         assert node.machine.applied == (0, 0)
 
 
-def test_backups_with_different_idempotency_keys_have_different_bases(storages: Storages) -> None:
+def test_restore_base_of_a_backup_depends_on_its_idempotency_keys(storages: Storages) -> None:
     """The same write with and without an idempotency key gives equal records, but a different base."""
     bases = []
     for key in (None, b"i", b"j"):
@@ -190,7 +190,7 @@ def test_backups_with_different_idempotency_keys_have_different_bases(storages: 
     assert len(set(bases)) == len(bases)
 
 
-def test_empty_store_needs_a_snapshot_to_join_a_restored_history(storages: Storages, node: Node) -> None:
+def test_empty_store_needs_a_snapshot_to_join_a_restored_cluster(storages: Storages, node: Node) -> None:
     """A joiner gets the log of a history on restored data from entry 1. The error asks for a stream and blames no
     backup, since no log could build this store."""
     source, model = restored(storages)
@@ -209,7 +209,7 @@ def test_empty_store_needs_a_snapshot_to_join_a_restored_history(storages: Stora
         assert node.do(commands.put(b"b", b"newer"), history=OTHER)[0].status == Status.OK
 
 
-def test_genesis_resets_history_totals(storages: Storages) -> None:
+def test_genesis_resets_history_size_counters(storages: Storages) -> None:
     """Two stores reach the same records through different histories. After the genesis, no row differs."""
     streams = []
     for replaced in (b"short", b"longer than that"):

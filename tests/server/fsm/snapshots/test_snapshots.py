@@ -149,7 +149,7 @@ def test_large_rows_are_split_into_chunks(begun: Node, storages: Storages) -> No
 
 
 @pytest.mark.long
-def test_every_flipped_bit_is_found(storages: Storages, sample: bytes) -> None:
+def test_any_flipped_bit_invalidates_the_snapshot(storages: Storages, sample: bytes) -> None:
     """Any single flipped bit makes the stream invalid, and raises no other exception."""
     random = Random(1)
     for at in range(0, len(sample), 1 if storages.kind == "memory" else 23):
@@ -175,7 +175,7 @@ def test_truncated_or_extended_snapshot_is_rejected(storages: Storages, sample: 
         receive(storages, sample + b"\x00", piece=len(sample))
 
 
-def test_swapped_rows_are_found_though_the_checksum_is_right(storages: Storages, sample: bytes) -> None:
+def test_swapped_rows_are_rejected_despite_a_valid_checksum(storages: Storages, sample: bytes) -> None:
     """Two adjacent rows in the wrong order are refused, even with a valid checksum."""
     rows = rows_of(sample)
     assert forged(sample[: HEAD.size] + b"".join(rows)) == sample
@@ -191,7 +191,7 @@ def with_length(header: bytes, rows: list[bytes]) -> bytes:
     return HEAD.pack(*HEAD.unpack(header)[:-1], HEAD.size + len(body) + END.size) + body
 
 
-def test_a_missing_row_is_found_though_the_checksum_is_right(storages: Storages, sample: bytes) -> None:
+def test_missing_row_is_detected_despite_a_valid_checksum(storages: Storages, sample: bytes) -> None:
     """The stream is shorter than the length from the sender's counters."""
     rows = rows_of(sample)
     for at in range(len(rows)):
@@ -199,7 +199,7 @@ def test_a_missing_row_is_found_though_the_checksum_is_right(storages: Storages,
             receive(storages, forged(sample[: HEAD.size] + b"".join([*rows[:at], *rows[at + 1 :]])))
 
 
-def test_a_doubled_row_is_found_though_checksum_and_length_are_right(storages: Storages, sample: bytes) -> None:
+def test_duplicate_row_is_rejected_despite_valid_checksum_and_length(storages: Storages, sample: bytes) -> None:
     """A duplicate row is refused, whatever the header says."""
     rows = rows_of(sample)
     assert forged(with_length(sample[: HEAD.size], rows)) == sample
@@ -209,7 +209,7 @@ def test_a_doubled_row_is_found_though_checksum_and_length_are_right(storages: S
 
 
 @pytest.mark.parametrize("field", range(3, 10))
-def test_a_header_that_differs_from_its_data_is_found(storages: Storages, sample: bytes, field: int) -> None:
+def test_header_that_does_not_match_the_data_is_rejected(storages: Storages, sample: bytes, field: int) -> None:
     """The header's cluster, history, index, term, revision, compacted revision and length must match the data."""
     fields = list(HEAD.unpack_from(sample))
     fields[field] = b"another-id-16-by" if isinstance(fields[field], bytes) else fields[field] + 1
@@ -218,7 +218,7 @@ def test_a_header_that_differs_from_its_data_is_found(storages: Storages, sample
 
 
 @pytest.mark.parametrize(("format_version", "flags"), [(2, 0), (0, 0), (1, 1)])
-def test_an_unknown_format_is_refused_by_name(
+def test_unknown_snapshot_format_is_rejected_with_upgrade_advice(
     storages: Storages, sample: bytes, format_version: int, flags: int
 ) -> None:
     """A stream of a newer release is refused with the advice to upgrade."""

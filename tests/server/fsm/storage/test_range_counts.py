@@ -75,7 +75,7 @@ def test_later_pages_reuse_the_cached_count(begun: Node) -> None:
         begun.do(commands.delete(keys[first + 150]))
 
 
-def test_unhelpful_cached_count_is_evicted(begun: Node) -> None:
+def test_cached_count_is_evicted_if_it_does_not_speed_up_counting(begun: Node) -> None:
     """A remembered count that was of no use is dropped, even if the new count is too small to take its place."""
     keys = [b"a%04d" % number for number in range(1_000)]
     begun.do(commands.txn([], commands.op_puts(keys, keys)))

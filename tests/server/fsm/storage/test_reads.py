@@ -120,7 +120,7 @@ def test_empty_change_page_advances_the_revision(begun: Node, monkeypatch: pytes
     assert pages == [0, 0, 1]
 
 
-def test_a_page_of_large_changes_is_short(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_change_page_stops_at_its_byte_limit(begun: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A page ends with the revision that reaches the size limit, counting old values. No change is left out."""
     monkeypatch.setattr(reads, "_PAGE_BYTES", 20)
     begun.do(*(commands.put(b"a", bytes(8)) for _ in range(5)))
@@ -145,9 +145,8 @@ def test_missing_history_row_is_reported_as_a_store_fault(begun: Node) -> None:
             reads.changes(txn, 0)
 
 
-def test_the_compacted_revision_keeps_its_changes_without_old_values(storages: Storages) -> None:
-    """They are readable at every stage of trimming, also after a restart. A store made from a stream lacks them, and
-    says so."""
+def test_changes_at_the_compacted_revision_are_readable_without_old_values(storages: Storages) -> None:
+    """The changes are readable at every stage of trimming and after a restart, but not after a snapshot."""
     keys = [b"%d" % number for number in range(9)]
     with small_bounds(keys=20, size=100_000, trim_rows=2), Node(storages) as node, Node(storages) as other:
         node.begin()

@@ -57,8 +57,8 @@ def replaced(node, table, key, new_key, new_row):
         yield txn
 
 
-def test_every_flipped_bit_is_found_in_format_7(storages):
-    """In keys and contents of all tables, also of rows from before the format was raised."""
+def test_scrub_detects_every_flipped_bit_in_format_7(storages):
+    """This covers keys and contents of all tables, including rows from before the format was raised."""
     with filled(storages, c.format_7) as node:
         assert {table for table, _key, _row in stored_rows(node)} == {*TABLES}
         for table, key, row in stored_rows(node):
@@ -71,8 +71,8 @@ def test_every_flipped_bit_is_found_in_format_7(storages):
 
 
 @pytest.mark.parametrize("raising", [c.format_6, c.format_7])
-def test_every_missing_row_is_found(storages, raising):
-    """Whether of keys, history or an index."""
+def test_scrub_detects_every_missing_row(storages, raising):
+    """The missing row may belong to the keys, the history or an index."""
     with filled(storages, raising) as node:
         with node.storage.read() as txn:
             assert find_damage(txn) == ""
@@ -218,8 +218,8 @@ def test_scrub_distinguishes_corrupt_keys_from_corrupt_values(storages):
     ],
     ids=range(5),
 )
-def test_write_is_refused_for_corrupt_rows_beside_its_key(storages, table, command):
-    """It passes while the store is whole, and a write of another key passes afterwards."""
+def test_write_is_refused_if_it_depends_on_a_corrupt_row(storages, table, command):
+    """The write passes while the store is intact, and a write of another key passes afterwards."""
 
     def passes(data):
         return can_read(node.storage, node.machine.leases, rows_of(decode_command(data).operation), may_scan=True)

@@ -67,7 +67,7 @@ def test_read_never_joins_a_barrier_round_that_started_earlier(virtual: Virtual)
     virtual(work())
 
 
-def test_a_read_waits_until_storage_shows_the_index(virtual: Virtual) -> None:
+def test_read_waits_until_the_read_index_is_visible_in_storage(virtual: Virtual) -> None:
     """The read waits until a read transaction can see the index."""
 
     async def work() -> None:
@@ -84,7 +84,7 @@ def test_a_read_waits_until_storage_shows_the_index(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_read_levels_use_separate_rounds(virtual: Virtual) -> None:
+def test_consistency_levels_use_separate_barrier_rounds(virtual: Virtual) -> None:
     """A lease read does not wait for a quorum."""
 
     async def work() -> None:
@@ -98,7 +98,7 @@ def test_read_levels_use_separate_rounds(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_failed_round_fails_its_readers_and_not_the_next(virtual: Virtual) -> None:
+def test_failed_barrier_round_fails_only_its_own_readers(virtual: Virtual) -> None:
     """A round that fails for lack of a leader does not affect later readers."""
 
     async def work() -> None:
@@ -163,7 +163,7 @@ def test_cancelled_read_does_not_affect_other_reads(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_closing_ends_all_waits(virtual: Virtual) -> None:
+def test_close_fails_all_waiting_reads(virtual: Virtual) -> None:
     """A stop fails both the readers of the running round and those that wait for the next."""
 
     async def work() -> None:
@@ -180,7 +180,7 @@ def test_closing_ends_all_waits(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_stale_read_has_no_barrier(virtual: Virtual) -> None:
+def test_barrier_request_for_a_stale_read_is_an_error(virtual: Virtual) -> None:
     """Asking for a barrier at the level `stale` is the caller's error."""
 
     async def work() -> None:

@@ -92,7 +92,7 @@ def test_serializable_read_sees_writes_made_through_another_worker(run, connecte
     run(work())
 
 
-def test_progress_needs_no_quorum_and_no_history(run, connected):
+def test_watch_progress_request_needs_no_quorum_read_or_history(run, connected):
     """Quiet watches reach the newest revision although only other keys changed, and these changes are compacted."""
     from raftkv_transport_etcd.plugin import EtcdSettings
 

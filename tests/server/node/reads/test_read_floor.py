@@ -106,8 +106,10 @@ async def poll(store: Any, after: int) -> Any:
 
 
 @pytest.mark.parametrize("kind", ["shared", "socket", "node", "unmapped"])
-def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, monkeypatch: Any, kind: str) -> None:
-    """So do reads of ranges and of other keys, also in a worker that cannot map the node's memory."""
+def test_stale_read_sees_a_change_delivered_to_another_workers_watch(
+    run: Any, bench: Any, monkeypatch: Any, kind: str
+) -> None:
+    """This includes reads of ranges and of other keys, and a worker that cannot map the node's memory."""
 
     def refuse(*_place: Any) -> None:
         raise PermissionError
@@ -134,8 +136,8 @@ def test_a_stale_read_sees_the_event_of_another_worker(run: Any, bench: Any, mon
     run(work())
 
 
-def test_stale_read_fails_instead_of_going_back_in_time(run: Any, bench: Any) -> None:
-    """It goes on if storage shows all events, or the revision that it asks for."""
+def test_stale_read_fails_instead_of_returning_an_older_revision(run: Any, bench: Any) -> None:
+    """The read proceeds if storage has all delivered events, or the requested revision."""
 
     async def work() -> None:
         async with bench() as at:
@@ -318,8 +320,8 @@ def test_range_waits_for_a_commit_only_if_many_of_its_keys_changed(run, member, 
 
 @pytest.mark.parametrize("kind", ["shared", "socket"])
 @pytest.mark.parametrize("read", ["count", "long list", "next page"])
-def test_slow_read_of_a_changed_range_costs_one_commit(run, member, kind, read):
-    """It does not subscribe to revisions, which would make the node commit the following writes eagerly too."""
+def test_slow_read_of_a_changed_range_triggers_one_commit(run, member, kind, read):
+    """The read does not subscribe to revisions, which would make the node commit later writes eagerly too."""
 
     async def work():
         async with member() as (at, _store):
@@ -380,7 +382,7 @@ def test_many_gets_start_a_commit_only_once_writes_pause(run, member, is_alone, 
     run(work())
 
 
-def test_newer_commit_supersedes_the_overlay(run, member):
+def test_newer_commit_supersedes_the_write_buffer_overlay(run, member):
     """Otherwise one read would mix the overlay's records with later ones."""
 
     async def work():
@@ -400,8 +402,8 @@ def test_newer_commit_supersedes_the_overlay(run, member):
     run(work())
 
 
-def test_a_get_needs_no_commit_if_only_the_node_reads_storage(run, member):
-    """A stale get through such a worker does not go back behind it."""
+def test_get_through_the_node_socket_needs_no_storage_commit(run, member):
+    """A later stale get through the same worker does not return an older value."""
 
     async def work():
         async with member() as (at, _store):
@@ -496,7 +498,7 @@ def test_first_stale_get_of_an_unchanged_key_works_while_the_node_is_down(run, m
 
 
 @pytest.mark.parametrize("kind", ["shared", "socket"])
-def test_stale_reads_after_a_buffered_get_cost_one_commit(run, member, kind):
+def test_stale_reads_after_a_buffered_get_trigger_one_commit(run, member, kind):
     """Stale reads share one commit request, and do not make the node commit the following writes eagerly."""
 
     async def work():

@@ -50,10 +50,10 @@ async def in_one_entry(node: Any, *batch: bytes) -> None:
 
 @pytest.mark.parametrize("forgetting", [commands.compact(1), commands.settings({"history_revisions": 1})])
 @pytest.mark.parametrize("last", [b"3", None], ids=["put", "delete"])
-def test_a_watch_gets_changes_that_are_compacted_at_once(
+def test_watch_receives_changes_that_are_compacted_in_the_same_entry(
     run: Any, connected: Any, *, forgetting: bytes, last: bytes | None
 ) -> None:
-    """Each arrives once, with the value that it wrote, and the watch goes on."""
+    """Each change arrives once, with the value that it wrote, and the watch continues."""
 
     async def work() -> None:
         async with connected() as (node, store):
@@ -70,7 +70,7 @@ def test_a_watch_gets_changes_that_are_compacted_at_once(
 
 
 @pytest.mark.parametrize("part", ["change", "changed_since", "report"])
-def test_a_fault_in_delivery_is_logged_and_loses_nothing(
+def test_exception_in_event_delivery_is_logged_and_loses_no_events(
     run: Any, connected: Any, *, monkeypatch: Any, caplog: Any, part: str
 ) -> None:
     """The node goes on, and the watch gets the change from storage."""

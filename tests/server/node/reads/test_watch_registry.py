@@ -159,8 +159,8 @@ def test_only_watched_changes_are_committed_eagerly(run: Run, start_node: Any) -
     run(work())
 
 
-def test_a_watch_needs_no_commit(run: Run, connected: Any) -> None:
-    """It gets whole records from the write buffer. So does a later watch. A large value needs a commit."""
+def test_watch_receives_events_before_the_storage_commit(run: Run, connected: Any) -> None:
+    """Watches, even later ones, get whole records from the write buffer. A large value needs a commit."""
 
     async def work() -> None:
         async with connected() as (node, store):

@@ -58,8 +58,8 @@ def saved(folder: Path) -> Path:
     return file
 
 
-def test_a_backup_that_is_terminated_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """That is how `timeout` and systemd end it."""
+def test_backup_interrupted_by_sigterm_leaves_no_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`timeout` and systemd stop a backup with this signal."""
 
     def download(_url: str, _token: None, _ca: None, to: Path, *_more: object, **_options: bool) -> None:
         with saving(to):
@@ -145,7 +145,7 @@ def test_restoring_a_backup_twice_reuses_no_fencing_token(tmp_path: Path, monkey
 
 
 @pytest.mark.long
-def test_a_recovery_by_a_clock_that_is_behind_is_refused(tmp_path: Path) -> None:
+def test_recovery_is_refused_if_the_system_clock_is_behind(tmp_path: Path) -> None:
     """The data was restored at a later clock time, so another recovery could reuse the same revisions."""
     solo, file = make_config(tmp_path / "solo", "solo"), tmp_path / "backup"
 
@@ -188,8 +188,8 @@ def test_short_revisions_increase_across_restore_and_recovery(tmp_path: Path, en
     assert asyncio.run(write(config)) == long + 1
 
 
-def test_short_revisions_respect_the_minimum(tmp_path: Path) -> None:
-    """One that is too high for them is refused before anything is written."""
+def test_restore_with_short_revisions_respects_min_revision(tmp_path: Path) -> None:
+    """A minimum that is too high for short revisions is refused before anything is written."""
     config, file = make_config(tmp_path / "data", "solo"), saved(tmp_path)
     with pytest.raises(ConfigError, match=r"cannot stay below 10\^14"):
         restore(config, Registry.discover(), file, quiet, min_revision=SHORT - 1, short=True)
@@ -198,8 +198,8 @@ def test_short_revisions_respect_the_minimum(tmp_path: Path) -> None:
     assert 8 * 10**13 < asyncio.run(write(config)) < SHORT
 
 
-def test_short_revisions_of_a_later_restore_are_higher_whatever_the_year(tmp_path: Path) -> None:
-    """The same backup gives no token twice, and a clock that is centuries ahead does not make them long."""
+def test_short_base_revision_grows_with_the_clock_and_stays_bounded(tmp_path: Path) -> None:
+    """The same backup gives no token twice, and a clock that is centuries ahead leaves the revisions short."""
     with MemoryStorage(tmp_path, None).write() as txn:
         begin_new_epoch(txn, short=True)
         identity = read_meta(txn).identity

@@ -148,7 +148,7 @@ def test_torn_store_is_rebuilt_without_a_snapshot_file(node, statement):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_torn_store_is_not_trusted_when_it_becomes_durable(node):
+def test_torn_store_is_rebuilt_when_durability_is_enabled(node):
     """The snapshot file is removed after the rebuild."""
     node.run(OFF, crash=True)
     node.tear()
@@ -157,7 +157,7 @@ def test_torn_store_is_not_trusted_when_it_becomes_durable(node):
 
 
 @pytest.mark.parametrize("engine", ENGINES)
-def test_stale_snapshot_file_is_refused_until_a_durable_start(node):
+def test_stale_snapshot_file_is_refused_until_a_start_with_durable_storage(node):
     """The file that release 0.1.9 left does not replace the only copy, and the message's remedy works."""
     node.run(OFF)
     stale = node.file.read_bytes()
@@ -196,7 +196,7 @@ def test_recovery_does_not_load_a_stale_snapshot_file(node):
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("offered", [ON, OFF])
-def test_restored_data_survives_although_the_log_is_complete(node, tmp_path, offered):
+def test_restored_data_survives_a_crash_although_the_log_starts_at_index_1(node, tmp_path, offered):
     """A log that begins at index 1 lacks the data of the backup."""
     node.run(OFF)
     backup = node.file.rename(tmp_path / "backup")
@@ -222,7 +222,7 @@ def test_lost_log_is_reported_and_not_recreated(node, tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize(("crash", "trim"), [*product([False, True], repeat=2)])
-def test_each_capability_can_change_between_starts(node, crash, trim):
+def test_each_storage_capability_can_change_between_restarts(node, crash, trim):
     """Every start succeeds, and has all earlier writes."""
     for offered in (OFF, (*ON, "shared_readers"), ("shared_readers",), ON):
         node.run(offered, crash=crash, trim=trim)

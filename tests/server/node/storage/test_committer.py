@@ -82,7 +82,7 @@ class Bench:
         self.machine.close()
 
 
-def test_a_reader_who_waits_starts_a_commit_at_once(run: Run, tape: Any) -> None:
+def test_waiting_reader_triggers_an_immediate_commit(run: Run, tape: Any) -> None:
     """Applied writes stay in the buffer until a reader waits for them, which commits them at once."""
 
     async def work() -> None:
@@ -98,7 +98,7 @@ def test_a_reader_who_waits_starts_a_commit_at_once(run: Run, tape: Any) -> None
     run(work())
 
 
-def test_commit_follows_the_delay_without_waiters(run: Run, tape: Any) -> None:
+def test_commit_happens_after_the_delay_if_no_reader_waits(run: Run, tape: Any) -> None:
     """Applied writes become visible even if nobody reads."""
 
     async def work() -> None:
@@ -146,7 +146,7 @@ def test_one_commit_includes_all_pending_entries(run: Run, tape: Any) -> None:
     run(work())
 
 
-def test_while_watched_every_revision_is_committed_at_once(run: Run, tape: Any) -> None:
+def test_watched_revisions_are_committed_without_delay(run: Run, tape: Any) -> None:
     """Watches see only committed data, so a watched change does not wait for the delay."""
 
     async def work() -> None:
@@ -203,7 +203,7 @@ def test_durable_index_lags_by_the_engines_commits_at_risk(run: Run, tape: Any) 
     run(work())
 
 
-def test_make_durable_commits_and_syncs_what_was_only_applied(run: Run, tape: Any) -> None:
+def test_make_durable_commits_and_syncs_an_applied_entry(run: Run, tape: Any) -> None:
     """One call commits and syncs an applied entry."""
 
     async def work() -> None:
@@ -219,7 +219,7 @@ def test_make_durable_commits_and_syncs_what_was_only_applied(run: Run, tape: An
     run(work())
 
 
-def test_make_durable_waits_for_an_index_that_is_still_to_come(run: Run, tape: Any) -> None:
+def test_make_durable_waits_for_an_index_that_is_not_yet_applied(run: Run, tape: Any) -> None:
     """The caller may be ahead of apply."""
 
     async def work() -> None:
@@ -288,7 +288,7 @@ def test_failure_to_open_a_storage_snapshot_stops_the_node(run: Run, tape: Any) 
     run(work())
 
 
-def test_commit_on_a_full_disk_releases_the_reserve(run: Run, tape: Any) -> None:
+def test_commit_on_a_full_disk_releases_the_reserved_space(run: Run, tape: Any) -> None:
     """A commit that finds no room uses storage's reserve, and the node continues."""
 
     async def work() -> None:
@@ -484,7 +484,7 @@ def test_waiter_triggers_an_immediate_snapshot_retry(run: Run, tape: Any, full: 
     run(work())
 
 
-def test_wait_begun_during_a_pause_completes(run: Run, tape: Any) -> None:
+def test_make_durable_called_during_a_pause_completes_after_resume(run: Run, tape: Any) -> None:
     """A wait that begins during a pause ends even if nothing is written afterwards."""
 
     async def work() -> None:
@@ -525,7 +525,7 @@ def test_waiters_fail_after_the_final_commit(run: Run, tape: Any, halted: bool) 
     run(work())
 
 
-def test_closing_durably_leaves_nothing_to_replay(run: Run, tape: Any) -> None:
+def test_durable_close_commits_and_syncs_all_applied_entries(run: Run, tape: Any) -> None:
     """A clean stop commits and syncs everything applied."""
 
     async def work() -> None:

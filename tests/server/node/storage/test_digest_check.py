@@ -147,7 +147,7 @@ def test_members_that_agree_raise_no_alarm(bench: Bench) -> None:
     bench.check.refuse()
 
 
-def test_member_that_differs_from_the_majority_stays_faulty(bench: Bench) -> None:
+def test_member_with_a_minority_digest_is_permanently_marked_faulty(bench: Bench) -> None:
     """The node serves nothing that may be wrong, stays faulty after a restart, and later agreement
     changes nothing."""
     bench.collect_digests(1_024, OTHER, SOUND)
@@ -288,8 +288,8 @@ def test_idle_members_compare_digests_without_a_write(virtual: Virtual, bench: B
 
 
 @pytest.mark.parametrize("own", [SOUND, OTHER])
-def test_an_observer_compares_itself_with_a_majority_of_the_voters(bench: Bench, own: tuple[int, int]) -> None:
-    """It proposes no check, and one voter of three is not enough."""
+def test_observer_checks_its_digest_against_the_voter_majority(bench: Bench, own: tuple[int, int]) -> None:
+    """The observer proposes no check, and one voter of three is not enough."""
     bench.members = ["node2", "node3", "node4"]
     bench.machine.taken[1_024] = own
     bench.collect_digests(1_024, SOUND, first=2)

@@ -98,7 +98,7 @@ def test_write_is_replayed_after_a_commit_on_a_full_disk(run: Run, start_node: A
 
 
 @pytest.mark.long
-def test_without_any_room_a_node_starts_read_only(
+def test_node_starts_read_only_on_a_full_disk(
     run: Run, start_node: Any, disk: Disk, tmp_path: Path, config_of: Any, logger: Any
 ) -> None:
     """The node reports the problem, serves stale reads, refuses writes, and exits to restart once there is space."""
@@ -180,7 +180,7 @@ def test_node_starts_read_only_if_the_log_has_no_space(
     run(work())
 
 
-def test_a_first_start_without_room_is_refused(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_first_start_on_a_full_disk_is_refused(run: Run, start_node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """A new node has no data to serve, so it does not start."""
     monkeypatch.setattr(RealDisk, "open", no_room)
 

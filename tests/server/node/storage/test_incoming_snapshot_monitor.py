@@ -73,8 +73,8 @@ def test_snapshot_transfer_reports_bytes_rate_and_time_left(run: Run) -> None:
     assert (member.incoming.status(), member.incoming.reason(), member.findings(800 * MIB)) == (None, "", [])
 
 
-def test_snapshot_that_does_not_fit_is_refused_by_its_header(run: Run) -> None:
-    """The member says once what it lacks, and takes the next copy when it has that much."""
+def test_snapshot_whose_header_size_exceeds_free_space_is_refused(run: Run) -> None:
+    """The member reports once how much space it lacks, and accepts the next snapshot when it has that much."""
     member, lacking = Member(900 * MIB), 109 * MIB
     for _ in range(3):
         with pytest.raises(StorageFull, match=f"lacks {lacking:,} bytes"):
@@ -101,8 +101,8 @@ def test_oversized_snapshot_is_aborted_before_space_runs_low(run: Run) -> None:
     assert member.findings() == []
 
 
-def test_repeated_snapshot_failures_are_a_finding(run: Run) -> None:
-    """It lasts through the next copy, however long that takes, and ends when one succeeds or none follows."""
+def test_repeated_snapshot_failures_are_reported_as_a_health_finding(run: Run) -> None:
+    """The finding lasts through the next transfer, however long, and clears when one succeeds or none follows."""
     member = Member(2_000 * MIB)
     twice = [
         (

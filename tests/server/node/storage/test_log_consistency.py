@@ -61,12 +61,12 @@ def test_empty_store_is_consistent_with_a_complete_log() -> None:
     assert check(Log(last_index=9, history_id=OURS), 0, b"")
 
 
-def test_a_store_may_be_ahead_of_its_log_in_the_same_history() -> None:
+def test_store_ahead_of_its_log_in_the_same_epoch_is_accepted() -> None:
     """An installed stream may be newer than the log, if a crash came before the log's reset."""
     assert not check(Log(last_index=3, history_id=OURS), 7)
 
 
-def test_a_lost_log_is_refused(tmp_path: Path) -> None:
+def test_store_without_its_log_is_refused(tmp_path: Path) -> None:
     """The last acknowledged writes are lost with the log, and the error names the remedy."""
     with pytest.raises(DataDirectoryError, match=r"data/log does not record which cluster.*replace this node"):
         check(Log(last_index=0, history_id=b""), 7)
@@ -100,7 +100,7 @@ def test_store_with_a_conflicting_term_is_refused() -> None:
         check(Log(last_index=9, history_id=OURS, term=2), 5, term=1)
 
 
-def test_a_storage_that_is_too_small_for_the_format_is_refused(storage: MemoryStorage) -> None:
+def test_storage_engine_with_too_small_size_limits_is_refused(storage: MemoryStorage) -> None:
     """The error comes at start and names the limit, instead of coming with the first large value."""
     check_limits("memory", storage)
 

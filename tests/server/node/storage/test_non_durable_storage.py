@@ -62,7 +62,7 @@ def test_start_without_a_snapshot_file_is_empty(storage: MemoryStorage, tmp_path
     assert not unfinished.exists()
 
 
-def test_snapshot_file_counts_only_after_its_directory_is_synced(
+def test_loading_the_snapshot_file_fails_if_its_directory_cannot_be_synced(
     filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a kill after the rename, a trim and a power cut would bring back a file older than the log."""
@@ -72,7 +72,9 @@ def test_snapshot_file_counts_only_after_its_directory_is_synced(
         SnapshotFile(tmp_path, MemoryStorage(Path(), None)).load()
 
 
-def test_a_damaged_file_is_refused_by_name(filled: StateMachine, storage: MemoryStorage, tmp_path: Path) -> None:
+def test_corrupt_snapshot_file_is_rejected_with_its_path(
+    filled: StateMachine, storage: MemoryStorage, tmp_path: Path
+) -> None:
     """The log was trimmed in reliance on the file, so a start without it would lose data silently."""
     SnapshotFile(tmp_path, storage).write()
     path = tmp_path / "state.stream"
@@ -139,7 +141,7 @@ async def collect(stream: SnapshotSender) -> bytes:
     return b"".join([chunk async for chunk in stream.chunks()])
 
 
-def test_an_outgoing_stream_has_the_length_it_announced(
+def test_outgoing_snapshot_has_its_announced_length(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """Label and length are known before the first byte, and are correct."""
@@ -218,7 +220,7 @@ async def checked_again(free: Mock) -> None:
     await until(lambda: free.call_count > calls + 30)
 
 
-def test_the_receiver_is_served_while_the_rest_is_spooled(
+def test_snapshot_transfer_continues_while_the_remainder_is_spooled(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path, monkeypatch: Any
 ) -> None:
     """Spooling a large store takes minutes, and a member gives up after seconds of silence."""
@@ -349,7 +351,7 @@ def test_concurrent_spool_files_reserve_separate_space(
     run(work())
 
 
-def test_closing_early_releases_the_pin(
+def test_closing_a_snapshot_early_releases_its_read_transaction(
     run: Run, filled: StateMachine, storage: MemoryStorage, tmp_path: Path
 ) -> None:
     """A receiver that goes away leaves nothing behind."""
@@ -384,7 +386,7 @@ def test_receiver_that_disconnects_early_leaks_nothing(
     run(work())
 
 
-def test_a_store_that_cannot_be_read_is_an_error(run: Run, tmp_path: Path) -> None:
+def test_snapshot_of_an_unreadable_store_fails_at_the_start(run: Run, tmp_path: Path) -> None:
     """The error comes at the start, instead of a stream that never ends."""
 
     def read() -> ReadTransaction:

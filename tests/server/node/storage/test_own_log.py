@@ -75,7 +75,7 @@ def test_intact_engine_log_survives_a_restart(run: Any, start: Start) -> None:
         ("later", DataDirectoryError, "begins after 100"),
     ],
 )
-def test_a_journal_that_does_not_continue_the_store_is_refused(
+def test_engine_log_that_does_not_continue_the_store_is_refused(
     run: Any, start: Start, damage: str, error: type[Exception], says: str
 ) -> None:
     """Otherwise the node would become ready, and lose or skip the next writes."""
@@ -98,7 +98,7 @@ def test_a_journal_that_does_not_continue_the_store_is_refused(
     run(work())
 
 
-def test_engine_that_hides_its_log_still_starts(run: Any, start: Start, logger: Any) -> None:
+def test_node_starts_with_an_engine_that_does_not_expose_its_log(run: Any, start: Start, logger: Any) -> None:
     """The engine may predate this check, so the node only logs which damage would go unnoticed."""
 
     async def work() -> None:
@@ -111,8 +111,8 @@ def test_engine_that_hides_its_log_still_starts(run: Any, start: Start, logger: 
     run(work())
 
 
-def test_engine_log_records_the_history_before_storage(run: Any, start: Start) -> None:
-    """So no crash leaves a store whose log has no history."""
+def test_history_id_is_recorded_in_the_engine_log_before_storage(run: Any, start: Start) -> None:
+    """No crash can leave a store whose log has no history id."""
 
     async def work() -> None:
         async with start() as node:

@@ -95,7 +95,9 @@ class Bench:
         return [msgpack.unpackb(command) for command, _future in proposed]
 
 
-def test_member_reports_at_start_and_on_space_changes(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_member_reports_at_startup_and_when_crossing_the_space_threshold(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """A member first reports its formats, and then each time it crosses the space threshold in either direction."""
 
     async def work() -> None:
@@ -119,8 +121,8 @@ def test_member_reports_at_start_and_on_space_changes(virtual: Virtual, tape: An
     virtual(work())
 
 
-def test_limited_new_locks_are_allowed_while_space_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """These locks fit into the reserves. Locks that were already held do not count."""
+def test_number_of_new_locks_is_limited_while_space_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The new locks fit into the reserves. Locks that were already held do not count."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -163,7 +165,7 @@ def test_replayed_leases_do_not_count_towards_the_low_space_limit(virtual: Virtu
     virtual(work())
 
 
-def test_a_fast_writer_is_noticed_between_two_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_heavy_writes_trigger_a_space_check_between_polls(virtual: Virtual, tape: Any, logger: Any) -> None:
     """Space is checked after an eighth of the threshold was written. A check after each entry would cost time."""
 
     async def work() -> None:
@@ -212,7 +214,7 @@ def test_sealed_store_proposes_no_report_or_compaction(virtual: Virtual, tape: A
     virtual(work())
 
 
-def test_a_report_that_failed_is_made_again(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_failed_space_report_is_retried(virtual: Virtual, tape: Any, logger: Any) -> None:
     """The other members need the report, so it is proposed until the members table shows it."""
 
     async def work() -> None:
@@ -238,7 +240,9 @@ def test_free_space_includes_the_logs_file_system(virtual: Virtual, tape: Any, l
     virtual(work())
 
 
-def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_writes_that_add_data_are_refused_while_any_member_is_low_on_space(
+    virtual: Virtual, tape: Any, logger: Any
+) -> None:
     """The low member refuses at once, before its report is applied. The others refuse once they have the report."""
 
     async def work() -> None:
@@ -261,8 +265,8 @@ def test_growth_is_refused_while_any_member_is_low(virtual: Virtual, tape: Any, 
     virtual(work())
 
 
-def test_absent_full_member_stops_blocking_writes(virtual: Virtual, tape: Any, logger: Any) -> None:
-    """Nor does it block requests of newer releases: the formats that it reported stay."""
+def test_unreachable_member_with_a_full_disk_stops_blocking_writes(virtual: Virtual, tape: Any, logger: Any) -> None:
+    """The member does not block requests of newer releases either: the formats that it reported are kept."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -385,10 +389,10 @@ def test_history_is_compacted_at_once_if_it_would_fill_the_disk(virtual: Virtual
     [(1 << 62, 5_000, True), (1 << 62, 50_000, False), (1 << 62, 999, False), (128 << 20, 5_000, False)],
     ids=["unlimited", "much room", "low already", "default limit"],
 )
-def test_a_history_that_outgrows_the_room_raises_an_alarm(
+def test_history_that_outgrows_free_space_raises_an_alarm(
     virtual: Virtual, tape: Any, logger: Any, limit_bytes: int, free_bytes: int, is_raised: bool
 ) -> None:
-    """It comes while writes are still accepted, and ends with the client's compaction."""
+    """The alarm comes while writes are still accepted, and clears with the client's compaction."""
 
     async def work() -> None:
         bench = Bench(tape, logger)
@@ -423,7 +427,7 @@ def test_history_alarm_ignores_the_logs_disk(
     virtual(work())
 
 
-def test_there_is_no_compaction_while_there_is_space(virtual: Virtual, tape: Any, logger: Any) -> None:
+def test_no_extra_compaction_runs_while_space_is_sufficient(virtual: Virtual, tape: Any, logger: Any) -> None:
     """History is kept as the settings say."""
 
     async def work() -> None:
@@ -523,7 +527,7 @@ def test_most_of_a_size_limited_store_is_usable() -> None:
 @pytest.mark.parametrize(
     ("used_mib", "file_mib", "is_worth_it"), [(10, 0, False), (10, 200, False), (10, 300, True), (900, 1_500, False)]
 )
-def test_a_note_says_when_shrinking_is_worth_it(
+def test_shrink_is_suggested_when_most_of_the_file_is_free_pages(
     virtual: Virtual, tape: Any, logger: Any, used_mib: int, file_mib: int, is_worth_it: bool
 ) -> None:
     """The free pages must be many, and most of the file."""

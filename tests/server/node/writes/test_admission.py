@@ -108,7 +108,7 @@ def test_nothing_new_is_proposed_to_a_sealed_store() -> None:
     assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "sealed", 101: "sealed"}
 
 
-def test_a_faulty_node_admits_nothing() -> None:
+def test_faulty_node_refuses_all_commands() -> None:
     """A faulty node would give wrong answers, so it refuses each command with that reason."""
     bench = Bench()
     bench.check.faulty, bench.check.refusal = "node1 differs", lambda: Unavailable("node1 differs", code="faulty")
@@ -117,7 +117,7 @@ def test_a_faulty_node_admits_nothing() -> None:
     assert {number: error.code for number, error in bench.sink.errors.items()} == {100: "faulty", 101: "faulty"}
 
 
-def test_command_weight_is_the_data_it_may_replace() -> None:
+def test_command_weight_reflects_the_data_it_may_replace() -> None:
     """A range may replace as much as the format allows, a transaction as many records as it has operations."""
     bench = Bench()
     bench.propose(
@@ -179,7 +179,7 @@ def test_malformed_command_does_not_affect_its_batch(command: bytes) -> None:
         assert isinstance(bench.sink.errors[101], InvalidRequest)
 
 
-def test_a_lower_limit_of_this_node_holds_for_every_kind_of_write() -> None:
+def test_local_value_size_limit_applies_to_puts_and_transactions() -> None:
     """`limits.value_bytes` counts the value, in puts and in transactions."""
     bench = Bench(value_bytes=10)
     bench.propose(
@@ -238,8 +238,8 @@ def test_locks_work_on_a_full_disk() -> None:
     assert list(bench.queue.taken) == [108], "there are too many"
 
 
-def test_without_space_an_empty_store_gets_its_first_revision() -> None:
-    """etcd's clients need one for their locks. A key that would stay is refused."""
+def test_put_and_delete_in_an_empty_store_is_admitted_on_a_full_disk() -> None:
+    """etcd's clients need a first revision for their locks. A put of a key that would remain is refused."""
     bench = Bench(low="node2 is low on space")
     put = commands.op_put(b"a", b"")
     bench.propose(*(commands.txn([], [put, commands.op_delete(key)]) for key in (b"a", b"b")))
@@ -293,8 +293,8 @@ def test_checking_large_commands_yields_to_the_event_loop(virtual) -> None:
     virtual(work())
 
 
-def test_weighing_empty_ranges_yields_to_the_event_loop(virtual) -> None:
-    """A look that finds no key takes time too, as the engine may read the large value that follows the range."""
+def test_size_estimation_of_empty_ranges_yields_to_the_event_loop(virtual) -> None:
+    """A scan that finds no key takes time too, as the engine may read the large value that follows the range."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 
     async def work() -> None:
@@ -305,7 +305,7 @@ def test_weighing_empty_ranges_yields_to_the_event_loop(virtual) -> None:
     virtual(work())
 
 
-def test_weighing_ranges_yields_to_the_event_loop(virtual) -> None:
+def test_size_estimation_of_ranges_yields_to_the_event_loop(virtual) -> None:
     """Short commands whose ranges take long to look at let the event loop run too."""
     command = commands.txn([], [commands.op_delete_range(b"a", b"b%d" % number) for number in range(4)])
 

@@ -34,7 +34,7 @@ def test_last_writes_of_a_burst_are_sent_if_they_can_still_finish():
     assert len(window.take_expiring(queue, 4.5)) == 3
 
 
-def test_past_stall_refuses_no_later_writes():
+def test_old_latency_samples_do_not_cause_later_writes_to_be_refused():
     """Only large writes measure the latency, so the next burst may come hours after the last sample."""
     window = ByteWindow(0)
     queue = deque(Batch(Mock(), 0, [bytes(300_000)], deadline) for deadline in (5, 5, 65, 65, 65))

@@ -81,8 +81,8 @@ def test_only_deletes_that_exceed_free_space_are_refused(run, full_node):
     run(work())
 
 
-def test_concurrent_single_deletes_fit(run, full_node):
-    """They would otherwise share one entry, and so one commit."""
+def test_concurrent_single_key_deletes_stay_within_the_size_limit(run, full_node):
+    """The deletes would otherwise share one entry, and so one commit."""
 
     async def work():
         async with full_node() as node:
@@ -92,7 +92,7 @@ def test_concurrent_single_deletes_fit(run, full_node):
     run(work())
 
 
-def test_range_of_small_keys_waits_for_no_commit_in_a_mostly_empty_store(run, start_node):
+def test_small_range_delete_does_not_wait_for_a_commit_if_space_is_ample(run, start_node):
     """A size limit below 1 GiB alone does not make deletes of a few hundred keys run one storage commit apart."""
 
     async def work():
@@ -131,8 +131,8 @@ def test_expired_lease_is_deleted_in_batches_on_a_full_store(run, full_node):
     run(work())
 
 
-def test_before_format_10_an_expired_lease_exceeds_the_size_limit(run, full_node, logger):
-    """It ends in one revision, as on older members, and the store keeps its format."""
+def test_lease_expiry_can_exceed_the_size_limit_before_format_10(run, full_node, logger):
+    """The lease expires in one revision, as on older members, and the store keeps its format."""
 
     async def work():
         async with full_node(c.format_9) as node:
@@ -164,7 +164,7 @@ def test_store_recovers_from_a_logged_delete_that_does_not_fit(run, full_node, s
     run(work())
 
 
-def test_fullest_member_limits_removals(run, start_node, monkeypatch):
+def test_range_delete_is_limited_by_the_member_with_the_least_free_space(run, start_node, monkeypatch):
     """This node has plenty of space. The retry of an applied delete is answered, however large its range is now."""
     monkeypatch.setattr("raftkv_server.node.storage.space.SpaceMonitor._delete_former_reports", lambda *_: None)
 

@@ -98,7 +98,7 @@ def test_slow_expiry_does_not_delay_other_leases(tmp_path: Any, tape: Any, virtu
     ("keys", "is_read_by_all", "revisions", "format_version"),
     [(1_024, True, 1, 3), (2_100, True, 1, 5), (2_100, False, 3, 3)],
 )
-def test_a_large_lease_raises_the_format_to_expire_at_once(
+def test_large_lease_upgrades_the_format_to_expire_in_one_revision(
     machine: StateMachine,
     tape: Any,
     virtual: Any,
@@ -107,7 +107,7 @@ def test_a_large_lease_raises_the_format_to_expire_at_once(
     revisions: int,
     format_version: int,
 ) -> None:
-    """A smaller one does not, and beside an older member it ends in parts."""
+    """A smaller lease does not upgrade the format. Beside an older member, a large lease expires in parts."""
 
     def apply(*said: bytes) -> Outcome:
         return machine.apply(tape.index, [tape.entry(*said)])[0].outcomes[-1]

@@ -16,7 +16,7 @@ from raftkv_server.fsm.state import StateMachine
 from raftkv_server.node.writes.format_gate import can_raise_format, check_format
 
 
-def test_format_error_names_the_blocking_members(tmp_path: Any, tape: Any) -> None:
+def test_format_upgrade_error_lists_the_blocking_members(tmp_path: Any, tape: Any) -> None:
     """The error names members on an older release first, then silent ones. Removed members do not count."""
     members = ["a", "b", "c"]
     machine = StateMachine(MemoryStorage(tmp_path, None))
@@ -44,8 +44,8 @@ def test_format_error_names_the_blocking_members(tmp_path: Any, tape: Any) -> No
     assert machine.state.format_version == 3
 
 
-def test_format_5_waits_for_every_member(machine: StateMachine, tape: Any) -> None:
-    """It can be raised once all members report it, and only once. Reporting it raises nothing."""
+def test_upgrade_to_format_5_requires_support_from_every_member(machine: StateMachine, tape: Any) -> None:
+    """The format can be raised once all members report it, and only once. The reports alone raise nothing."""
     can_raise = partial(can_raise_format, machine, lambda: ["a", "b"], 5)
     for node_id, formats, expected in (("a", [1, 3, 4, 5], False), ("b", [1, 3, 4], False), ("b", [1, 4, 5], True)):
         machine.apply(tape.index, [tape.entry(commands.report(node_id, formats, low_space=False))])
@@ -78,7 +78,9 @@ def test_format_6_requires_finish_upgrade(machine: StateMachine, tape: Any) -> N
         (principal_head(encode_principal("red", 1)) + SEQUENCED_HEAD, 4),
     ],
 )
-def test_a_wrapped_command_has_the_format_of_its_contents(tape: Any, head: bytes, format_version: int) -> None:
+def test_wrapped_command_requires_the_format_of_its_inner_command(
+    tape: Any, head: bytes, format_version: int
+) -> None:
     """Otherwise an older member would accept the entry and skip the command."""
     put, advertise = commands.put(b"a", b"1"), commands.advertise("a", "etcd", [])
     assert tape.entry(head + put).data[0] == format_version

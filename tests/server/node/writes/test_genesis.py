@@ -96,7 +96,7 @@ def test_lost_genesis_proposal_is_retried(virtual: Virtual, storage: MemoryStora
     virtual(work())
 
 
-def test_restored_data_continues_far_above_its_revision(
+def test_revision_after_a_restore_starts_far_above_the_backups_revision(
     virtual: Virtual, machine: StateMachine, storage: MemoryStorage, tape: Any, logger: Any
 ) -> None:
     """No revision from after the backup or from an earlier restore is reused. The genesis has the data's digest,

@@ -38,10 +38,10 @@ def test_commands_of_one_loop_iteration_share_an_entry(virtual: Virtual) -> None
 @pytest.mark.parametrize(
     ("trip_s", "in_flight", "is_sent"), [(0.02, 7, True), (0.02, 20, True), (0.002, 7, False), (0.02, 40, False)]
 )
-def test_late_command_is_sent_without_waiting_a_round_trip(
+def test_command_is_sent_without_waiting_for_a_slow_round_trip(
     virtual: Virtual, trip_s: float, in_flight: int, is_sent: bool
 ) -> None:
-    """Between near members, and under load, it waits for a larger group."""
+    """Between near members, and under load, the command waits for a larger group."""
 
     async def work() -> None:
         bench = Bench()
@@ -124,7 +124,7 @@ def test_an_entry_stays_within_the_limits_of_the_format(virtual: Virtual) -> Non
     virtual(work())
 
 
-def test_outcomes_reach_the_commands_they_belong_to(virtual: Virtual) -> None:
+def test_each_command_receives_its_own_outcome(virtual: Virtual) -> None:
     """Batches that share an entry, or span two, get each command's outcome once and in order."""
 
     async def work() -> None:
@@ -140,7 +140,7 @@ def test_outcomes_reach_the_commands_they_belong_to(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_full_queue_refuses_at_once(virtual: Virtual) -> None:
+def test_full_queue_refuses_commands_immediately(virtual: Virtual) -> None:
     """A command beyond the limit of commands or bytes is refused as not applied; those that fit are accepted."""
 
     async def work() -> None:
@@ -309,7 +309,7 @@ def test_entry_overwritten_at_its_index_is_not_applied(virtual: Virtual) -> None
     virtual(work())
 
 
-def test_later_term_resolves_entries_of_an_earlier_term(virtual: Virtual) -> None:
+def test_pending_entry_is_resubmitted_once_a_later_term_is_applied(virtual: Virtual) -> None:
     """The new leader's log may never reach the entry's index, so the proposer does not wait for it. It does not
     matter whether the position is known before or after."""
 
@@ -374,7 +374,7 @@ def test_nothing_is_proposed_after_its_deadline(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_short_timeout_shares_an_entry_only_with_similar_timeouts(virtual: Virtual) -> None:
+def test_only_commands_with_similar_timeouts_share_an_entry(virtual: Virtual) -> None:
     """The engine has one timeout for an entry. The longest would let it send a write long after its client gave up,
     and the shortest would fail the writes of patient clients."""
 
@@ -403,8 +403,8 @@ def test_many_different_timeouts_do_not_fill_the_window(virtual: Virtual) -> Non
     virtual(work())
 
 
-def test_expired_command_is_not_sent_with_a_longer_lived_one(virtual: Virtual) -> None:
-    """The engine would send both when it finds one, long after the first client gave up and wrote a newer value."""
+def test_expired_command_is_dropped_when_its_entry_is_resubmitted(virtual: Virtual) -> None:
+    """Otherwise the engine would send it once it finds a leader, after its client has written a newer value."""
 
     async def work() -> None:
         bench = Bench()
@@ -473,7 +473,7 @@ def test_one_timer_serves_all_deadlines(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_outcome_below_an_installed_snapshot_is_unknown_at_once(virtual: Virtual) -> None:
+def test_entry_covered_by_an_installed_snapshot_has_an_unknown_outcome(virtual: Virtual) -> None:
     """The stream may or may not contain the entry, and waiting for the deadline would reveal nothing more."""
 
     async def work() -> None:
@@ -586,7 +586,7 @@ def test_new_term_frees_in_flight_slots(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_stop_ends_every_wait(virtual: Virtual) -> None:
+def test_stop_fails_all_pending_commands(virtual: Virtual) -> None:
     """At a stop, commands in flight are unknown, and queued or new ones are not applied."""
 
     async def work() -> None:
@@ -675,8 +675,8 @@ def test_internal_commands_bypass_a_full_queue(virtual: Virtual, commands: int) 
 
 
 @pytest.mark.parametrize(("link_s", "next_commands"), [(0.01, 2), (1.0, 1)])
-def test_renewals_overtake_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
-    """Also in a full queue, and before other small ones. More large ones fly only if the first was quick."""
+def test_lease_renewals_overtake_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
+    """Renewals pass a full queue and other small commands. More large ones go only if the first was quick."""
 
     async def work() -> None:
         bench, large = Bench(queue_commands=6), bytes(1 << 20)

@@ -117,8 +117,8 @@ def leader(new: Leader) -> Leader:
     return new
 
 
-def test_a_new_cluster_gets_format_10_when_all_members_have_reported(new: Leader) -> None:
-    """Of the changes until then, only those of the last second get a time."""
+def test_new_cluster_upgrades_to_format_10_once_all_members_support_it(new: Leader) -> None:
+    """Of the changes before the upgrade, only those of the last second get a time."""
     new.report("a", OURS)
     new.put(60)
     new.put(0.125)
@@ -159,7 +159,7 @@ def test_a_restored_store_keeps_format_5(new: Leader, keys: int) -> None:
     assert ({*new.proposed}, node.machine.state.format_version) == ({Op.TIME}, 5)
 
 
-def test_a_cluster_that_had_an_older_member_waits_for_the_admin(new: Leader) -> None:
+def test_cluster_that_had_an_older_member_needs_a_manual_format_upgrade(new: Leader) -> None:
     """The upgrade of its last member changes nothing, and older changes get no time afterwards."""
     new.report("a", OURS)
     new.report("b", RELEASED)
@@ -210,7 +210,7 @@ def test_wrong_clock_affects_only_its_own_timestamps(leader: Leader, wrong_s: fl
 
 
 @pytest.mark.parametrize("now_s", [10.0, 2_000.0], ids=["still wrong", "corrected"])
-def test_clock_in_the_past_hides_no_earlier_revision(leader: Leader, now_s: float) -> None:
+def test_clock_set_back_does_not_break_lookups_of_earlier_times(leader: Leader, now_s: float) -> None:
     """A look-up of an earlier time returns neither the wrongly dated revision nor the newest."""
     leader.put(10)
     leader.put(10)
@@ -220,7 +220,7 @@ def test_clock_in_the_past_hides_no_earlier_revision(leader: Leader, now_s: floa
     assert leader.revision_at(1_005_000) == 1
 
 
-def test_time_after_the_last_correct_date_is_ambiguous_while_the_clock_is_behind(leader: Leader) -> None:
+def test_lookup_past_the_last_valid_timestamp_is_ambiguous_if_clock_is_behind(leader: Leader) -> None:
     """That time is in the future by the node's clock, but must not silently give the newest revision."""
     leader.put(10)
     leader.wall_s = 0.0

@@ -26,7 +26,7 @@ from tests.server.node.writes.proposer_bench import Bench, ticks
     [(1_024, (1, 3, 4, 5), 1_024, 3), (3_000, (1, 3, 4, 5), 3_000, 5), (3_000, (1, 3, 4), 1_024, 3)],
 )
 @pytest.mark.long
-def test_large_lease_is_revoked_beside_an_older_member(
+def test_large_lease_can_be_revoked_in_a_mixed_version_cluster(
     run: Run, connected: Any, monkeypatch: Any, keys: int, formats: Any, removed: int, format_version: int
 ) -> None:
     """Beside a member of an older release, the revoke is not refused and has its released result."""
@@ -120,8 +120,8 @@ def test_a_revoke_needs_no_storage_commit(run: Run, start_node: Any) -> None:
     run(work())
 
 
-def test_without_a_quorum_a_revoke_ends_at_its_deadline_or_at_a_stop(machine: StateMachine, virtual: Any) -> None:
-    """It was not applied."""
+def test_revoke_without_a_quorum_fails_at_its_deadline_or_on_shutdown(machine: StateMachine, virtual: Any) -> None:
+    """The revoke is reported as not applied."""
 
     async def work() -> None:
         bench = Bench()

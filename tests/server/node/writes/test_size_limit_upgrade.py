@@ -64,10 +64,10 @@ def test_each_limit_is_raised_by_the_first_write_that_needs_it(run: Run, connect
     ],
     ids=["silent", "older", "short keys", "small values"],
 )
-def test_one_incapable_member_blocks_raising_the_limits(
+def test_member_without_support_blocks_raising_the_size_limits(
     run: Run, start_node: Any, monkeypatch: Any, formats: Any, command: bytes, code: str, text: str
 ) -> None:
-    """The refusal names it, and changes nothing. Once the member reports more, the same command passes."""
+    """The error reports the member, and nothing changes. Once the member reports more, the command passes."""
     monkeypatch.setattr(
         "raftkv_server.node.assembly.consensus.ConsensusParts.member_ids", lambda _self: ["node1", "node2"]
     )

@@ -43,7 +43,7 @@ async def write(queue_s: float, engine_s: float, totals: WaitTotals) -> list[dic
         (0, 2, WaitTotals(storage_s=1.5), ("storage", 2, "applied"), "storage engine"),
     ],
 )
-def test_slow_write_log_names_the_longest_phase(
+def test_slow_write_log_reports_the_longest_phase(
     queue_s: float, engine_s: float, totals: Any, expected: Any, hint: str
 ) -> None:
     """A slow write gets one line, also if it times out."""

@@ -119,7 +119,7 @@ def test_delayed_tick_advances_the_clock_by_one_interval(virtual: Virtual) -> No
     virtual(work())
 
 
-def test_lost_tick_is_settled_before_time_is_counted_again(virtual: Virtual) -> None:
+def test_failed_tick_is_followed_by_an_empty_tick_before_time_advances(virtual: Virtual) -> None:
     """The lost tick may still be applied, so time is counted again only once earlier proposals are settled."""
 
     async def work() -> None:
@@ -139,7 +139,7 @@ def test_lost_tick_is_settled_before_time_is_counted_again(virtual: Virtual) -> 
     virtual(work())
 
 
-def test_there_are_no_ticks_while_nothing_can_expire(virtual: Virtual) -> None:
+def test_no_ticks_are_proposed_while_nothing_can_expire(virtual: Virtual) -> None:
     """An idle cluster writes nothing; the first record then gets a full interval."""
 
     async def work() -> None:
@@ -171,7 +171,7 @@ def test_former_leader_stops_ticking(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_ticking_resumes_within_the_same_term(virtual: Virtual) -> None:
+def test_ticking_resumes_when_leadership_returns_in_the_same_term(virtual: Virtual) -> None:
     """A node that briefly lost contact with its engine keeps waiting for the tick in flight."""
 
     async def work() -> None:
@@ -187,8 +187,8 @@ def test_ticking_resumes_within_the_same_term(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_new_term_does_not_wait_for_a_tick_of_an_earlier_one(virtual: Virtual) -> None:
-    """Nor does it drop that tick's time, or leases would end late although there is a leader."""
+def test_new_term_does_not_wait_for_a_tick_of_an_earlier_term(virtual: Virtual) -> None:
+    """The new term keeps that tick's time, or leases would expire late although there is a leader."""
 
     async def work() -> None:
         bench = Bench()
@@ -221,7 +221,7 @@ def test_expiry_backlog_is_cleared_by_further_ticks(virtual: Virtual) -> None:
     virtual(work())
 
 
-def test_a_slow_disk_does_not_slow_the_clock(virtual: Virtual) -> None:
+def test_slow_log_writes_do_not_delay_lease_expiry(virtual: Virtual) -> None:
     """Leases end on time even if each log entry takes half a second."""
 
     async def work() -> None:
@@ -356,7 +356,7 @@ def test_no_lease_expires_early(tmp_path_factory: Any, plan: list[tuple[float, s
     run_virtual(work())
 
 
-def test_a_lease_ends_within_two_intervals(tmp_path: Path, virtual: Virtual) -> None:
+def test_lease_expires_within_two_tick_intervals_of_its_ttl(tmp_path: Path, virtual: Virtual) -> None:
     """With a poll every 50 ms, and 40 ms on the way into the log, a clock that runs for a minute loses nothing."""
 
     async def work() -> None:

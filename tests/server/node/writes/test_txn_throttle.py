@@ -86,8 +86,8 @@ def test_locks_have_their_own_queue_in_a_large_store(virtual: Any) -> None:
     virtual(work())
 
 
-def test_slow_entry_is_followed_by_a_pause(virtual: Any) -> None:
-    """Slower members catch up in it."""
+def test_next_entry_is_delayed_after_a_slow_entry(virtual: Any) -> None:
+    """Slower members catch up during the delay."""
 
     async def work() -> None:
         bench = Bench()
@@ -121,8 +121,8 @@ def test_timed_out_entry_still_occupies_the_throttle(virtual: Any) -> None:
     virtual(work())
 
 
-def test_a_lost_entry_is_proposed_again(virtual: Any) -> None:
-    """It is still limited by its cost."""
+def test_entry_refused_by_the_engine_is_proposed_again(virtual: Any) -> None:
+    """The entry is still throttled by its cost."""
 
     async def work() -> None:
         bench = Bench()
