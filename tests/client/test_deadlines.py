@@ -11,7 +11,7 @@ from raftkv_client.connections import retry_loop as rules
 from raftkv_client.connections.http_codec import Request
 from raftkv_client.connections.nodes import Nodes
 from raftkv_client.connections.retry_loop import Call, Pause, attempts
-from raftkv_client.connections.server_deadlines import NODE_TIMEOUT_S
+from raftkv_client.connections.server_deadlines import NODE_TIMEOUT_S, with_deadline
 from raftkv_client.transactions import put
 from raftkv_core.config import LimitSettings
 from tests.client.answers import NO_LEADER
@@ -44,8 +44,16 @@ def test_write_refused_until_its_deadline_raises_unavailable(urls, target, timeo
 
 
 def test_deadline_is_sent_only_to_routes_that_accept_it(served, store_url, monkeypatch):
-    """A node would refuse an unknown parameter."""
+    """Writes carry `timeout_s`, except those to the routes of locks, which would refuse the parameter."""
     monkeypatch.setattr(rules, "REFUSAL_S", 100)
+    targets = []
+
+    def record_target(request, timeout_s):
+        sent = with_deadline(request, timeout_s)
+        targets.append(sent.target)
+        return sent
+
+    monkeypatch.setattr(rules, "with_deadline", record_target)
     with Client(store_url, timeout=60) as db, db.lock("a", ttl=600), db.lease(600) as lease:
         revision = db.put("k/a", "1")
         db.add("k/a")
@@ -53,3 +61,5 @@ def test_deadline_is_sent_only_to_routes_that_accept_it(served, store_url, monke
         db.revert(db.plan_revert("k/", revision))
         db.set_quota("k/", keys_max=5)
         assert all([db.remove_quota("k/"), db.keep_alive(lease), db.delete("k/a")])
+    with_timeout = {re.split("[/?]", target)[2] for target in targets if "timeout_s=" in target}
+    assert with_timeout == {"kv", "counters", "txn", "revert", "leases", "quotas"}

@@ -111,11 +111,12 @@ def test_lock_is_not_reentrant(db: Client, served: Any) -> None:
 
 
 def test_non_numeric_ttl_or_wait_raises_value_error(db: Client, store_url: str) -> None:
-    """Otherwise a claim would remain that nobody releases."""
+    """The arguments are checked before anything is written, so no claim remains that nobody releases."""
     wrong: Any = "soon"
     for ask in (lambda: db.lock("a", ttl=wrong), lambda: db.lock("a", wait=wrong), lambda: db.lease(ttl=wrong)):
         with pytest.raises(ValueError, match="soon"):
             ask()
+    assert list(db.range("")) == []
 
 
 def test_nonblocking_acquire_reports_the_holder(db: Client, served: Any) -> None:

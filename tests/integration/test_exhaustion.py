@@ -184,7 +184,7 @@ def test_watcher_that_never_reads_is_disconnected(small: Deployment) -> None:
 
 
 def test_declared_body_sizes_count_towards_the_memory_limit(small: Deployment) -> None:
-    """Announced body sizes count before the bodies arrive. Those that do not fit get 503, and the others expire."""
+    """Announced body sizes count before the bodies arrive. A request that does not fit gets 503."""
     head = b"PUT /v1/kv/promised HTTP/1.1\r\n" + HOST + b"Content-Length: 4194304\r\n\r\n"
     with ExitStack() as stack:
         for _ in range(8):

@@ -56,7 +56,7 @@ def test_checker_catches_non_linearizable_local_reads(
 def test_checker_detects_injected_stale_reads_and_lost_etcd_watch_events(
     tmp_path: Path, engine: str, report: Callable[[Outcome], None]
 ) -> None:
-    """The etcd transport's stale reads fit no order, and its resumed watches miss events. HTTP is unaffected."""
+    """The etcd transport's stale reads fit no order, and its resumed watches miss events."""
 
     def schedule(run: Run) -> None:
         run.workload.wait_for(ENOUGH_WRITES)

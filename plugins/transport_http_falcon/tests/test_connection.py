@@ -660,9 +660,10 @@ class TestConnections:
         wait_for(lambda: served.store.record(b"a") is None, "the write")
 
     def test_websocket_request_is_not_upgraded(self, served: Any) -> None:
-        """The server supports no upgrades."""
+        """A request that offers an upgrade gets the ordinary response of its route."""
+        served.request("PUT", "/v1/kv/a", b"1")
         offer = b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: x\r\nSec-WebSocket-Version: 13\r\n"
-        assert answers(served.raw(b"GET /ws HTTP/1.1\r\n" + HOST + offer + b"\r\n"))[0][0] == 404
+        assert answers(served.raw(b"GET /v1/kv/a HTTP/1.1\r\n" + HOST + offer + b"\r\n"))[0][0] == 200
 
     def test_immediate_reset_leaves_no_open_file_or_log_line(
         self, served: Any, caplog: pytest.LogCaptureFixture

@@ -295,7 +295,7 @@ def test_protocol_version_mismatch_is_refused_with_both_versions(run: Run, start
 
 
 def test_handshake_stays_compatible_with_older_releases(run: Run, start_node: Any, layout: Layout) -> None:
-    """Before an upgrade, the newly installed release backs up a node that still runs the old one."""
+    """Both sides keep the first handshake, so that a new release can back up a node that still runs an old one."""
 
     async def work() -> None:
         assert NodeClient(layout.node_socket, "node1", pending_max=1)._hello.protocol == 1
