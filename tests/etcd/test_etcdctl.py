@@ -190,7 +190,7 @@ def test_make_mirror_copies_and_follows_etcd(etcdctl: Etcdctl, tmp_path: Path) -
     ],
 )
 def test_unsupported_command_error_suggests_a_fix(etcdctl: Etcdctl, command: str, remedy: str) -> None:
-    """The command fails."""
+    """The error points to `raftkv members` or to the setting `access`."""
     one = etcdctl.at(etcdctl.nodes[0].url)
     assert remedy in one(*command.split(), fails=True)
 

@@ -298,7 +298,7 @@ def test_begin_command_without_a_config_file_suggests_the_option() -> None:
 @pytest.mark.sidecar
 @pytest.mark.parametrize("three", ["sidecar"], indirect=True)
 def test_reattached_old_observer_volume_is_reported_as_removed(three: list[ClusterNode], tmp_path: Path) -> None:
-    """The doctor reports it once, at the observer and at a voter, and advises against no restart for it."""
+    """The doctor reports the removal once, at the observer and at a voter, and does not warn against restarts."""
     voter, observer, _ = three
     set_options(observer, {"node.join_as_observer": True})
     assert begin(voter).returncode == 0

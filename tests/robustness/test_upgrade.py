@@ -259,7 +259,7 @@ def test_rolling_upgrade_loses_no_write_or_watch_event(
 
 @pytest.mark.long
 def test_write_timestamps_are_recorded_only_after_finish_upgrade(tmp_path: Path) -> None:
-    """A current node bootstraps the mixed cluster. History and revert always work; members show equal times."""
+    """A current node bootstraps the cluster. History and revert always work; afterwards members show equal times."""
     cluster = Cluster(tmp_path, engine="pysyncobj")
     first, _second, old = nodes = list(cluster.nodes.values())
     old.enter = released("0.1.2", tmp_path / "released", "pysyncobj")

@@ -203,9 +203,7 @@ class TestMembers(Nodes):
         del cluster.members[gone.node_id]
 
     @on_cluster()
-    async def test_member_removed_while_down_learns_of_its_removal_from_the_leader(
-        self, cluster: ClusterUnderTest
-    ) -> None:
+    async def test_member_removed_while_down_gets_a_response_from_the_leader(self, cluster: ClusterUnderTest) -> None:
         """Its log does not show the removal, so its node asks the leader, which calls back. It does that only
         once, so no member may be called before this node listens, which takes a while on a busy machine."""
         leader = await cluster.leader()

@@ -127,7 +127,7 @@ def test_deploy_skips_a_new_host_that_hangs_after_locking(
     assert "node4 on kv4: it cannot be read" in plan(3, DEPLOYED)
 
 
-def test_removing_a_node_times_out_if_its_host_hangs(
+def test_node_removal_skips_the_stop_if_its_host_hangs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`deploy` advises to remove such a host, and then tries to stop its node."""

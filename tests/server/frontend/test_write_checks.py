@@ -215,7 +215,7 @@ async def test_worker_refuses_writes_until_its_rules_are_loaded() -> None:
 
 @on_a_loop
 async def test_invalid_rule_blocks_only_writes_to_the_keys_of_its_check() -> None:
-    """Even a worker that never saw valid rules keeps rules writable. `doctor` reports the invalid rule."""
+    """This holds even in a worker that never saw valid rules. Rules stay writable, and `doctor` reports the rule."""
     worker = Worker()
     worker.store.put(b"rules/unusable", b"")
     for key in (b"other", b"rules/unusable"):

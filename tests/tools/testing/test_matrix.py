@@ -25,9 +25,7 @@ def test_ci_plan_runs_each_suite_and_check_once() -> None:
     assert plan(PYTHONS[:1], "rest") == ["py310-rest", "py310-protocol", "go", "types", "lint"]
 
 
-def test_quick_and_remaining_suites_share_one_tox_environment(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_suites_quick_and_rest_share_one_tox_environment(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is made once, and each run names its suite. A check without the project makes its own environment."""
     monkeypatch.setattr(test_matrix, "WORK", tmp_path)
     monkeypatch.setattr(test_matrix, "REPORTS", tmp_path)

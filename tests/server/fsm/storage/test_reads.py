@@ -146,7 +146,7 @@ def test_missing_history_row_is_reported_as_a_store_fault(begun: Node) -> None:
 
 
 def test_changes_at_the_compacted_revision_are_readable_without_old_values(storages: Storages) -> None:
-    """The changes are readable at every stage of trimming and after a restart, but not after a snapshot."""
+    """They are readable during trimming and after a restart. A store installed from a snapshot raises Compacted."""
     keys = [b"%d" % number for number in range(9)]
     with small_bounds(keys=20, size=100_000, trim_rows=2), Node(storages) as node, Node(storages) as other:
         node.begin()

@@ -676,7 +676,7 @@ def test_internal_commands_bypass_a_full_queue(virtual: Virtual, commands: int) 
 
 @pytest.mark.parametrize(("link_s", "next_commands"), [(0.01, 2), (1.0, 1)])
 def test_lease_renewals_overtake_large_commands(virtual: Virtual, link_s: float, next_commands: int) -> None:
-    """Renewals pass a full queue and other small commands. More large ones go only if the first was quick."""
+    """Renewals pass a full queue and other small commands. Large commands are batched only if the first was quick."""
 
     async def work() -> None:
         bench, large = Bench(queue_commands=6), bytes(1 << 20)
