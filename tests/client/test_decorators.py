@@ -161,7 +161,7 @@ def test_recursive_call_of_a_locked_function_raises_held(db):
         recurse()
 
 
-def test_pooled_thread_may_wait_for_a_lock_held_by_a_paused_generator(db):
+def test_reused_pool_thread_gets_the_lock_after_its_earlier_generator_releases_it(db):
     """FastAPI begins a dependency on any thread of its pool, and ends it on another."""
 
     def dependency():

@@ -173,7 +173,9 @@ def app(environ, respond):
 """
 
 
-def test_workers_of_gunicorn_follow_a_preloaded_view(db: Client, served: Any, tmp_path: Path) -> None:
+def test_view_created_before_gunicorn_forks_keeps_updating_in_workers(
+    db: Client, served: Any, tmp_path: Path
+) -> None:
     """That includes a worker that replaces one that died."""
     (tmp_path / "application.py").write_text(APPLICATION)
     environ = {**os.environ, "RAFTKV_URL": f"127.0.0.1:{served.port}", "HOME": str(tmp_path)}

@@ -58,7 +58,7 @@ def test_frozen_plugin_settings_follow_the_cgroup_limit(monkeypatch):
 @pytest.mark.parametrize(
     ("cores", "limit", "workers"), [(1, inf, 0), (2, inf, 0), (64, inf, 0), (64, 2, 0), (8, inf, 1)]
 )
-def test_default_connections_do_not_depend_on_the_number_of_workers(monkeypatch, cores, limit, workers):
+def test_default_total_connection_limit_is_the_same_for_any_number_of_workers(monkeypatch, cores, limit, workers):
     """Both ports take 12,800 connections."""
     from raftkv_transport_etcd.plugin import EtcdSettings
     from raftkv_transport_http_falcon.plugin import HttpSettings

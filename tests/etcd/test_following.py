@@ -337,7 +337,7 @@ def test_cutover_detects_a_client_that_only_renews_leases(tmp_path: Path, stack:
     site.move("--linger=2")
 
 
-def test_leases_are_migrated_as_of_the_cutover(tmp_path: Path, stack: ExitStack) -> None:
+def test_migration_copies_leases_granted_or_regranted_up_to_the_cutover(tmp_path: Path, stack: ExitStack) -> None:
     """One was granted again with another time, and one without keys expires in etcd while the command waits."""
     site = Site(tmp_path, stack, has_users=False)
     grant = partial(site.etcd.call, "Lease/LeaseGrant", kind=pb.LeaseGrantResponse)

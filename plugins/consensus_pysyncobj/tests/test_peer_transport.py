@@ -220,7 +220,7 @@ async def test_split_and_coalesced_messages_arrive_in_order(rig: Rig) -> None:
 
 
 @on_rig(SECRET, SECRET)
-async def test_peer_with_another_data_directory_is_dropped_once_members_are_known(rig: Rig) -> None:
+async def test_peer_is_disconnected_if_its_directory_id_differs_from_the_recorded_one(rig: Rig) -> None:
     """A node with another data directory than the member with its id is disconnected."""
     here, there = rig.wires
     there.handshaker.context = replace(there.context, identity=replace(there.context.identity, directory_id="new"))

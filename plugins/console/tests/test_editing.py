@@ -297,7 +297,7 @@ def test_history_opens_with_the_latest_changes(tab: Tab, store: Store) -> None:
     assert (store.get("recent/gone"), store.get("recent/theme")) == (b"kept", b"dark")
 
 
-def test_folder_history_pages_past_changes_of_other_folders(tab: Tab, store: Store) -> None:
+def test_folder_history_pagination_skips_changes_outside_the_folder(tab: Tab, store: Store) -> None:
     """The pages have every revision once, also after many changes in a short stretch."""
     revisions = [store.put("quiet/a", str(number)) for number in range(130)][::-1]
     for _ in range(200):

@@ -49,7 +49,7 @@ def test_check_reports_mismatched_certificate_authentication(are_users, with_sub
 
 
 @pytest.mark.parametrize("is_mutual", [True, False])
-def test_certificate_check_inspects_a_live_tls_port(serve, tmp_path, is_mutual):
+def test_tls_port_probe_reports_host_names_trust_and_client_certificate_requirement(serve, tmp_path, is_mutual):
     """The check learns a port's names, and whether a client of another authority would get in."""
 
     def issue(name):

@@ -59,7 +59,7 @@ def test_filters_and_prev_kv_apply_per_watch(server, stream):
     assert (found[2][0].type, found[2][0].kv.key) == (1, b"a")
 
 
-def test_delete_in_the_same_revision_as_a_put_has_the_earlier_prev_kv(server, stream):
+def test_put_then_delete_in_one_txn_reports_prev_kv_from_before_the_txn(server, stream):
     """etcd reads `prev_kv` at the revision before."""
     server.put(b"a", value=b"old")
     create(stream, **ALL, prev_kv=True, filters=["NOPUT"])

@@ -122,7 +122,7 @@ async def test_no_read_is_served_after_a_revocation(teams, read, monkeypatch):
     await asyncio.sleep(0)  # the guard has left no cancellation behind
 
 
-async def test_no_lock_holder_is_reported_after_a_revocation(teams, monkeypatch):
+async def test_waiting_lock_observer_gets_forbidden_after_losing_read_access(teams, monkeypatch):
     """The observers of a lock share a watch and a read, which do not pass through their own stores."""
     reader = await teams.add("reader", read=["*"])
     claims = reader.claims(b"locks")

@@ -604,7 +604,7 @@ def test_slow_stale_read_causes_only_one_commit(run, member, monkeypatch):
     run(work())
 
 
-def test_commit_requests_do_not_pile_up_on_stalled_storage(run, member, monkeypatch):
+def test_reads_on_stalled_storage_queue_only_one_storage_commit_waiter(run, member, monkeypatch):
     monkeypatch.setattr(scheduler, "COMMIT_WAIT_S", 0.0)
 
     async def work():
